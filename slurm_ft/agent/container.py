@@ -58,6 +58,8 @@ class Container:
     prefix: tuple[str, ...] = ()
     environment: Mapping[str, str] | None = None
     why: str = ""
+    leaves_cgroup: bool = False
+    """Whether the runtime may start it outside the job step's cgroups."""
 
 
 def choose(image: str, named: str, find: Callable[[str], str | None] = shutil.which) -> tuple[str, str]:
@@ -81,14 +83,14 @@ def apptainer(program: str, image: str, binds: Sequence[Bind], platform: str) ->
 
 
 def podman(image: str, binds: Sequence[Bind], platform: str, name: str, has: Callable[[str], bool]) -> tuple[str, ...]:
-    """The container stays in the step's own cgroup, so that Slurm's limits hold and Slurm's orders reach it; Podman
-    wants it to have process numbers of its own then. Its root is the user (or the image's user could not write the run
-    folder). An older container of this name, whose host has lost power or whose step was killed, goes."""
+    """The agent moves the container into the step's cgroups (cgroups.py), so systemd must not manage it. Its root is
+    the user, or the image's user could not write the run folder. It replaces an older container of the same name, left
+    by a power loss or a killed step."""
     devices = [*DEVICES.get(platform, ()), *([FABRIC] if has(FABRIC) else [])]
     pull = "missing" if image.startswith(REMOTE) else "never"
     return (
-        "podman", "run", "--rm", "--replace", f"--name={name}", f"--pull={pull}", "--cgroups=disabled",
-        "--network=host", "--ipc=host",
+        "podman", "--cgroup-manager=cgroupfs", "run", "--rm", "--replace", f"--name={name}", f"--pull={pull}",
+        "--cgroups=no-conmon", "--cgroupns=host", "--network=host", "--ipc=host",
         "--user=0:0", "--entrypoint=", "--log-driver=none", "--sig-proxy=false", "--security-opt=label=disable",
         "--security-opt=seccomp=unconfined", "--cap-add=SYS_PTRACE",
         *(["--group-add=keep-groups"] if platform == "rocm" else []),
@@ -128,7 +130,7 @@ def container_of(
         if runtime == "apptainer":
             return Container(apptainer(program, image, binds, platform))
         if runtime == "podman":
-            return Container(podman(image, binds, platform, name, os.path.exists))
+            return Container(podman(image, binds, platform, name, os.path.exists), leaves_cgroup=True)
         if runtime == "pyxis":
             return _step(spec, paths, host, program, name, pyxis_options(image, binds), surroundings)
         own = paths.containers / name

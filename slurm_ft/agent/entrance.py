@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.agent import container
+from slurm_ft.agent import cgroups, container
 from slurm_ft.agent.container import Container
 from slurm_ft.agent.container_entry import MOST_BYTES, facts_here
 from slurm_ft.core.spec import RunSpec
@@ -59,6 +59,7 @@ class Entrance:
     ) -> None:  # fmt: skip
         """Without an `order` the container is only looked at."""
         self._order, self._enter, self._fail = order, enter, fail
+        self._leaves_cgroup = inside.leaves_cgroup
         self.pid = 0
         """The first process, by its number here."""
         self._first = self._runtime = -1  # pidfds
@@ -133,7 +134,7 @@ class Entrance:
         self._loop.remove_reader(connection)
         try:
             facts = json.loads(connection.recv(MOST_BYTES))
-            why = unfit(facts, facts_here())
+            why = unfit(facts, facts_here()) or self._apply_limits()
             if not why and self._order is not None:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MOST_BYTES)
                 connection.send(self._order.packet())
@@ -144,6 +145,15 @@ class Entrance:
             self._over(why)
         else:
             self._enter(connection)
+
+    def _apply_limits(self) -> str:
+        """Put the container under the job step's limits. Returns why that failed, or ''."""
+        try:
+            if self._leaves_cgroup:
+                cgroups.adopt(self.pid)
+        except OSError as error:
+            return f"it cannot be moved into the job step's cgroup: {error}"
+        return ""
 
     def _over(self, why: str) -> None:
         self._close_door()

@@ -63,6 +63,7 @@ def test_a_rank_and_an_agent_are_lost_and_come_back_and_no_container_is_left(ins
     assert run.attempts(0) == [(1, ""), (2, "in place")]
     run.trains(1)
     ranks = _marked(run, f"{env.REPLICA}=1", f"{env.ATTEMPT}=1")
+    assert {Path(f"/proc/{pid}/cgroup").read_text() for pid in ranks} == {Path("/proc/self/cgroup").read_text()}
     os.kill(run.agent(1), signal.SIGKILL)
     run.trains(1, 2)
     assert ranks and not any(lives(pid) for pid in ranks)

@@ -37,7 +37,7 @@ def test_apptainer_gets_the_gpus_of_the_host_and_no_environment() -> None:
 
 def test_podman_shares_what_ranks_talk_by_and_gets_the_devices_that_there_are() -> None:
     argv = container.podman("docker://rocm/pytorch", BINDS, "rocm", "x", lambda device: device == "/dev/infiniband")
-    for word in ("--rm", "--network=host", "--ipc=host", "--cgroups=disabled", "--volume=/data:/mnt:ro",
+    for word in ("--rm", "--network=host", "--ipc=host", "--cgroups=no-conmon", "--volume=/data:/mnt:ro",
                  "--device=/dev/kfd", "--device=/dev/dri", "--device=/dev/infiniband", "--pull=missing"):  # fmt: skip
         assert word in argv
     assert argv[-1] == "docker://rocm/pytorch"

@@ -26,8 +26,12 @@ apt_install() {
     return 1
   fi
   say "apt-get install ${missing[*]}"
-  apt-get update -qq
-  DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+  {
+    flock 9 # scripts/test installs in the background, and a second apt-get would fail instead of waiting
+    [ -n "${apt_updated:-}" ] || apt-get update -qq 9<&-
+    apt_updated=yes
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null 9<&-
+  } 9<"$root/scripts/lib.sh"
 }
 
 # conda_install PROGRAM: install a program that Debian does not have from conda-forge, where micromamba is there. It
@@ -37,6 +41,14 @@ conda_install() {
   command -v micromamba >/dev/null || return 1
   say "micromamba install $1"
   micromamba create --yes --quiet --prefix "$conda" --channel conda-forge "$1" >/dev/null
+}
+
+# conda_python: create a conda-forge Python in .conda-python, for the tests of conda environments.
+conda_python() {
+  [ ! -x "$root/.conda-python/bin/pip" ] || return 0
+  command -v micromamba >/dev/null || return 1
+  say "micromamba install python"
+  micromamba create --yes --quiet --prefix "$root/.conda-python" --channel conda-forge python=3.12 pip >/dev/null
 }
 
 # find_python: the newest Python from 3.11 on that is on the PATH.

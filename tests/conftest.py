@@ -6,6 +6,11 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+pytest_plugins = ["tests.diagnostics"]
+
+# Tests start thousands of Python processes. Without cached bytecode, each would compile slurm_ft again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+
 # As in a rank (slurm_ft/agent/ranks.py): torch asks a nameserver at each connection.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:3")
 
@@ -58,9 +63,31 @@ SLOW = (
 )
 """What only `scripts/test --all` runs: tests that take long, of promises at which a quicker test looks as well."""
 
+GROUPS = {
+    # These create bridges and remove stale ones, which is not safe concurrently.
+    "network": ("kubernetes/", "cluster/test_network.py", "cluster/test_keeper_copies.py"),
+    "native": ("native/",),
+    "centre": ("centre/",),
+}
+"""Tests that share one xdist worker, because they conflict or share a build. Other tests are grouped by file."""
 
+ORDER = (*GROUPS, "cluster/", "train/", "local/", "mesh/", "")
+"""Long groups start first, so that all workers finish at about the same time."""
+
+
+def relative_path(item: pytest.Item) -> str:
+    return item.path.relative_to(Path(__file__).parent).as_posix()
+
+
+def group_of(item: pytest.Item) -> str:
+    path = relative_path(item)
+    return next((name for name, prefixes in GROUPS.items() if path.startswith(prefixes)), path)
+
+
+@pytest.hookimpl(tryfirst=True)  # before xdist and -m read the markers
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    here = Path(__file__).parent
     for item in items:
-        if item.path.relative_to(here).as_posix().startswith(SLOW):
+        item.add_marker(pytest.mark.xdist_group(group_of(item)))
+        if relative_path(item).startswith(SLOW):
             item.add_marker(pytest.mark.slow)
+    items.sort(key=lambda item: [*map(group_of(item).startswith, ORDER)].index(True))

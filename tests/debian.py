@@ -6,6 +6,7 @@ Two packages that conflict can so be had side by side, and nothing of the machin
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -23,9 +24,11 @@ def unpacked(*packages: str) -> Path:
         pytest.skip(f"no apt-get here to get {packages[0]} with")
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "slurm-ft-tests"
     root = cache / "-".join(packages)
-    if not root.is_dir():
-        cache.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _fetch(packages, root)
+    cache.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with open(cache / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Another pytest worker may be fetching the same packages.
+        if not root.is_dir():
+            _fetch(packages, root)
     return root
 
 

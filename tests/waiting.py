@@ -1,4 +1,4 @@
-"""Waiting in tests: for a condition, with a deadline, in short pieces; never for a fixed time."""
+"""Waiting in tests: poll a condition until a deadline, never sleep for a fixed time."""
 
 import asyncio
 import time
@@ -9,32 +9,46 @@ import pytest
 
 T = TypeVar("T")
 
+TIMEOUT = 20.0
 
-def wait_until(condition: Callable[[], T], seconds: float = 10.0, what: str = "") -> T:
-    """What `condition()` gives as soon as it is true; the test fails when that takes longer than `seconds`."""
-    give_up = time.monotonic() + seconds
-    while not (value := condition()):
-        if time.monotonic() > give_up:
-            pytest.fail(f"not within {seconds:g} s: {what or condition}")
-        time.sleep(0.01)
-    return value
+
+def wait_until(
+    condition: Callable[[], T], seconds: float = TIMEOUT, what: str = "", exited: Callable[[], bool] = bool
+) -> T:
+    """Return the first true value of `condition()`.
+
+    Fails the test after `seconds`, or as soon as `exited()` says that the run which should meet the condition is gone.
+    """
+    __tracebackhide__ = True
+    deadline = time.monotonic() + seconds
+    while True:
+        started = time.monotonic()
+        gone = exited()  # Checked first: a run may meet the condition just before it exits.
+        if value := condition():
+            return value
+        if gone:
+            pytest.fail(f"the run exited while waiting for: {what or condition}")
+        if started > deadline:
+            pytest.fail(f"timed out after {seconds:g} s waiting for: {what or condition}")
+        # Conditions parse whole logs and scan /proc. Poll expensive ones less often, to leave the CPU to the run.
+        time.sleep(min(0.01 + 10 * (time.monotonic() - started), 0.25))
 
 
 async def until(condition: Callable[[], T], seconds: float = 10.0, what: str = "") -> T:
-    """The same inside an event loop."""
-    give_up = time.monotonic() + seconds
+    """`wait_until` for use inside an event loop."""
+    deadline = time.monotonic() + seconds
     while not (value := condition()):
-        if time.monotonic() > give_up:
-            pytest.fail(f"not within {seconds:g} s: {what or condition}")
+        if time.monotonic() > deadline:
+            pytest.fail(f"timed out after {seconds:g} s waiting for: {what or condition}")
         await asyncio.sleep(0.005)
     return value
 
 
 def run(story: Awaitable[None]) -> None:
-    """An event loop for one story, which must not take longer than 20 s."""
+    """Run a coroutine in a new event loop, with a timeout."""
 
     async def within() -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(TIMEOUT):
             await story
 
     asyncio.run(within())

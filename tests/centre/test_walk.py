@@ -13,7 +13,8 @@ from slurm_ft.core import events
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.testing.devcluster import DevCluster
 from tests.centre.conftest import ROOT, ModuleSystem, environment_modules, lmod
-from tests.cluster.conftest import devcluster, slurm_programs, slurm_root, wait_until
+from tests.cluster.conftest import devcluster, slurm_programs, slurm_root
+from tests.waiting import wait_until
 
 __all__ = ["devcluster", "slurm_programs", "slurm_root"]
 

@@ -16,8 +16,8 @@ from slurm_ft.core.events import Kind
 from slurm_ft.errors import EXIT_USAGE, LaunchError
 from slurm_ft.testing import devcluster_config
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_training import PROGRAMS, SLURM_FT, Job
+from tests.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

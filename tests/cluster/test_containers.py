@@ -13,8 +13,8 @@ from slurm_ft.core.events import Kind
 from slurm_ft.testing import images
 from slurm_ft.testing.devcluster import DevCluster
 from slurm_ft.testing.images import Image
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_training import PROGRAMS, Job, submit
+from tests.waiting import wait_until
 
 __all__ = ["submit"]
 

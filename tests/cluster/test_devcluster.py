@@ -18,8 +18,8 @@ from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.devcluster import DevCluster, main
-from tests.cluster.conftest import wait_until
 from tests.processes import lives
+from tests.waiting import wait_until
 
 PROGRAM = [sys.executable, "-m", "slurm_ft.testing.devcluster"]
 

@@ -18,8 +18,8 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Budget, Policy, ReplicaSpec, RunSpec
 from slurm_ft.paths import RunPaths
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_training import PROGRAMS, Job, _job_ids, _processes_with, _queue, submit  # noqa: F401
+from tests.waiting import wait_until
 
 SECONDS = 60.0
 QUICK = Policy(kill_grace=1.0, stop_grace=2.0, head_timeout=8.0, orphan_timeout=60.0, backoff=0.1)
@@ -51,15 +51,12 @@ class Managed(Job):
 
     def ended(self) -> int:
         """The run's exit code, as soon as it has ended."""
-        wait_until(lambda: self.events(Kind.RUN_ENDED), SECONDS, "the run ends")
+        self.wait_until(lambda: self.events(Kind.RUN_ENDED), SECONDS, "the run ends")
         return int(self.events(Kind.RUN_ENDED)[-1].data["code"])
 
-    def until(
-        self, kind: Kind, replica: int, true: Callable[[Event], object] = bool, seconds: float = SECONDS
-    ) -> Event:
-        """Without a look at Slurm, which may be away."""
-        wait_until(lambda: [e for e in self.events(kind, replica) if true(e)], seconds, f"{kind} of replica {replica}")
-        return [event for event in self.events(kind, replica) if true(event)][-1]
+    def exited(self) -> bool:
+        """Does not ask Slurm, which may be down."""
+        return bool(self.events(Kind.RUN_ENDED))
 
     def done(self) -> None:
         self._finish.touch()
@@ -69,7 +66,7 @@ class Managed(Job):
             self.until(Kind.PROGRESSED, replica)
 
     def adopted(self, epoch: int) -> None:
-        wait_until(lambda: [e for e in self.events(Kind.ADOPTED) if e.epoch == epoch], SECONDS, f"epoch {epoch}")
+        self.wait_until(lambda: [e for e in self.events(Kind.ADOPTED) if e.epoch == epoch], SECONDS, f"epoch {epoch}")
 
     def processes(self, *words: str) -> dict[int, str]:
         """Of the run's processes those with one of these words on their command line."""
@@ -94,7 +91,9 @@ def managed(devcluster: DevCluster, tmp_path: Path) -> Iterator[Callable[..., Ma
 
     def start(policy: Policy, replicas: int = 3, path: str = "") -> Managed:
         jobs.append(Managed(devcluster, tmp_path, policy, replicas, path))
-        wait_until(lambda: len(jobs[-1].events(Kind.STEP_LAUNCHED)) == replicas, SECONDS, "all steps are launched")
+        jobs[-1].wait_until(
+            lambda: len(jobs[-1].events(Kind.STEP_LAUNCHED)) == replicas, SECONDS, "all steps are launched"
+        )
         jobs[-1].trains()
         return jobs[-1]
 
@@ -153,7 +152,9 @@ def test_a_head_that_was_only_stopped_finds_itself_deposed_and_harms_nothing(man
     job.adopted(2)
     for pid in old:
         os.kill(pid, signal.SIGCONT)
-    wait_until(lambda: len(old.keys() & job.processes(*HEAD, "srun --jobid").keys()) == 1, SECONDS, "its children left")
+    job.wait_until(
+        lambda: len(old.keys() & job.processes(*HEAD, "srun --jobid").keys()) == 1, SECONDS, "its children left"
+    )
     assert job.ranks() == ranks
     job.slurm_ft("inject", str(job.run), "--replica", "2", "--kind", "kill")
     job.until(Kind.PROGRESSED, 2, lambda e: e.data["attempt"] == 2)
@@ -196,9 +197,9 @@ def test_slurm_is_away_and_only_what_needs_it_waits(managed, devcluster: DevClus
         job.slurm_ft("inject", str(job.run), "--replica", "1", "--kind", "kill")
         job.until(Kind.PROGRESSED, 1, lambda e: e.data["attempt"] == 2)
         job.kill_agent(2)
-        wait_until(lambda: len(_unanswered(job)) >= 2, SECONDS, "two launches without an answer")
+        job.wait_until(lambda: len(_unanswered(job)) >= 2, SECONDS, "two launches without an answer")
         why = "Slurm does not answer; its step is started in"
-        wait_until(lambda: why in job.slurm_ft("explain", str(job.run)), SECONDS, "it is explained")
+        job.wait_until(lambda: why in job.slurm_ft("explain", str(job.run)), SECONDS, "it is explained")
     finally:
         devcluster.start_slurmctld()
     job.until(Kind.PROGRESSED, 2, lambda e: e.data["attempt"] == 2)

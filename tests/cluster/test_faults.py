@@ -5,7 +5,6 @@ from __future__ import annotations
 from slurm_ft.controller import lighthouse
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_training import PROGRAMS, Job, submit  # noqa: F401
 
 HANG_AFTER = "15"
@@ -29,7 +28,7 @@ def test_a_hang_the_lighthouse_and_a_stalled_log_are_survived_in_one_job(devclus
 
     for kind, words in (("slow-fs", "does not answer"), ("disk-full", "cannot be written")):
         job.slurm_ft("inject", str(job.run), "--kind", kind, "--seconds", "2")
-        wait_until(lambda: noted(words), 60, f"a note after {kind}")  # noqa: B023
+        job.wait_until(lambda: noted(words), 60, f"a note after {kind}")  # noqa: B023
 
     job.slurm_ft("inject", str(job.run), "--replica", "1", "--kind", "gil-deadlock")
     failed = job.until(Kind.RANK_FAILED, 1)

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_training import PROGRAMS, SLURM_FT, submit
 from tests.processes import lives
+from tests.waiting import wait_until
 
 __all__ = ["submit"]
 SAMPLES = Path(__file__).resolve().parents[2] / "scripts" / "centre"

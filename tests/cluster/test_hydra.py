@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
+from tests.waiting import wait_until
 
 PROGRAM = """
 import os, signal, time

@@ -10,8 +10,8 @@ from pathlib import Path
 from slurm_ft.core.events import Kind
 from slurm_ft.keeper import socket_path
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_training import PROGRAMS, Job, _processes_with, submit
+from tests.waiting import wait_until
 
 __all__ = ["submit"]
 
@@ -26,7 +26,7 @@ def _steps(cluster: DevCluster) -> list[str]:
 def _keeper(job: Job, replica: int, attempt: int) -> tuple[int, int]:
     """(process of its keeper, step that it went on from), as the rank has it."""
     log = job.run / "replicas" / str(replica) / f"attempt_{attempt}" / "0.log"
-    wait_until(lambda: log.exists() and WORDS.search(log.read_text()), 30, f"{log} speaks of its keeper")
+    job.wait_until(lambda: log.exists() and WORDS.search(log.read_text()), 30, f"{log} speaks of its keeper")
     found = WORDS.search(log.read_text())
     assert found is not None
     return int(found[1]), int(found[2])

@@ -22,7 +22,6 @@ from slurm_ft.keeper.neighbours import Directory
 from slurm_ft.paths import RunPaths
 from slurm_ft.testing import devcluster_processes
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_training import PROGRAMS, Job
 
 STEPS = 160
@@ -71,7 +70,7 @@ def lose_the_host(cluster: DevCluster, job: Job) -> tuple[str, int]:
     """The victim's host dies. Gives from what its replica goes on, and at which step."""
     cluster.kill_host(job.events(Kind.AGENT_JOINED, VICTIM)[-1].data["host"])
     log = job.run / f"replicas/{VICTIM}/attempt_2/0.log"
-    wait_until(lambda: log.exists() and WORDS.search(log.read_text()), 60, "the spare's rank begins")
+    job.wait_until(lambda: log.exists() and WORDS.search(log.read_text()), 60, "the spare's rank begins")
     found = WORDS.search(log.read_text())
     assert found is not None
     return found[1], int(found[2])
@@ -80,7 +79,7 @@ def lose_the_host(cluster: DevCluster, job: Job) -> tuple[str, int]:
 def test_a_spare_goes_on_from_the_last_copy_of_a_dead_hosts_state(cluster: DevCluster, tmp_path: Path) -> None:
     job = start(cluster, tmp_path, "--copies", "2")
     try:
-        wait_until(lambda: copied_step(job) >= STEPS // 4, 60, "a quarter of the interval is copied")
+        job.wait_until(lambda: copied_step(job) >= STEPS // 4, 60, "a quarter of the interval is copied")
         assert lose_the_host(cluster, job) == ("snapshot", copied_step(job))
         job.finish(0)
     finally:
@@ -100,7 +99,7 @@ def test_without_copies_the_interval_is_lost(cluster: DevCluster, tmp_path: Path
             cluster.revive_host(host)
     job = start(cluster, tmp_path)
     try:
-        wait_until(lambda: [e for e in job.events(Kind.PROGRESS, 0) if e.data["step"] >= STEPS // 4], 60)
+        job.wait_until(lambda: [e for e in job.events(Kind.PROGRESS, 0) if e.data["step"] >= STEPS // 4], 60)
         assert lose_the_host(cluster, job) == ("none", 0)
     finally:
         end(cluster, job)

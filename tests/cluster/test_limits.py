@@ -9,8 +9,8 @@ from pathlib import Path
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster import test_training
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_training import PROGRAMS, Job
+from tests.waiting import wait_until
 
 submit = test_training.submit  # the fixture
 
@@ -55,7 +55,7 @@ def test_before_its_time_limit_a_run_saves_is_requeued_and_goes_on_from_there(
     job.until(Kind.PROGRESSED, 0)
     job_id = sessions(job)[0]
     warn(job, job_id)
-    wait_until(lambda: job.events(Kind.RUN_ENDED), 30)
+    job.wait_until(lambda: job.events(Kind.RUN_ENDED), 30)
     assert job.events(Kind.RUN_ENDED)[0].data["code"] == 75
     saved = job.events(Kind.SAVE_ENDED)[0].data
     assert saved["complete"]
@@ -81,11 +81,11 @@ def test_a_chain_goes_on_in_its_next_link_and_a_finished_run_cancels_the_rest(
 ) -> None:
     job = submit("--replicas", "1", "--chain", "3", "--", *program(tmp_path, 60))
     job.until(Kind.PROGRESSED, 0)
-    wait_until((job.run / "chain.json").exists)
+    job.wait_until((job.run / "chain.json").exists)
     links = json.loads((job.run / "chain.json").read_text())["links"]
     assert len(links) == 3 and set(links) <= set(queue(devcluster))
     warn(job, links[0])
-    wait_until(lambda: len(sessions(job)) == 2, 60, "the next link")
+    job.wait_until(lambda: len(sessions(job)) == 2, 60, "the next link")
     (tmp_path / "go").touch()
     out = job.finish(0)
 
@@ -104,7 +104,7 @@ def test_a_stopped_run_takes_the_rest_of_its_chain_with_it(
 ) -> None:
     job = submit("--replicas", "1", "--chain", "2", "--", *program(tmp_path, 60))
     job.until(Kind.PROGRESSED, 0)
-    wait_until((job.run / "chain.json").exists)
+    job.wait_until((job.run / "chain.json").exists)
     job.slurm_ft("stop", str(job.run))
     job.finish(143)
     assert job.events(Kind.SAVE_ENDED)[0].data["complete"]
@@ -127,7 +127,7 @@ def test_without_a_spare_a_replica_waits_for_its_dead_host_and_the_run_goes_on_s
         assert parked.data["hosts"] == [dead]
         job.until(Kind.PROGRESS, 0, lambda e: e.t > parked.t)
         words = f"it waits for {dead}, and the others go on"
-        wait_until(lambda: words in job.slurm_ft("explain", str(job.run)), 10, "the state, a second old, says so")
+        job.wait_until(lambda: words in job.slurm_ft("explain", str(job.run)), 10, "the state, a second old, says so")
         job.slurm_ft("stop", str(job.run))
         job.finish(143)
     finally:

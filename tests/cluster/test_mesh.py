@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
 from tests.processes import parent
+from tests.waiting import wait_until
 
 CLIENT = Path(__file__).with_name("programs") / "mesh_client.py"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
+from tests.waiting import wait_until
 
 PROGRAM = Path(__file__).with_name("programs") / "monarch_program.py"
 

@@ -21,8 +21,8 @@ from slurm_ft.errors import UsageError
 from slurm_ft.paths import RunPaths
 from slurm_ft.testing import devcluster_processes
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_training import PROGRAMS, Job
+from tests.waiting import wait_until
 
 PATIENCE = "600,600,5"
 """Each replica's own time-out for a collective, in seconds: that of the survivors is longer than this test may take,
@@ -173,7 +173,7 @@ def test_a_host_that_is_cut_off_is_replaced_and_does_not_disturb_the_run_when_it
     victim = joined[2]["host"]
     assert ranks_on(cluster, victim)
     hold.touch()
-    wait_until((tmp_path / "held").exists, 30, "its peers wait for it in their collective")
+    job.wait_until((tmp_path / "held").exists, 30, "its peers wait for it in their collective")
     cluster.cut(victim)
     hold.unlink()
     lost = job.until(Kind.AGENT_LOST, 2)
@@ -242,6 +242,7 @@ def test_a_head_that_was_cut_off_is_followed_by_another_and_harms_nothing_when_i
     job.until(Kind.RUN_ENDED, None, lambda e: e.epoch == 2, 60)
 
 
+@pytest.mark.serial  # load from other tests would make healthy hosts stragglers
 @pytest.mark.parametrize("job", [(PATIENCE, "0.02", "--slow-after", "4", "--replace-slow")], indirect=True)
 def test_a_host_held_back_by_its_quota_is_replaced_and_one_with_a_slow_network_is_named(
     cluster: DevCluster, job: Job
@@ -264,6 +265,8 @@ def test_a_host_held_back_by_its_quota_is_replaced_and_one_with_a_slow_network_i
     assert {event.replica for event in job.events(Kind.HOST_SLOW)} == {first, second}, "no healthy host is named"
     for command in ("status", "explain", "report"):  # `status` reads a file that is written once a second
         named = partial(job.slurm_ft, command, str(job.run))
-        wait_until(lambda named=named: f"the network of {hosts[second]} takes" in named(), 10, f"{command} names it")
+        job.wait_until(
+            lambda named=named: f"the network of {hosts[second]} takes" in named(), 10, f"{command} names it"
+        )
     job.slurm_ft("stop", str(job.run))
     job.finish(143)

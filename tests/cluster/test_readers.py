@@ -25,7 +25,7 @@ from slurm_ft.slurm.client import (
 )
 from slurm_ft.slurm.formats import NoTime, expand
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
+from tests.waiting import wait_until
 
 Ask = Callable[[str], JobView | Unknown | Unreachable]
 UGLY = b"d\xe9j\xe0|vu a\nb " + uuid.uuid4().hex[:6].encode()

@@ -19,8 +19,8 @@ from slurm_ft.core.events import Kind
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_training import PROGRAMS, Job
+from tests.waiting import wait_until
 
 Submit = Callable[..., Job]
 STEPS = ("python", str(PROGRAMS / "steps.py"))
@@ -63,7 +63,7 @@ def test_a_run_whose_rank_is_killed_repairs_itself_and_all_commands_tell_of_it(s
     job.until(Kind.PROGRESSED, 1)
     job.kill_rank(1)
     job.until(Kind.PROGRESSED, 1, lambda event: event.data["attempt"] == 2)
-    wait_until(lambda: attempts(job) == [1, 2], what="status tells of the second attempt")
+    job.wait_until(lambda: attempts(job) == [1, 2], what="status tells of the second attempt")
     job.kill_agent(0)
     job.until(Kind.PROGRESSED, 0, lambda event: event.data["attempt"] == 2)
     end.touch()

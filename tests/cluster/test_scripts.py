@@ -12,10 +12,10 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster import test_training
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_limits import no_gap, program, sessions
 from tests.cluster.test_templates import Folder
 from tests.cluster.test_training import SLURM_FT, Job
+from tests.waiting import wait_until
 
 submit = test_training.submit  # the fixture
 
@@ -86,7 +86,7 @@ def test_whatever_signal_the_script_names_warns_the_run_and_ends_no_rank(
 ) -> None:
     job = start(submit, tmp_path, f"-N 1 --no-kill --requeue {header}", "exec slurm-ft run")
     subprocess.run(["scancel", *order, sessions(job)[0]], env=job.environ, check=True, timeout=30)
-    wait_until(lambda: job.events(Kind.RUN_ENDED), 30)
+    job.wait_until(lambda: job.events(Kind.RUN_ENDED), 30)
     (tmp_path / "go").touch()
     job.finish(0)
     assert [event.data["code"] for event in job.events(Kind.RUN_ENDED)] == [75, 0]
@@ -105,7 +105,7 @@ def test_where_slurms_warning_cannot_arrive_the_head_looks_at_the_clock(
     """A trap waits for slurm-ft, and a shell that goes on gets no signal. The limit is 3 minutes, the warning is due
     after a few seconds."""
     job = start(submit, tmp_path, f"-N 1 --requeue {header}", launch, "--time", "3", *options)
-    wait_until(lambda: job.events(Kind.RUN_ENDED), 60)
+    job.wait_until(lambda: job.events(Kind.RUN_ENDED), 60)
     assert job.events(Kind.RUN_ENDED)[0].data["code"] == 75 and job.events(Kind.SAVE_ENDED)[0].data["complete"]
     (tmp_path / "go").touch()
     job.finish(0)
@@ -141,7 +141,7 @@ def test_a_program_that_saves_by_the_jobs_signal_to_its_steps_gets_it_before_the
         f"exec slurm-ft run -- python {tmp_path}/program.py {tmp_path}/saved\n"
     )
     job: Job = submit("--save-within=100", "--time=3", "--", str(script))
-    wait_until(lambda: job.events(Kind.RUN_ENDED), 90)
+    job.wait_until(lambda: job.events(Kind.RUN_ENDED), 90)
     assert job.events(Kind.RUN_ENDED)[0].data["code"] == 75 and (tmp_path / "saved").exists()
     job.finish(0)
 

@@ -15,8 +15,8 @@ import pytest
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster import test_training
-from tests.cluster.conftest import wait_until
 from tests.cluster.test_training import PROGRAMS, Job, submit  # noqa: F401
+from tests.waiting import wait_until
 
 
 @pytest.fixture

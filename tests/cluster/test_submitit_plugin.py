@@ -16,7 +16,7 @@ import submitit
 
 from slurm_ft.core.events import Kind, read
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
+from tests.waiting import wait_until
 
 
 def train(folder: str, fail_first: bool) -> tuple[int, int, str]:

@@ -15,7 +15,7 @@ from slurm_ft.cli.setup import names, text
 from slurm_ft.core import events
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
+from tests.waiting import wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 SMALL = ("--replicas", "2", "--min-replicas", "1", "--time", "5", "--local-run-dir")

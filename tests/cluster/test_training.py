@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from slurm_ft.core import events
 from slurm_ft.core.commits import read_each
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.testing.devcluster import DevCluster
-from tests.cluster.conftest import wait_until
+from tests.waiting import T, wait_until
 
 PROGRAMS = Path(__file__).with_name("programs")
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
@@ -35,30 +36,33 @@ class Job:
             "OMP_NUM_THREADS": "1",
         }
         options = ("--local-run-dir", "--runs", str(folder / "runs"), "--run-dir", str(self.run), "--time", "10")
-        self.process = subprocess.Popen(
-            [SLURM_FT, "submit", *options, *arguments],
-            env=self.environ,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
+        handle, name = tempfile.mkstemp(prefix="submit-", suffix=".log", dir=folder)
+        self._output = Path(name)
+        with open(handle, "wb") as out:
+            argv = [SLURM_FT, "submit", *options, *arguments]
+            self.process = subprocess.Popen(argv, env=self.environ, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
 
     def events(self, kind: Kind, replica: int | None = None) -> list[Event]:
         found = (event for event in read_each(self.run / "events.jsonl") if event.kind is kind)
         return [event for event in found if replica is None or event.replica == replica]
 
+    def exited(self) -> bool:
+        return self.process.poll() is not None and "--no-wait" not in self.process.args
+
+    def wait_until(self, condition: Callable[[], T], seconds: float = 90.0, what: str = "") -> T:
+        """Wait for something that the run does. Fails as soon as the run has exited."""
+        return wait_until(condition, seconds, what, self.exited)
+
     def until(self, kind: Kind, replica: int, true: Callable[[Event], object] = bool, seconds: float = 90.0) -> Event:
         def found() -> list[Event]:
-            assert self.process.poll() is None or self.events(Kind.RUN_ENDED), self.output()
             return [event for event in self.events(kind, replica) if true(event)]
 
-        wait_until(found, seconds, f"{kind} of replica {replica}")
-        return found()[-1]
+        return self.wait_until(found, seconds, f"{kind} of replica {replica}")[-1]
 
     def output(self) -> str:
-        out, _ = self.process.communicate(timeout=120)
-        return out
+        """What `slurm-ft submit` printed, once it has exited."""
+        self.process.wait(240)
+        return self._output.read_text()
 
     def slurm_ft(self, *arguments: str) -> str:
         done = subprocess.run(
@@ -209,7 +213,7 @@ def test_a_dead_host_is_replaced_by_a_spare_in_the_same_job(devcluster: DevClust
     job = submit("--replicas", "2", "--spares", "1", "--", "python", str(PROGRAMS / "steps.py"), "900")
     job.until(Kind.PROGRESSED, 1)
     job.until(Kind.PROGRESSED, 0)
-    wait_until(lambda: list(job.run.glob("spares/*.log")), 30, "an agent stands by on the spare")
+    job.wait_until(lambda: list(job.run.glob("spares/*.log")), 30, "an agent stands by on the spare")
     dead = job.events(Kind.AGENT_JOINED, 1)[-1].data["host"]
     devcluster.kill_host(dead)
     try:
@@ -218,7 +222,7 @@ def test_a_dead_host_is_replaced_by_a_spare_in_the_same_job(devcluster: DevClust
         # Whoever looks after the run next knows the step, though it has not the usual name.
         (before,) = job.events(Kind.CONTROLLER_STARTED)
         os.kill(before.data["pid"], signal.SIGKILL)
-        wait_until(lambda: job.events(Kind.ADOPTED), 30, "another controller")
+        job.wait_until(lambda: job.events(Kind.ADOPTED), 30, "another controller")
         job.finish(0)
     finally:
         devcluster.revive_host(dead)

@@ -10,7 +10,7 @@ from urllib.error import HTTPError
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.images import IMAGE
 from slurm_ft.testing.kubecluster import KubeCluster
-from tests.cluster.conftest import wait_until
+from tests.waiting import wait_until
 
 PODS = "/api/v1/namespaces/default/pods"
 SERVE = "cd /runs && touch served && exec python -m http.server 8000"

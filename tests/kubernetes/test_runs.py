@@ -15,7 +15,7 @@ from slurm_ft.core.commits import read_each
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.testing.images import CHECKOUT, IMAGE
 from slurm_ft.testing.kubecluster import KubeCluster
-from tests.cluster.conftest import wait_until
+from tests.waiting import wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "user_steps.py"
@@ -48,8 +48,10 @@ class Job:
         return [event for event in found if replica is None or event.replica == replica]
 
     def until(self, kind: Kind, replica: int | None, true: Callable[[Event], object] = bool) -> Event:
-        wait_until(lambda: any(true(e) for e in self.events(kind, replica)), 60, f"{kind} of replica {replica}")
-        return next(event for event in self.events(kind, replica) if true(event))
+        def found() -> list[Event]:
+            return [event for event in self.events(kind, replica) if true(event)]
+
+        return wait_until(found, 120, f"{kind} of replica {replica}", lambda: bool(self.events(Kind.RUN_ENDED)))[0]
 
     def pods(self, *labels: str) -> list[dict[str, object]]:
         selector = ",".join((f"slurm-ft/run={self.name}", *labels))
@@ -64,7 +66,8 @@ class Job:
 
 
 @pytest.fixture
-def submit(kubernetes: KubeCluster) -> Iterator[Callable[..., Job]]:
+def submit(kubernetes: KubeCluster, tmp_path: Path) -> Iterator[Callable[..., Job]]:
+    """Submits runs. Those of a failed test are copied to `tmp_path` (tests/diagnostics.py)."""
     jobs: list[Job] = []
 
     def start(*options: str) -> Job:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -21,7 +20,7 @@ from slurm_ft.launch import local
 from slurm_ft.paths import RunPaths
 from slurm_ft.processes import die_with_parent
 from tests.processes import lives
-from tests.waiting import wait_until
+from tests.waiting import T, wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PYTHON = sys.executable
@@ -142,15 +141,22 @@ class Run:
         found = [event for event in read_each(self.paths.events) if event.kind is kind]
         return found if replica is None else [event for event in found if event.replica == replica]
 
+    def exited(self) -> bool:
+        """The head alone does not decide this: after a failover the run continues without it."""
+        return bool(self._heads) and self.head.poll() is not None and not self.ours()
+
+    def wait_until(self, condition: Callable[[], T], seconds: float = SECONDS, what: str = "") -> T:
+        """Wait for something that the run does. Fails as soon as the run has exited."""
+        return wait_until(condition, seconds, what, self.exited)
+
     def until(self, kind: Kind, replica: int | None = None, count: int = 1) -> Event:
         """The `count`-th event of this kind, as soon as there is one."""
 
         def there() -> list[Event]:
-            assert self.head.poll() is None or self.events(Kind.RUN_ENDED), self._words()
             found = self.events(kind, replica)
             return found if len(found) >= count else []
 
-        return wait_until(there, SECONDS, f"{count} {kind} of replica {replica}")[count - 1]
+        return self.wait_until(there, SECONDS, f"{count} {kind} of replica {replica}")[count - 1]
 
     def noted(self, *words: str) -> str:
         """A note with all these words, as soon as there is one; others may stand beside it."""
@@ -159,11 +165,7 @@ class Run:
             texts = (event.data["text"] for event in self.events(Kind.NOTE))
             return next((text for text in texts if all(word in text for word in words)), "")
 
-        return wait_until(there, SECONDS, f"a note with {words}")
-
-    def _words(self) -> str:
-        log = self.paths.controller_log
-        return f"{self.ended()} {log.read_text() if log.exists() else ''}"
+        return self.wait_until(there, SECONDS, f"a note with {words}")
 
     def attempts(self, replica: int) -> list[tuple[int, str]]:
         """The starts of a replica's ranks: number and rung."""
@@ -172,13 +174,13 @@ class Run:
 
     def trains(self, replica: int, attempt: int = 1, rank: int = 0) -> int:
         """The number of a rank's process, as soon as its replica trains."""
-        wait_until(
+        self.wait_until(
             lambda: [e for e in self.events(Kind.PROGRESSED, replica) if e.data["attempt"] == attempt],
             SECONDS,
             f"attempt {attempt} of replica {replica} trains",
         )
         file = self.folder / f"pid-{replica}-{attempt}-{rank}"
-        return int(wait_until(lambda: file.exists() and file.read_text(), SECONDS))
+        return int(self.wait_until(lambda: file.exists() and file.read_text(), SECONDS))
 
     def agent(self, replica: int) -> int:
         return int(self.until(Kind.AGENT_JOINED, replica).data["agent_pid"])
@@ -187,7 +189,8 @@ class Run:
         return int(self.until(Kind.CONTROLLER_STARTED).data["pid"])
 
     def lighthouse(self) -> int:
-        return wait_until(lambda: [pid for pid, words in self.ours() if "slurm_ft.controller.lighthouse" in words])[0]
+        module = "slurm_ft.controller.lighthouse"
+        return self.wait_until(lambda: [pid for pid, words in self.ours() if module in words])[0]
 
     def state(self) -> dict[str, Any]:
         value: dict[str, Any] = json.loads(self.paths.state.read_text())
@@ -222,13 +225,15 @@ class Run:
         for head in self._heads:
             if head.poll() is None:
                 head.kill()
-            head.communicate()
         for pid, _ in self.ours():
             try:
                 os.kill(pid, signal.SIGKILL)
             except ProcessLookupError:
                 continue
         self.all_gone()
+        for head in self._heads:
+            _, stderr = head.communicate(timeout=SECONDS)
+            print(f"slurm-ft exited with {head.returncode}; stderr:\n{stderr}")  # pytest shows this on failure
         return left
 
 
@@ -243,4 +248,3 @@ def a_run(folder: Path) -> Iterator[Run]:
         assert run.all_gone(5.0)
     finally:
         run.close()
-        shutil.rmtree(run.paths.root, ignore_errors=True)

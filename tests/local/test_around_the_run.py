@@ -53,7 +53,7 @@ class Script:
                 stdout=out, stderr=out, start_new_session=True,
                 preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # tests may run in the background
             )  # fmt: skip
-        wait_until(lambda: self.events(Kind.PROGRESSED), 60)
+        wait_until(lambda: self.events(Kind.PROGRESSED), 60, exited=lambda: self.process.poll() is not None)
 
     def say_left(self, text: str) -> None:
         (self.folder / "new").write_text(text)

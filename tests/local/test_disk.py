@@ -15,7 +15,6 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from tests.local.running import PYTHON, SECONDS, Run, a_run
 from tests.processes import stat
-from tests.waiting import wait_until
 
 TALKS = """
 import os, time
@@ -71,9 +70,9 @@ def test_on_a_full_disk_the_training_goes_on_is_repaired_and_its_events_come_lat
         before = len(run.paths.events.read_bytes())
         rank = _rank_of(run, agent)
         os.kill(rank, signal.SIGKILL)
-        wait_until(lambda: _rank_of(run, agent) not in (0, rank), 10.0, "the rank was started again on a full disk")
+        run.wait_until(lambda: _rank_of(run, agent) not in (0, rank), 10.0, "the rank was started again on a full disk")
         there = step_of(run, 0), step_of(run, 1)
-        wait_until(lambda: step_of(run, 0) > there[0] and step_of(run, 1) != there[1], 10.0, "both train")
+        run.wait_until(lambda: step_of(run, 0) > there[0] and step_of(run, 1) != there[1], 10.0, "both train")
         assert len(run.paths.events.read_bytes()) == before
         fill.unlink()
         run.noted("No space left on device")
@@ -152,11 +151,11 @@ def test_while_the_file_system_hangs_the_training_goes_on_and_what_fails_is_repa
             os.kill(_rank_of(run, agent), signal.SIGKILL)
             there = step_of(run, 0)
             # At 0.02 s a step, that is longer than an agent may be silent.
-            wait_until(lambda: step_of(run, 0) > there + 350, SECONDS, "the other replica trains on")
+            run.wait_until(lambda: step_of(run, 0) > there + 350, SECONDS, "the other replica trains on")
         finally:
             frozen.thaw()
         run.noted("does not answer")
-        wait_until(lambda: run.attempts(1) == [(1, ""), (2, "in place")], 10.0)
+        run.wait_until(lambda: run.attempts(1) == [(1, ""), (2, "in place")], 10.0)
         assert not run.events(Kind.AGENT_LOST)
         assert len(run.events(Kind.STEP_LAUNCHED)) == 2
         assert run.finished() == 0

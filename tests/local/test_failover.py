@@ -10,7 +10,6 @@ from slurm_ft import lease
 from slurm_ft.core.events import Kind, read
 from slurm_ft.core.spec import Policy
 from tests.local.running import Run
-from tests.waiting import wait_until
 
 QUICK = Policy(kill_grace=0.3, stop_grace=0.5, agent_timeout=5.0, head_timeout=8.0, orphan_timeout=60.0, backoff=0.1)
 SECONDS = 90.0
@@ -46,15 +45,15 @@ def test_a_run_whose_head_is_lost_goes_on_under_another_one_and_no_rank_notices(
     run.start_with(QUICK, replicas=2)
     ranks = [run.trains(0), run.trains(1)]
     lose_the_head(run)
-    wait_until(lambda: started(run, 2), SECONDS, "a second head has all agents")
+    run.wait_until(lambda: started(run, 2), SECONDS, "a second head has all agents")
     run.inject(1, "kill")  # the new one does all that the old one did
     run.trains(1, attempt=2)
     assert run.trains(0) == ranks[0] and os.path.exists(f"/proc/{ranks[0]}")
     lose_the_head(run)
-    wait_until(lambda: started(run, 3), SECONDS, "a third head has all agents")
+    run.wait_until(lambda: started(run, 3), SECONDS, "a third head has all agents")
     assert newest(run).epoch == 3
     run.finish()
-    wait_until(lambda: run.events(Kind.RUN_ENDED), SECONDS, "the run ends")
+    run.wait_until(lambda: run.events(Kind.RUN_ENDED), SECONDS, "the run ends")
     assert run.events(Kind.RUN_ENDED)[0].data["code"] == 0
     assert run.all_gone(SECONDS)
     assert newest(run).ended == 0
@@ -70,10 +69,12 @@ def test_a_head_that_was_only_stopped_finds_itself_deposed_harms_nothing_and_kno
     old = office(run)
     for pid in old:
         os.kill(pid, signal.SIGSTOP)
-    wait_until(lambda: started(run, 2), SECONDS, "a second head has all agents")
+    run.wait_until(lambda: started(run, 2), SECONDS, "a second head has all agents")
     for pid in old:
         os.kill(pid, signal.SIGCONT)
-    wait_until(lambda: [pid for pid in office(run) if pid in old] == [run.head.pid], SECONDS, "its children are gone")
+    run.wait_until(
+        lambda: [pid for pid in office(run) if pid in old] == [run.head.pid], SECONDS, "its children are gone"
+    )
     assert [run.trains(0), run.trains(1)] == ranks
     assert len(office(run)) == len(old) + 1
     run.finish()

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
-from slurm_ft.core.commits import read_each
-from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
-from tests.local.running import a_run
-from tests.waiting import wait_until
+from tests.local.running import Run, a_run
 
-SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PROGRAM = """
 import sys, time
 from pathlib import Path
@@ -52,28 +48,18 @@ def test_one_that_hangs_when_the_training_is_finished_does_not_hold_the_run_up_f
         assert run.events(Kind.STEP_ENDING, 1)[-1].data["why"] == "the training was finished by its peers"
 
 
-def test_a_stopped_rank_is_found_and_restarted_and_its_stacks_are_kept(tmp_path: Path) -> None:
-    program, run, end = tmp_path / "program.py", tmp_path / "run", tmp_path / "end"
+def test_a_stopped_rank_is_found_and_restarted_and_its_stacks_are_kept(run: Run) -> None:
+    program = run.folder / "program.py"
     program.write_text(PROGRAM)
-    argv = [SLURM_FT, "run", "--cluster", "local", "--replicas", "2", "--hang-after", "1", "--run-dir", str(run)]
-    head = subprocess.Popen([*argv, "--", sys.executable, str(program), str(end)], stdin=subprocess.DEVNULL)
-
-    def found(kind: Kind, replica: int) -> list[Event]:
-        return [e for e in read_each(run / "events.jsonl") if e.kind is kind and e.replica == replica]
-
-    try:
-        wait_until(lambda: found(Kind.PROGRESSED, 1), 60)
-        subprocess.run([SLURM_FT, "inject", str(run), "--replica", "1", "--kind", "stop"], check=True, timeout=30)
-        wait_until(lambda: found(Kind.RANKS_STARTED, 1)[1:], 60, "replica 1 is restarted")
-        wait_until(lambda: found(Kind.PROGRESSED, 1)[1:], 60, "replica 1 trains again")
-        end.touch()
-        assert head.wait(60) == 0
-    finally:
-        head.terminate()
-        head.wait(30)
-    (failure,) = found(Kind.RANK_FAILED, 1)
+    run.start("--replicas=2", "--hang-after=1", command=(sys.executable, str(program), str(run.folder / "finish")))
+    run.until(Kind.PROGRESSED, 1)
+    run.inject(1, "stop")
+    run.until(Kind.RANKS_STARTED, 1, count=2)
+    run.until(Kind.PROGRESSED, 1, count=2)
+    assert run.finished() == 0
+    (failure,) = run.events(Kind.RANK_FAILED, 1)
     assert failure.data["hung"] is True
     assert failure.data["what"].startswith("it stood still for")
     assert failure.data["what"].endswith(f"at step {failure.data['train_step']}")  # another step is another failure
-    assert 'program.py", line' in (run / "replicas" / "1" / "attempt_1" / "0.log").read_text()
-    assert not found(Kind.RANK_FAILED, 0)
+    assert 'program.py", line' in run.log(1, 1)
+    assert not run.events(Kind.RANK_FAILED, 0)

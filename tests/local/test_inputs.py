@@ -13,7 +13,6 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from tests.local.running import CRASHES, PYTHON, SECONDS, Run
-from tests.waiting import wait_until
 
 SHOW = "import os, sys; print(sys.argv[1:]); print(os.environ['NOTE'])"
 
@@ -224,12 +223,12 @@ def test_a_run_goes_on_in_its_folder_whatever_was_damaged_there_and_overwrites_n
 def test_a_damaged_state_json_is_replaced_and_readers_do_without_it(run: Run, damage: bytes) -> None:
     run.start()
     run.trains(0)
-    wait_until(run.paths.state.exists)
+    run.wait_until(run.paths.state.exists)
     run.paths.state.write_bytes(damage)
     out = run.call("status", str(run.paths.root), "--json")
     assert out.returncode == 0, out.stderr
     assert json.loads(out.stdout)
-    wait_until(lambda: run.paths.state.read_bytes() != damage)
+    run.wait_until(lambda: run.paths.state.read_bytes() != damage)
     assert run.state()["replicas"][0]["state"] == "TRAINING"
     assert run.finished() == 0
 
@@ -245,7 +244,7 @@ def test_requests_that_are_nonsense_are_noted_and_taken_away(run: Run) -> None:
         """A disk that was slow for a while is noted too."""
         return sum("waited in memory" not in event.data["text"] for event in run.events(Kind.NOTE))
 
-    wait_until(lambda: complaints() == len(requests))
+    run.wait_until(lambda: complaints() == len(requests))
     assert list(run.paths.control.iterdir()) == []
     (run.paths.control / "e.json").write_text('{"id":"x","replica":9,"kind":"kill"}')
     assert run.until(Kind.INJECTED).data["error"] == "there is no replica 9"

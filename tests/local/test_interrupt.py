@@ -60,7 +60,7 @@ def can_be_interrupted() -> None:
 def test_in_a_script_an_interrupt_leaves_the_run_to_itself(argv: list[str], tmp_path: Path) -> None:
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
     submit = subprocess.Popen(argv, preexec_fn=can_be_interrupted, **pipes)
-    wait_until(lambda: trains(tmp_path), 60)
+    wait_until(lambda: trains(tmp_path), 60, exited=lambda: submit.poll() is not None)
     submit.send_signal(signal.SIGINT)
     _, words = submit.communicate(timeout=20)
     assert submit.returncode == 130

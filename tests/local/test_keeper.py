@@ -115,7 +115,7 @@ def test_a_keeper_that_dies_is_started_again_and_the_ranks_do_not_notice(run: Ru
     rank = run.trains(0)
     (keeper,) = keepers(run)
     os.kill(keeper, signal.SIGKILL)
-    wait_until(lambda: len(run.events(Kind.KEEPER)) == 3)
+    run.wait_until(lambda: len(run.events(Kind.KEEPER)) == 3)
     ended = run.events(Kind.KEEPER)[1].data
     assert (ended["what"], ended["why"]) == ("ended", "the keeper was killed by SIGKILL")
     (host,) = local.hosts(1)

@@ -12,7 +12,6 @@ from slurm_ft.agent.leftovers import AttemptMarks, Leftover, SharedMemory
 from slurm_ft.core.events import Kind
 from tests.local.running import PYTHON, Run
 from tests.processes import lives
-from tests.waiting import wait_until
 
 LEAVES = """
 import mmap, os, sys, time
@@ -51,8 +50,8 @@ def test_a_grandchild_that_left_its_session_and_its_files_are_gone_before_the_ne
     run.program.write_text(LEAVES)
     run.start("--ranks-per-node=2", command=(PYTHON, str(run.program)))
     run.until(Kind.PROGRESSED, 0)
-    detached = [int(wait_until(lambda n=n: _text(run.folder / f"detached-1-{n}"))) for n in (0, 1)]
-    dead, living = (Path(wait_until(lambda n=n: _text(run.folder / f"shm-1-{n}"))) for n in (0, 1))
+    detached = [int(run.wait_until(lambda n=n: _text(run.folder / f"detached-1-{n}"))) for n in (0, 1)]
+    dead, living = (Path(run.wait_until(lambda n=n: _text(run.folder / f"shm-1-{n}"))) for n in (0, 1))
     assert all(os.getsid(pid) != os.getsid(run.agent(0)) for pid in detached) and living.exists()
     run.inject(0, "kill")
     run.until(Kind.RANKS_STARTED, 0, 2)
@@ -60,7 +59,7 @@ def test_a_grandchild_that_left_its_session_and_its_files_are_gone_before_the_ne
     assert not living.exists()  # of the rank that was still there to be looked at
     cleared = run.events(Kind.AGENT_CLEARED)[0]
     assert "ended 2 processes that its ranks had left behind" in cleared.data["leftovers"]
-    second = int(wait_until(lambda: _text(run.folder / "detached-2-0")))
+    second = int(run.wait_until(lambda: _text(run.folder / "detached-2-0")))
     assert lives(second)
     assert run.finished() == 0
     assert not lives(second)

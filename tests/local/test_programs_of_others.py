@@ -16,7 +16,6 @@ from slurm_ft.agent.network import free_port
 from slurm_ft.controller.lighthouse import extension_path
 from slurm_ft.core.events import Kind
 from tests.local.running import Run
-from tests.waiting import wait_until
 
 needs_torchft = pytest.mark.skipif(extension_path() is None, reason="torchft is not installed here")
 needs_torchtitan = pytest.mark.skipif(importlib.util.find_spec("torchtitan") is None, reason="needs slurm-ft[train]")
@@ -253,7 +252,7 @@ def test_torchtitans_own_experiment_ends_with_one_model_after_a_kill(run: Run, w
 def test_a_program_that_reports_nothing_and_goes_on_from_its_checkpoint_is_repaired_in_the_report(run: Run) -> None:
     begin(run, RESUMES)
     run.until(Kind.PROGRESSED, 0)
-    wait_until((run.folder / "state.pt").exists)
+    run.wait_until((run.folder / "state.pt").exists)
     run.inject(0, "kill")
     assert run.until(Kind.PROGRESSED, 0, count=2).data["source"] == "disk"
     assert run.finished() == 0

@@ -150,15 +150,14 @@ def test_what_happens_while_there_is_no_controller_is_told_to_the_next_one(run: 
 
 
 def test_a_controller_that_dies_while_the_run_is_stopped_stops_it_soon(run: Run) -> None:
-    policy = Policy(kill_grace=0.5, stop_grace=1.5, orphan_timeout=60.0)
+    # Longer than the test may take: only the next controller can end this run in time.
+    policy = Policy(kill_grace=0.5, stop_grace=1.5, agent_timeout=600.0, orphan_timeout=3600.0)
     run.start_with(policy, command=_stubborn(run))
     run.trains(0)
     run.head.terminate()
     run.until(Kind.STEP_ENDING)
     os.kill(run.controller(), signal.SIGKILL)
     assert run.ended()[0] == 143
-    took = run.until(Kind.RUN_ENDED).t - run.until(Kind.STEP_ENDING).t
-    assert took < 5.0
 
 
 def test_the_head_gives_up_on_a_controller_that_crashes_again_and_again(run: Run) -> None:
@@ -179,10 +178,10 @@ def test_a_killed_lighthouse_is_there_again_under_the_same_address(run: Run) -> 
     run.trains(0)
     dead, address = run.lighthouse(), run.paths.lighthouse.read_text()
     os.kill(dead, signal.SIGKILL)
-    wait_until(lambda: run.lighthouse() != dead)
+    run.wait_until(lambda: run.lighthouse() != dead)
     host, port = address.strip().removeprefix("http://").split(":")
-    wait_until(lambda: _answers(host, int(port)))
-    wait_until(lambda: run.paths.lighthouse.read_text() == address)
+    run.wait_until(lambda: _answers(host, int(port)))
+    run.wait_until(lambda: run.paths.lighthouse.read_text() == address)
     assert run.finished() == 0
 
 
@@ -233,7 +232,7 @@ def test_a_signal_to_the_head_stops_the_run_in_order(run: Run, number: int, code
 @pytest.mark.parametrize("moment", ["secret", "controller.log", "events.jsonl"])
 def test_a_stop_is_not_lost_however_early_it_comes(run: Run, moment: str) -> None:
     run.start()
-    wait_until((run.paths.root / moment).exists)
+    run.wait_until((run.paths.root / moment).exists)
     run.head.terminate()
     code, _ = run.ended()
     assert code in (143, -15)

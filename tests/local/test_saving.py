@@ -10,7 +10,6 @@ from pathlib import Path
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from tests.local.running import PYTHON, Run
-from tests.waiting import wait_until
 
 SAVES = """
 import os, sys, time
@@ -72,12 +71,12 @@ def test_a_save_is_asked_for_written_marked_and_resumed_from(run: Run) -> None:
     assert ended.data["complete"] and ended.data["why"] == "written by replicas 0, 1"
     assert len(run.events(Kind.SAVED)) == 2
     assert len(run.events(Kind.RANKS_STARTED)) == 2  # nobody was disturbed
-    wait_until(run.paths.saved.exists)
+    run.wait_until(run.paths.saved.exists)
     saved = json.loads(run.paths.saved.read_text())["saves"]
     assert [item["step"] for item in saved] == [ended.data["step"]]
     run.inject(1, "kill")
     run.until(Kind.PROGRESSED, 1, 2)
-    wait_until(lambda: f"starts at {ended.data['parts']['1'][0]}" in run.log(1, 2))  # what it saved itself
+    run.wait_until(lambda: f"starts at {ended.data['parts']['1'][0]}" in run.log(1, 2))  # what it saved itself
     assert run.finished() == 0
 
 
@@ -111,8 +110,8 @@ def test_before_the_time_limit_a_rank_gets_the_save_signal_and_its_workers_get_n
     """RW-25, RW-57: the rank saves and leaves by itself; nothing was sent to its data loader's worker."""
     run.start("--save-signal=usr1", command=program(run, KNOWS_NOTHING))
     run.until(Kind.RANKS_STARTED, 0)
-    wait_until((run.folder / "worker-is-there").exists)
-    wait_until(lambda: _has_handler(run))
+    run.wait_until((run.folder / "worker-is-there").exists)
+    run.wait_until(lambda: _has_handler(run))
     run.head.send_signal(signal.SIGUSR2)
     assert run.ended()[0] == 75
     assert (run.folder / "saved").exists()
@@ -165,7 +164,7 @@ def test_ranks_of_one_replica_on_a_real_store_save_the_same_step(run: Run) -> No
         'while not (folder / "finish").exists():', "while True:"
     )
     run.start_with(Policy(hang_after=0.0, stop_grace=0.5), ranks=2, command=program(run, text, "0"))
-    wait_until(lambda: run.events(Kind.PROGRESSED, 0), 60)
+    run.wait_until(lambda: run.events(Kind.PROGRESSED, 0), 60)
     out = run.call("save", str(run.paths.root))
     assert out.returncode == 0, out.stderr
     answers = run.events(Kind.SAVED, 0)

@@ -64,10 +64,10 @@ def test_the_screen_shows_the_restart_of_a_rank(run: Run) -> None:
     run.start("--replicas=2")
     run.trains(1)
     with terminal(run, SLURM_FT, "top", str(run.paths.root)) as screen:
-        wait_until(lambda: screen.shows("0 restarts"), 60, "the run is on the screen")
+        run.wait_until(lambda: screen.shows("0 restarts"), 60, "the run is on the screen")
         run.inject(1, "kill")
-        wait_until(lambda: screen.shows("1 restart "), 60, "the restart is")
-        wait_until(
+        run.wait_until(lambda: screen.shows("1 restart "), 60, "the restart is")
+        run.wait_until(
             lambda: screen.shows("1-0 SIGKILL on local1 (injected): in place, trains after"), 60, "the repair is"
         )
         assert COLOUR.search(screen.written) is None, "NO_COLOR is heeded"

@@ -12,7 +12,6 @@ from typing import Any
 
 from slurm_ft.train.mended import newest_step
 from tests.local.running import Run
-from tests.waiting import wait_until
 
 WANDB = str(Path(sys.executable).with_name("wandb"))
 OFFLINE = {
@@ -81,9 +80,9 @@ def test_a_killed_rank_goes_on_in_the_same_run_of_wandb_and_tensorboard(run: Run
     run.program.write_text(TRACKS)
     run.environment |= OFFLINE
     run.start("--no-zygote")  # it would import more of torch than this program does
-    pid = wait_until(lambda: (run.folder / "pid").exists() and (run.folder / "pid").read_text(), 120)
+    pid = run.wait_until(lambda: (run.folder / "pid").exists() and (run.folder / "pid").read_text(), 120)
     # W&B writes a step when the next one comes.
-    wait_until(lambda: newest_step(wandb_files(run.folder)[0]) == KILLED - 1, 60, "W&B has written what it writes")
+    run.wait_until(lambda: newest_step(wandb_files(run.folder)[0]) == KILLED - 1, 60, "W&B has written what it writes")
     os.kill(int(pid), signal.SIGKILL)
     assert run.ended()[0] == 0
 

@@ -10,7 +10,6 @@ import pytest
 
 from slurm_ft.core.events import Event, Kind
 from tests.local.running import PYTHON, Run
-from tests.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(importlib.util.find_spec("torchft") is None, reason="needs slurm-ft[train]")
 PROGRAM = Path(__file__).with_name("programs") / "weights_of.py"
@@ -41,9 +40,9 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
     run.environment["OMP_NUM_THREADS"] = "1"
     train(run, name, 1_000_000)
     for replica in range(2):
-        wait_until(lambda replica=replica: run.events(Kind.PROGRESSED, replica), SECONDS, "it trains")
+        run.wait_until(lambda replica=replica: run.events(Kind.PROGRESSED, replica), SECONDS, "it trains")
     run.inject(1, "kill", rank=1)
-    wait_until(lambda: len(healed(run, 1, attempt=2)) == 2, SECONDS, "both ranks have their peers' state")
+    run.wait_until(lambda: len(healed(run, 1, attempt=2)) == 2, SECONDS, "both ranks have their peers' state")
     run.head.send_signal(signal.SIGUSR2)  # as Slurm does before the time limit
     assert ended(run)[0] == 75
     saved = run.events(Kind.SAVE_ENDED)[-1].data

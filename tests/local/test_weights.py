@@ -9,7 +9,6 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from tests.local.running import SECONDS, Run
-from tests.waiting import wait_until
 
 SICK = str(Path(__file__).parent / "programs" / "sick.py")
 
@@ -21,7 +20,7 @@ def train(run: Run, *arguments: str, options: tuple[str, ...] = ("--replicas=2",
 
 def sicken(run: Run) -> None:
     """Let the sick rank change its weights, once all were seen to be equal."""
-    wait_until(lambda: run.state()["weights_equal_at"], SECONDS, "the weights are compared")
+    run.wait_until(lambda: run.state()["weights_equal_at"], SECONDS, "the weights are compared")
     (run.folder / "sicken").touch()
 
 
@@ -58,12 +57,15 @@ def healed_at(run: Run, replica: int, attempt: int) -> int:
 
 def test_a_replica_that_was_killed_and_heals_is_no_alarm(run: Run) -> None:
     train(run)
-    wait_until(lambda: run.state()["weights_equal_at"], SECONDS, "both train")  # else its peer may have nothing for it
+    # Before that, its peer may have no state for it.
+    run.wait_until(lambda: run.state()["weights_equal_at"], SECONDS, "both train")
     run.inject(1, "kill")
-    source_step = wait_until(lambda: healed_at(run, 1, 2), SECONDS, "replica 1 has a peer's state")
+    source_step = run.wait_until(lambda: healed_at(run, 1, 2), SECONDS, "replica 1 has a peer's state")
     donors = {event.data.get("donor") for event in run.events(Kind.PHASE, 1) if event.data["phase"] == "healed"}
     assert donors == {run.events(Kind.MEMBER, 0)[-1].data["id"]}
-    wait_until(lambda: (run.state()["weights_equal_at"] or 0) > source_step, SECONDS, "they are compared after that")
+    run.wait_until(
+        lambda: (run.state()["weights_equal_at"] or 0) > source_step, SECONDS, "they are compared after that"
+    )
     run.finish()
     assert code(run) == 0
     assert run.events(Kind.WEIGHTS) == []

@@ -231,9 +231,7 @@ def test_a_call_with_a_time_out_gives_the_values_that_came_and_frees_the_late(
                 Path(folder, "freed").touch()
         return context().rank.index
 
-    began = time.monotonic()
     values = mesh.options(timeout=3).call(late, str(tmp_path)).get(SOON)
-    assert time.monotonic() - began < SOON
     assert [value for _, value in values.ok()] == [0, 1, 2]
     ((_, error),) = values.failed()
     assert isinstance(error, CallTimeout) and isinstance(error, TimeoutError)

@@ -250,6 +250,7 @@ def test_a_stranger_that_connects_and_says_nothing_holds_up_nobody(host: Library
             one.wait()
 
 
+@pytest.mark.serial  # /dev/shm is shared with all other tests
 def test_nothing_is_left_in_shared_memory(host: Library) -> None:
     before = set(os.listdir("/dev/shm"))
     one, two = pair(host)

@@ -18,7 +18,6 @@ from slurm_ft.controller import lighthouse
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse
 from tests.local.running import PYTHON, Run, a_run
-from tests.waiting import wait_until
 
 PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "user_localsgd.py"
 REPLICAS = 3
@@ -36,7 +35,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
 
 def lighthouse_pid(run: Run) -> int:
     """The Lighthouse's process, once it has given its address out."""
-    wait_until(lambda: run.paths.lighthouse.read_text(), SECONDS, "the Lighthouse's address")
+    run.wait_until(lambda: run.paths.lighthouse.read_text(), SECONDS, "the Lighthouse's address")
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
@@ -58,12 +57,12 @@ def newest_quorum(run: Run, replica: int) -> int:
 
 def test_ten_restarts_of_the_lighthouse_cost_no_replica_and_no_quorum_id_comes_twice(run: Run) -> None:
     run.start("--replicas", str(REPLICAS), command=(PYTHON, str(PROGRAM), "100000"))
-    wait_until(lambda: all(newest_quorum(run, r) for r in range(REPLICAS)), SECONDS, "all train")
+    run.wait_until(lambda: all(newest_quorum(run, r) for r in range(REPLICAS)), SECONDS, "all train")
     address = run.paths.lighthouse.read_text()
     for number in range(RESTARTS):
         before = max(newest_quorum(run, replica) for replica in range(REPLICAS))
         os.kill(lighthouse_pid(run), signal.SIGKILL)
-        wait_until(
+        run.wait_until(
             lambda before=before: all(newest_quorum(run, r) > before for r in range(REPLICAS)),
             SECONDS, f"all commit in a new quorum after restart {number + 1}",
         )  # fmt: skip
@@ -82,7 +81,7 @@ def test_ten_restarts_of_the_lighthouse_cost_no_replica_and_no_quorum_id_comes_t
     # RW-40: a replica that is back at once takes up its name, so its former self does not hold it up until the
     # join time-out, as one of another name would that counts as alive.
     run.inject(2, "kill")
-    wait_until(lambda: any(e.data["attempt"] == 2 for e in commits(run, 2)), SECONDS, "replica 2 is back")
+    run.wait_until(lambda: any(e.data["attempt"] == 2 for e in commits(run, 2)), SECONDS, "replica 2 is back")
     first, second = run.events(Kind.MEMBER, 2)
     assert first.data["id"] == second.data["id"]
     assert first.data["id"].split(":")[0] == "user_2"
@@ -136,7 +135,7 @@ def test_a_lighthouse_comes_back_on_its_port_or_on_another_where_that_is_taken(t
             try:
                 assert process.stdout is not None
                 assert "counts its quorums on from 107; 7 had been seen" in process.stdout.readline()
-                wait_until(lambda: address.read_text(), SECONDS)
+                run.wait_until(lambda: address.read_text(), SECONDS)
                 assert (address.read_text() == f"http://127.0.0.1:{port}\n") == (not taken)
             finally:
                 process.terminate()

@@ -1,0 +1,54 @@
+"""A pytest plugin that adds the last events and log lines of a failed test's runs to its report."""
+
+import contextlib
+import os
+import shutil
+from collections.abc import Generator
+from pathlib import Path
+
+import pytest
+
+from slurm_ft.testing.folder_cluster import FolderCluster
+
+EVENT_LINES, LOG_LINES, LOG_FILES = 25, 15, 10
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    fixtures = getattr(item, "funcargs", None) or {}
+    if report.failed and (folder := fixtures.get("tmp_path")):
+        for cluster in fixtures.values():
+            if isinstance(cluster, FolderCluster):
+                keep_cluster_files(cluster, folder / "cluster")
+        report.sections.append(("Files of this test", describe(folder)))
+    return report
+
+
+def keep_cluster_files(cluster: FolderCluster, target: Path) -> None:
+    """Copy daemon logs and the runs of Kubernetes, which are deleted with their cluster."""
+    for name in ("log", "runs"):
+        with contextlib.suppress(OSError):
+            shutil.copytree(cluster.folder / name, target / name, symlinks=True, dirs_exist_ok=True)
+
+
+def describe(folder: Path) -> str:
+    """The tails of the event logs and of the most recently written other logs below `folder`."""
+    events, logs = [], []
+    for parent, _, names in os.walk(folder):
+        for path in (Path(parent, name) for name in names):
+            with contextlib.suppress(OSError):  # The run may still be moving files.
+                if not path.is_file() or not path.stat().st_size or path.parent == folder / "cluster" / "log":
+                    continue
+                if path.name == "events.jsonl":
+                    events.append(tail(path, EVENT_LINES))
+                elif path.suffix in (".log", ".out", ".err") or path.name == "out":
+                    logs.append((path.stat().st_mtime, tail(path, LOG_LINES)))
+    return "\n\n".join([f"kept in {folder}", *(text for _, text in sorted(logs)[-LOG_FILES:]), *events])
+
+
+def tail(path: Path, count: int) -> str:
+    with path.open("rb") as file:
+        file.seek(max(0, path.stat().st_size - 65536))
+        lines = file.read().decode(errors="replace").splitlines()[-count:]
+    return "\n".join([f"==> {path} <==", *(line[:400] for line in lines)])

@@ -1,0 +1,31 @@
+"""What a failed test leaves for whoever investigates it."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+FAILING_TEST = """
+from tests.local.conftest import run
+from tests.local.running import CRASHES
+
+def test_crash(run):
+    run.program.write_text(CRASHES)
+    run.start("--restarts-in-place=0", "--restarts-by-step=0")
+    run.trains(0)
+"""
+
+
+def test_a_wait_fails_when_the_run_exits_and_the_report_has_the_evidence(tmp_path: Path) -> None:
+    (tmp_path / "test_failing.py").write_text(FAILING_TEST)
+    argv = [sys.executable, "-m", "pytest", "-p", "tests.diagnostics", f"--basetemp={tmp_path}/kept"]
+    argv += ["--config-file=/dev/null", f"--rootdir={tmp_path}", f"--confcutdir={tmp_path}"]
+    result = subprocess.run([*argv, tmp_path / "test_failing.py"], cwd=ROOT, capture_output=True, text=True)
+
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert "the run exited while waiting for: attempt 1 of replica 0 trains" in result.stdout
+    (events,) = tmp_path.glob("kept/test_crash0/*/events.jsonl")
+    assert events.read_text().splitlines()[-1][:100] in result.stdout
+    assert 'raise ValueError(f"no such data: {name}")' in result.stdout
+    assert "no such data: corpus" in result.stdout.partition("; stderr:")[2]

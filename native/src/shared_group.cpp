@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <cerrno>
 #include <climits>
+#include <cstdio>
+#include <cstring>
 #include <ctime>
 #include <type_traits>
 
@@ -18,6 +20,10 @@
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/un.h>
+
+#ifndef SYS_pidfd_open  // headers older than Linux 5.3
+#define SYS_pidfd_open 434
+#endif
 
 namespace sft {
 
@@ -39,6 +45,20 @@ struct Hello {
     int32_t rank;
     int32_t ranks;
 };
+
+// For kernels without pidfd. A zombie has exited, unless other threads of it still run.
+bool has_exited(int pid) {
+    char text[1024];
+    snprintf(text, sizeof text, "/proc/%d/stat", pid);
+    Fd file(open(text, O_RDONLY | O_CLOEXEC));
+    ssize_t size = file.get() < 0 ? -1 : read(file.get(), text, sizeof text - 1);
+    if (size <= 0) return kill(pid, 0) != 0 && errno == ESRCH;
+    text[size] = '\0';
+    const char* field = strrchr(text, ')');
+    if (field == nullptr || strncmp(field, ") Z", 3) != 0) return false;
+    for (int number = 2; number < 20 && field != nullptr; ++number) field = strchr(field + 1, ' ');
+    return field != nullptr && strncmp(field, " 1 ", 3) == 0;  // field 20 is the number of threads
+}
 
 void futex_wake_all(std::atomic<uint32_t>* word) { syscall(SYS_futex, word, FUTEX_WAKE, INT_MAX, nullptr, nullptr, 0); }
 
@@ -399,7 +419,7 @@ bool SharedGroup::dead(int rank) {
     Fd& fd = pidfds_[static_cast<size_t>(rank)];
     if (fd.get() < 0) {
         fd = Fd(static_cast<int>(syscall(SYS_pidfd_open, pid, 0)));
-        if (fd.get() < 0) return errno == ESRCH;
+        if (fd.get() < 0) return errno == ESRCH || has_exited(pid);
         fcntl(fd.get(), F_SETFD, FD_CLOEXEC);
     }
     pollfd ended{fd.get(), POLLIN, 0};

@@ -30,6 +30,7 @@ from slurm_ft.gpus import all_gpus
 from slurm_ft.paths import RunPaths
 from slurm_ft.processes import die_with_parent
 from slurm_ft.slurm import formats
+from slurm_ft.syscalls import ProcessHandle
 
 ENTRY = str(Path(__file__).with_name("container_entry.py"))
 KEPT = 4000
@@ -62,7 +63,7 @@ class Entrance:
         self._leaves_cgroup = inside.leaves_cgroup
         self.pid = 0
         """The first process, by its number here."""
-        self._first = self._runtime = -1  # pidfds
+        self._first: ProcessHandle | None = None
         self._printed = ""
         self._process: subprocess.Popen[bytes] | None = None
         self._loop = asyncio.get_running_loop()
@@ -91,7 +92,7 @@ class Entrance:
         assert self._process.stdout is not None
         self._words = self._process.stdout.fileno()
         os.set_blocking(self._words, False)
-        self._runtime = os.pidfd_open(self._process.pid)
+        self._runtime = ProcessHandle(self._process.pid)
         self._loop.add_reader(self._words, self._read)
         self._loop.add_reader(self._runtime, self._ended)
         self._loop.add_reader(self._door, self._accept)
@@ -111,7 +112,7 @@ class Entrance:
 
     def _ended(self) -> None:
         self._loop.remove_reader(self._runtime)
-        if self._first < 0:
+        if self._first is None:
             self._read()
             assert self._process is not None
             self._over(sentence(self._printed, self._process.wait()))
@@ -125,7 +126,7 @@ class Entrance:
             self._over(f"the container runs as user {user}, and this is user {os.getuid()}")
             return
         with contextlib.suppress(ProcessLookupError):
-            self._first = os.pidfd_open(self.pid)
+            self._first = ProcessHandle(self.pid)
         self._close_door()
         self._loop.add_reader(connection, self._greet, connection)
 
@@ -165,9 +166,8 @@ class Entrance:
 
     def kill(self) -> None:
         """End the container: its first process, with which it ends, and whoever stands for it here."""
-        if self._first >= 0:
-            with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._first, signal.SIGKILL)
+        if self._first is not None:
+            self._first.send_signal(signal.SIGKILL)
         if self._process is not None:
             self._process.kill()
 
@@ -177,14 +177,15 @@ class Entrance:
             self._close_door()
         if self._process is None:
             return
-        for descriptor in (self._words, self._runtime):
-            self._loop.remove_reader(descriptor)
+        self._loop.remove_reader(self._words)
+        self._loop.remove_reader(self._runtime)
         self._process.wait()
         assert self._process.stdout is not None
         self._process.stdout.close()
-        for descriptor in {self._runtime, self._first} - {-1}:
-            os.close(descriptor)
-        self._process, self._first = None, -1
+        self._runtime.close()
+        if self._first is not None:
+            self._first.close()
+        self._process = self._first = None
 
 
 LOOK_WITHIN = 20.0

@@ -1,7 +1,7 @@
 """What an attempt leaves behind on its host: processes, and files in /dev/shm.
 
 A process belongs to an attempt when its environment says so (SLURM_FT_RUN, SLURM_FT_HOST, SLURM_FT_ATTEMPT): a child
-inherits that, also one that has left its rank's session and group. It is ended through a pidfd after a second look, so
+inherits that, also one that has left its rank's session and group. It is ended through a handle after a second look, so
 that no number that has changed hands is hit. A file is removed when it was seen mapped by a rank of ours, is the same
 file still, and no process of ours maps it any more.
 """
@@ -20,6 +20,7 @@ from pathlib import Path
 
 from slurm_ft import env, gpus
 from slurm_ft.io_thread import IOThread
+from slurm_ft.syscalls import ProcessHandle
 
 SHM = "/dev/shm/"
 POLL = 0.02
@@ -99,13 +100,9 @@ def end(processes: Iterable[Leftover], within: float, proc: Path = Path("/proc")
     """Kill these and wait until they are gone, so long at most; gives those that are not."""
     left = list(processes)
     for process in left:
-        with contextlib.suppress(OSError):
-            pidfd = os.pidfd_open(process.pid)
-            try:
-                if _process(process.pid, proc) == process:
-                    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
-            finally:
-                os.close(pidfd)
+        with contextlib.suppress(OSError), ProcessHandle(process.pid) as handle:
+            if _process(process.pid, proc) == process:
+                handle.send_signal(signal.SIGKILL)
     until = time.monotonic() + within
     while left := [process for process in left if _process(process.pid, proc) == process]:
         if time.monotonic() > until:

@@ -35,6 +35,7 @@ from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.processes import die_with_parent, open_log, signal_name
 from slurm_ft.slurm import formats
 from slurm_ft.staging import Copy
+from slurm_ft.syscalls import ProcessHandle
 
 
 @dataclass(frozen=True)
@@ -180,23 +181,23 @@ class _Rank:
         self.plan = plan
         self.process = process
         self.pid = 0
-        self.pidfd = -1
+        self.handle: ProcessHandle | None = None
         if process is not None:
             self.born(process.pid)
 
     def born(self, pid: int) -> None:
         self.pid = pid
         with contextlib.suppress(ProcessLookupError):  # it has ended already; its end is on the way
-            self.pidfd = os.pidfd_open(pid) if pid else -1
+            self.handle = ProcessHandle(pid) if pid else None
 
     def signal(self, number: int) -> bool:
         """False when there is no process: it is not forked yet, or it has just ended."""
-        if self.pidfd < 0:
-            return False
-        with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self.pidfd, number)
-            return True
-        return False
+        return self.handle is not None and self.handle.send_signal(number)
+
+    def fileno(self) -> int:
+        """Readable once the process has exited."""
+        assert self.handle is not None
+        return self.handle.fileno()
 
 
 NOT_STARTED = 127
@@ -277,7 +278,7 @@ class Ranks:
                 preexec_fn=die_with_parent(os.getpid(), cpus=plan.cpus, unheard=formats.to_steps(os.environ)),
             )
         rank = self._add(_Rank(plan, process))
-        asyncio.get_running_loop().add_reader(rank.pidfd, self._ended, rank, process)
+        asyncio.get_running_loop().add_reader(rank, self._ended, rank, process)
 
     def _add(self, rank: _Rank) -> _Rank:
         self._ranks[rank.plan.rank] = rank
@@ -286,14 +287,14 @@ class Ranks:
 
     def _ended(self, rank: _Rank, process: subprocess.Popen[bytes]) -> None:
         at = time.monotonic()
-        asyncio.get_running_loop().remove_reader(rank.pidfd)
+        asyncio.get_running_loop().remove_reader(rank)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         self._remove(rank, process.wait(), at)
 
     def _remove(self, rank: _Rank, code: int, at: float) -> None:
-        if rank.pidfd >= 0:
-            os.close(rank.pidfd)
+        if rank.handle is not None:
+            rank.handle.close()
         del self._ranks[rank.plan.rank]
         if not self._ranks:
             self._empty.set()
@@ -314,17 +315,17 @@ class Ranks:
         why = self._forker.why if self._forker is not None else ""
         self._forker = None
         for rank in [rank for rank in self._ranks.values() if rank.process is None]:
-            if rank.pidfd < 0:
+            if rank.handle is None:
                 if why:
                     leave_words(rank.plan, f"the container has not come up: {why}")
                 self._remove(rank, NOT_STARTED if why else -signal.SIGKILL, time.monotonic())
                 continue
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(rank.pid, signal.SIGKILL)
-            asyncio.get_running_loop().add_reader(rank.pidfd, self._orphan_ended, rank)
+            asyncio.get_running_loop().add_reader(rank, self._orphan_ended, rank)
 
     def _orphan_ended(self, rank: _Rank) -> None:
-        asyncio.get_running_loop().remove_reader(rank.pidfd)
+        asyncio.get_running_loop().remove_reader(rank)
         self._remove(rank, -signal.SIGKILL, time.monotonic())
 
     def close(self) -> None:
@@ -349,6 +350,6 @@ class Ranks:
             await asyncio.wait_for(self._empty.wait(), grace)
         except TimeoutError:
             self.signal(signal.SIGKILL)
-            if self._forker is not None and any(rank.pidfd < 0 for rank in self._ranks.values()):
+            if self._forker is not None and any(rank.handle is None for rank in self._ranks.values()):
                 self._forker.kill()  # it is still importing: what it would fork later must not come
             await self._empty.wait()

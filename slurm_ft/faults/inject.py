@@ -133,20 +133,19 @@ def _abort_communication() -> None:
 
 
 def main(seconds: float, pids: list[int]) -> None:
-    held = []  # by descriptor, so that a number given away meanwhile is not hit
+    sys.path.append(str(Path(__file__).parents[2]))  # started with -I -S
+    from slurm_ft.syscalls import ProcessHandle
+
+    handles = []  # a PID may be reused before the thaw
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
-            held.append(os.pidfd_open(pid))
-    _send(held, signal.SIGSTOP)
+            handles.append(ProcessHandle(pid))
+    for handle in handles:
+        handle.send_signal(signal.SIGSTOP)
     if seconds:
         time.sleep(seconds)
-        _send(held, signal.SIGCONT)
-
-
-def _send(held: list[int], number: int) -> None:
-    for process in held:
-        with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(process, number)
+        for handle in handles:
+            handle.send_signal(signal.SIGCONT)
 
 
 if __name__ == "__main__":

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
-import select
 import stat
 import threading
 import time
@@ -13,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from slurm_ft.keeper import MOST_NAMES, Absent, KeeperRefused, Packet, close_all
+from slurm_ft.syscalls import ProcessHandle, memfd_create, seal_size
 
 POPULATE_PIECE = 256 << 20
 
@@ -22,23 +21,20 @@ class Rank:
 
     def __init__(self, pid: int) -> None:
         """Raises KeeperRefused for a process of another container: nobody could tell when it has ended."""
-        self.pid, self._pidfd = pid, -1
+        self.pid = pid
+        self._handle: ProcessHandle | None = None
         if pid <= 0:
             raise KeeperRefused("the caller is in a PID namespace (a container) that the keeper cannot see into")
         with contextlib.suppress(OSError):
-            self._pidfd = os.pidfd_open(pid)
+            self._handle = ProcessHandle(pid)
 
     def gone(self, wait: float = 0.0) -> bool:
         """Has it ended? Waits for that, at most so many seconds. A zombie has: its memory is given back."""
-        if self._pidfd < 0:
-            return True
-        poll = select.poll()
-        poll.register(self._pidfd, select.POLLIN)
-        return bool(poll.poll(max(0.0, wait) * 1000))
+        return self._handle is None or self._handle.wait(wait)
 
     def __del__(self) -> None:
-        if self._pidfd >= 0:
-            os.close(self._pidfd)
+        if self._handle is not None:
+            self._handle.close()
 
 
 @dataclass
@@ -69,23 +65,18 @@ def size_of(descriptor: int) -> int:
 def make(size: int, stopped: threading.Event) -> int:
     """A sealed memfd of `size` bytes with all its pages, taken by this process: they are charged to its cgroup,
     and a lack of memory is an error here and no signal in a rank later. Raises OSError."""
-    descriptor = os.memfd_create("slurm-ft-kept", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    descriptor = memfd_create("slurm-ft-kept")
     try:
         os.ftruncate(descriptor, size)
         for offset in range(0, size, POPULATE_PIECE):
             if stopped.is_set():
                 raise OSError(0, "the keeper is leaving")
             os.posix_fallocate(descriptor, offset, min(POPULATE_PIECE, size - offset))
-        seal(descriptor)
+        seal_size(descriptor)
     except BaseException:
         os.close(descriptor)
         raise
     return descriptor
-
-
-def seal(descriptor: int) -> None:
-    """No one can shrink or grow it any more: a shrunk file would be a SIGBUS in whoever maps it."""
-    fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
 
 
 class Shelf:

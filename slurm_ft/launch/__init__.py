@@ -28,6 +28,7 @@ from slurm_ft.errors import RunFolderError, SpecError
 from slurm_ft.paths import RunPaths, read_json, write_json
 from slurm_ft.processes import open_log, signal_name
 from slurm_ft.slurm.formats import compress
+from slurm_ft.syscalls import ProcessHandle
 
 AGAIN_AFTER = 1.0
 GONE_WITHIN = 1.0
@@ -304,17 +305,15 @@ class WatchedProcess:
         self._child = child
         self._over = asyncio.Event()
         try:
-            self._pidfd = os.pidfd_open(pid)
+            self._handle = ProcessHandle(pid)
         except OSError:  # it has ended already
-            self._pidfd = -1
             self._over.set()
         else:
-            asyncio.get_running_loop().add_reader(self._pidfd, self._ended)
+            asyncio.get_running_loop().add_reader(self._handle, self._ended)
 
     def _ended(self) -> None:
-        asyncio.get_running_loop().remove_reader(self._pidfd)
-        os.close(self._pidfd)
-        self._pidfd = -1
+        asyncio.get_running_loop().remove_reader(self._handle)
+        self._handle.close()
         self._over.set()
 
     @property
@@ -327,9 +326,8 @@ class WatchedProcess:
         return self._child.wait() if self._child is not None else None
 
     def signal(self, number: int) -> None:
-        if self._pidfd >= 0:
-            with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, number)
+        if not self.over:
+            self._handle.send_signal(number)
 
 
 def exit_words(code: int | None) -> str:

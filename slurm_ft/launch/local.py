@@ -29,6 +29,7 @@ from slurm_ft.launch import (
     start,
 )
 from slurm_ft.staging import start_argv
+from slurm_ft.syscalls import ProcessHandle
 
 STEP = str(Path(__file__).with_name("localstep.py"))
 
@@ -118,14 +119,10 @@ class _Member:
         return _Member(pid, mark) if found and state not in "ZX" else None
 
     def kill(self) -> None:
-        """Kill it if it still is who it was: the pidfd keeps its number from being given away."""
-        with contextlib.suppress(OSError):
-            pidfd = os.pidfd_open(self.pid)
-            try:
-                if _Member.find(self.pid, self.mark) == self:
-                    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
-            finally:
-                os.close(pidfd)
+        """Kill it, unless its PID has been reused."""
+        with contextlib.suppress(OSError), ProcessHandle(self.pid) as handle:
+            if _Member.find(self.pid, self.mark) == self:
+                handle.send_signal(signal.SIGKILL)
 
 
 def members(mark: str) -> list[_Member]:

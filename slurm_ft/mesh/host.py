@@ -36,6 +36,7 @@ from slurm_ft.mesh.state import mesh_file, worker_log
 from slurm_ft.mesh.wire import HostEnd
 from slurm_ft.paths import RunPaths, forgive, read_json
 from slurm_ft.peer_stream import address_towards
+from slurm_ft.syscalls import ProcessHandle
 
 WORKER = (sys.executable, "-c", "from slurm_ft.mesh.worker import main; main()")
 PRELOAD = ("slurm_ft.mesh.worker",)
@@ -56,7 +57,7 @@ class _Worker:
     local: int
     incarnation: int
     pid: int = 0
-    pidfd: int = -1
+    handle: ProcessHandle | None = None
     code: int | None = None
     data: Framed | None = None
     control: Framed | None = None
@@ -179,7 +180,7 @@ class Host:
         worker = self._forked[number]
         worker.pid = pid
         with contextlib.suppress(OSError):  # it has ended already, and we are about to be told
-            worker.pidfd = os.pidfd_open(pid)
+            worker.handle = ProcessHandle(pid)
         self._forking -= 1
         self._fork_next()
         self._tell_up(worker)
@@ -227,9 +228,9 @@ class Host:
     def _exited(self, number: int, code: int, at: float) -> None:
         worker = self._forked[number]
         worker.code = code
-        if worker.pidfd >= 0:
-            os.close(worker.pidfd)
-            worker.pidfd = -1
+        if worker.handle is not None:
+            worker.handle.close()
+            worker.handle = None
         if worker.data is None:
             worker.read_out = True
         self._tell_end(worker)
@@ -265,9 +266,8 @@ class Host:
 
     def _kill(self, worker: _Worker) -> None:
         """End it at once. The zygote ends what it has forked itself."""
-        if worker.pidfd >= 0:
-            with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(worker.pidfd, signal.SIGKILL)
+        if worker.handle is not None:
+            worker.handle.send_signal(signal.SIGKILL)
 
     def _leave(self, why: str, code: int = EXIT_DONE) -> None:
         if self._over.is_set():  # what comes after the first reason follows from it

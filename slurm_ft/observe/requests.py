@@ -34,6 +34,7 @@ from slurm_ft.observe.status import Snapshot, from_state
 from slurm_ft.paths import RunPaths, read_json, write_json
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable, cluster_of
 from slurm_ft.slurm.states import wait_words
+from slurm_ft.syscalls import ProcessHandle
 
 POLL_SECONDS = 0.1
 ANSWER_SECONDS = 20.0
@@ -366,15 +367,10 @@ def cancel(paths: RunPaths, plan: Cancellation, cluster: str = "") -> str:
         words = "; ".join(_scancel(job, cluster) for job in plan.jobs)
         requeue.forget(paths, plan.jobs)
         return words
-    with contextlib.suppress(ProcessLookupError):
-        # A descriptor stays with its process, so that the number cannot change hands after it was looked at.
-        process = os.pidfd_open(plan.pid)
-        try:
-            if is_head(plan.pid, paths):
-                signal.pidfd_send_signal(process, signal.SIGTERM)
-                return f"sent TERM to the head, process {plan.pid}"
-        finally:
-            os.close(process)
+    # The handle is opened first, so that the PID cannot be reused after the check.
+    with contextlib.suppress(ProcessLookupError), ProcessHandle(plan.pid) as head:
+        if is_head(plan.pid, paths) and head.send_signal(signal.SIGTERM):
+            return f"sent TERM to the head, process {plan.pid}"
     return "the run's head has just ended by itself"
 
 

@@ -30,6 +30,7 @@ from slurm_ft.lease import LeaseWatch
 from slurm_ft.paths import RunPaths, forgive
 from slurm_ft.slurm import formats
 from slurm_ft.staging import FOLDERS, sent_name
+from slurm_ft.syscalls import memfd_create
 
 HERE = "here"
 """What a host without a name in Slurm calls itself."""
@@ -100,7 +101,7 @@ def _unpack_either(sent: Path | None, archive: Path, into: Path, sha256: str) ->
 def unpack(archive: Path, into: Path, sha256: str) -> None:
     """Raises NoCopy where there is no room, or when the archive is not the one with this digest; OSError."""
     digest = hashlib.sha256()
-    words = os.memfd_create("words")
+    words = memfd_create("words")
     with open(archive, "rb") as source, open(words, "rb") as said:
         size, free = os.fstat(source.fileno()).st_size, shutil.disk_usage(into).free
         if free < size:

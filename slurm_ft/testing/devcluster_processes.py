@@ -17,7 +17,6 @@ import hashlib
 import json
 import os
 import re
-import select
 import shutil
 import signal
 import socket
@@ -30,6 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.errors import LaunchError, UsageError
+from slurm_ft.syscalls import ProcessHandle
 
 MARK = "SLURM_FT_DEVCLUSTER_MARK"
 HOST = "SLURM_FT_DEVCLUSTER_HOST"
@@ -89,36 +89,24 @@ def end(select_: Callable[[], Iterable[Process]], deadline: float) -> list[Proce
 def send(processes: Iterable[Process], number: int, wait: float = 0.0) -> None:
     """Send a signal to each (0: none), then wait up to `wait` seconds until all of them have ended."""
     with ExitStack() as stack:
-        fds = [fd for process in processes if (fd := _open(process)) is not None]
-        for fd in fds:
-            stack.callback(os.close, fd)
-        for fd in fds:  # nothing but signals in this loop: they should all come at once
-            with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(fd, number)
-        _wait_for_end(fds, time.monotonic() + wait)
+        handles = [stack.enter_context(handle) for process in processes if (handle := _open(process)) is not None]
+        for handle in handles:  # nothing but signals in this loop: they should all come at once
+            handle.send_signal(number)
+        deadline = time.monotonic() + wait
+        for handle in handles:
+            handle.wait(deadline - time.monotonic())
 
 
-def _open(process: Process) -> int | None:
+def _open(process: Process) -> ProcessHandle | None:
     try:
-        fd = os.pidfd_open(process.pid)
+        handle = ProcessHandle(process.pid)
     except ProcessLookupError:
         return None
     row = _read_row(process.pid)
     if row is None or row.started != process.started:
-        os.close(fd)
+        handle.close()
         return None
-    return fd
-
-
-def _wait_for_end(fds: list[int], deadline: float) -> None:
-    poller = select.poll()
-    for fd in fds:
-        poller.register(fd, select.POLLIN)
-    left = len(fds)
-    while left and (remaining := deadline - time.monotonic()) > 0:
-        for fd, _ in poller.poll(min(remaining, 1.0) * 1000):
-            poller.unregister(fd)
-            left -= 1
+    return handle
 
 
 def _classify(pid: int, rows: dict[int, _Row], known: dict[int, Process | None], folder: Path) -> Process | None:

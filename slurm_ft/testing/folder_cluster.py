@@ -2,7 +2,7 @@
 
 The object holds no state: which processes there are is read from /proc, what was asked for from the folder. So another
 process can take the cluster over, and `down` works after any crash. Two commands never work on one folder at the same
-time: each holds a lock on it. A watcher process holds a pidfd of the owner, the process that must not be outlived. When
+time: each holds a lock on it. A watcher process waits for the owner, the process that must not be outlived. When
 the owner ends, in whatever way, the watcher takes the cluster down.
 """
 
@@ -10,19 +10,19 @@ from __future__ import annotations
 
 import fcntl
 import os
-import select
 import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import IO, ClassVar, Self
 
 from slurm_ft import env
 from slurm_ft.errors import LaunchError, UsageError
+from slurm_ft.syscalls import ProcessHandle, start_time
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.devcluster_init import ENDED
@@ -98,11 +98,11 @@ class FolderCluster(ABC):
                 config.clear_folder(self.folder)
                 self.folder.rmdir()
 
-    def watch(self, owner: int) -> None:
-        """Take the cluster down when the process behind the pidfd `owner` ends."""
-        poller = select.poll()
-        poller.register(owner, select.POLLIN)
-        poller.poll()
+    def watch(self, owner: int, started: int) -> None:
+        """Take the cluster down when the process with this PID and start time exits."""
+        with suppress(ProcessLookupError), ProcessHandle(owner) as handle:
+            if start_time(owner) == started:
+                handle.wait()
         self.down(grace=0)
 
     @abstractmethod
@@ -127,19 +127,17 @@ class FolderCluster(ABC):
         return found if host is None else [process for process in found if process.host == host]
 
     def _start_watcher(self) -> None:
-        """The owner's pidfd is opened here and handed over: there is no moment at which its pid can be reused."""
+        """The watcher also gets the owner's start time, because the PID may be reused before it looks."""
         if self.owner == 0:
             return
         try:
-            owner = os.pidfd_open(self.owner)
+            started = start_time(self.owner)
         except OSError as error:
             raise UsageError(f"no process {self.owner} to live with: {error.strerror}") from None
         command = [sys.executable, "-m", self.MODULE, "watch", "--folder", str(self.folder)]
-        with ExitStack() as stack:
-            stack.callback(os.close, owner)
-            out = stack.enter_context(open(self.folder / "log" / "watcher.out", "ab"))
+        with open(self.folder / "log" / "watcher.out", "ab") as out:
             environment = outside_slurm() | {MARK: str(self.folder), HOST: WATCHER}
-            detach([*command, "--pidfd", str(owner)], environment, out, pass_fds=(owner,))
+            detach([*command, "--owner", str(self.owner), str(started)], environment, out)
 
     # -- waiting and locking
 
@@ -216,14 +214,12 @@ def detach(
     environment: dict[str, str],
     out: IO[bytes],
     cwd: Path | None = None,
-    pass_fds: tuple[int, ...] = (),
 ) -> None:
     """Start a process that is nobody's child, so that nobody has to wait for it."""
     subprocess.run(
         [config.program("setsid"), "--fork", *command],
         env=environment,
         cwd=cwd,
-        pass_fds=pass_fds,
         stdin=subprocess.DEVNULL,
         stdout=out,
         stderr=out,

@@ -135,10 +135,10 @@ def run(folder: Path | None, command: tuple[str, ...], **shape: int) -> None:
 
 @main.command("watch", hidden=True)
 @click.option("--folder", type=click.Path(path_type=Path), required=True)
-@click.option("--pidfd", type=int, required=True)
-def watch_owner(folder: Path, pidfd: int) -> None:
+@click.option("--owner", type=(int, int), metavar="PID START_TIME", required=True)
+def watch_owner(folder: Path, owner: tuple[int, int]) -> None:
     """Started by `up`: wait for the end of the owner, then take the cluster down."""
-    KubeCluster(folder=folder).watch(pidfd)
+    KubeCluster(folder=folder).watch(*owner)
 
 
 def running(folder: Path | None) -> KubeCluster:

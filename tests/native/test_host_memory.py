@@ -12,6 +12,7 @@ import pytest
 
 from slurm_ft.native import InvalidUse, Library, Memory, OutOfMemory, Unsupported, dma_buf
 from slurm_ft.native.library import Status
+from slurm_ft.syscalls import memfd_create
 from tests.native import workshop
 
 MIB = 1 << 20
@@ -136,7 +137,7 @@ def test_a_device_that_is_not_there_is_refused(host: Library) -> None:
 def test_a_descriptor_of_something_else_is_refused(host: Library) -> None:
     with open(os.devnull, "rb") as nothing, pytest.raises(InvalidUse):
         Memory.adopt(host, nothing.fileno(), 4096)
-    unsealed = os.memfd_create("other")
+    unsealed = memfd_create("other")
     os.ftruncate(unsealed, 4096)
     with pytest.raises(InvalidUse, match="no memory of slurm-ft"):
         Memory.adopt(host, unsealed, 4096)

@@ -16,7 +16,7 @@ torch = pytest.importorskip("torch")
 
 from slurm_ft import env  # noqa: E402
 from slurm_ft.keeper import Found, KeeperRefused  # noqa: E402
-from slurm_ft.keeper.shelf import seal  # noqa: E402
+from slurm_ft.syscalls import memfd_create, seal_size  # noqa: E402
 from slurm_ft.train.kept import Kept, keep, live, snapshots, state  # noqa: E402
 from slurm_ft.train.kept.memory import Entry  # noqa: E402
 from slurm_ft.train.kept.state import Candidate, Sources, counts_on_host  # noqa: E402
@@ -36,9 +36,9 @@ class Keeper:
         self.room -= 1
         if self.room < 0:
             raise KeeperRefused("there is no memory left")
-        descriptor = os.memfd_create("kept-test", os.MFD_ALLOW_SEALING | os.MFD_CLOEXEC)
+        descriptor = memfd_create("kept-test")
         os.ftruncate(descriptor, size)
-        seal(descriptor)
+        seal_size(descriptor)
         return descriptor
 
     def put(self, name: str, meta: dict[str, Any], descriptors: list[int]) -> None:

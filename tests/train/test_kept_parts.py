@@ -15,7 +15,7 @@ torch = pytest.importorskip("torch")
 
 from slurm_ft import native  # noqa: E402
 from slurm_ft.keeper.memory_format import COPIES, TENSORS  # noqa: E402
-from slurm_ft.keeper.shelf import seal  # noqa: E402
+from slurm_ft.syscalls import memfd_create, seal_size  # noqa: E402
 from slurm_ft.train.kept import state  # noqa: E402
 from slurm_ft.train.kept.live import Live, overlapping  # noqa: E402
 from slurm_ft.train.kept.memory import (  # noqa: E402
@@ -37,9 +37,9 @@ class Maker:
     """Makes memory as the keeper does, in this process."""
 
     def make(self, size: int) -> int:
-        descriptor = os.memfd_create("test", os.MFD_ALLOW_SEALING)
+        descriptor = memfd_create("test")
         os.ftruncate(descriptor, size)
-        seal(descriptor)
+        seal_size(descriptor)
         return descriptor
 
 

@@ -21,6 +21,7 @@ STEP = "SLURM_FT_STEP"
 MIN_REPLICAS = "SLURM_FT_MIN_REPLICAS"
 KEEPER = "SLURM_FT_KEEPER"
 KEEPER_MODE = "SLURM_FT_KEEPER_MODE"
+SAVES = "SLURM_FT_SAVES"
 RUNS = "SLURM_FT_RUNS"
 ADDRESS = "SLURM_FT_ADDRESS"
 DEVCLUSTER = "SLURM_FT_DEVCLUSTER"
@@ -103,6 +104,7 @@ VARIABLES = (
     Variable(HURRY, "check", "a training waits for this health check: leave out what takes more than 5 s"),
     Variable(MESH, "mesh", "tells a process of a Python mesh where it belongs; gone before your code runs"),
     Variable(MIN_REPLICAS, "agent", "the fewest replicas that may train, from the run's policy"),
+    Variable(SAVES, "agent", "the run's `--save-every` and `--keep-saves`, for slurm_ft.train (JSON)"),
     Variable(KEEPER, "agent", "the socket of the host's keeper, where the run has one; slurm_ft.train.keep asks there"),
     Variable(
         KEEPER_MODE, "agent", "what the host's keeper keeps: live, snapshot, both or off; also for its health check"

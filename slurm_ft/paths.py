@@ -102,12 +102,15 @@ class RunPaths:
                 folder.rmdir()
 
 
-def write_atomic(path: Path, content: str | bytes, mode: int = 0o644) -> None:
+def write_atomic(path: Path, content: str | bytes, mode: int = 0o644, sync: bool = False) -> None:
     """Write this beside `path` and rename it there, so that no reader ever sees half of it."""
     handle, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(handle, "wb") as file:
             file.write(content.encode() if isinstance(content, str) else content)
+            if sync:  # or a crash of this host may leave an empty file under the final name
+                file.flush()
+                os.fsync(file.fileno())
         os.chmod(name, mode)
         os.replace(name, path)
     except BaseException:
@@ -116,9 +119,11 @@ def write_atomic(path: Path, content: str | bytes, mode: int = 0o644) -> None:
         raise
 
 
-def write_json(path: Path, value: Mapping[str, Any], mode: int = 0o644, indent: int | None = 1) -> None:
+def write_json(
+    path: Path, value: Mapping[str, Any], mode: int = 0o644, indent: int | None = 1, sync: bool = False
+) -> None:
     """With an indent it is for people too, and takes four times as long."""
-    write_atomic(path, json.dumps(value, indent=indent) + "\n", mode)
+    write_atomic(path, json.dumps(value, indent=indent) + "\n", mode, sync)
 
 
 def read_json(path: Path) -> dict[str, Any]:

@@ -60,6 +60,7 @@ class RankPlace:
     nodes: tuple[str, ...] = ()
     restarts: int = 0
     tracked_as: str = "run"
+    saves: str = ""
 
     @property
     def hosts(self) -> int:
@@ -184,6 +185,7 @@ def _ours(place: RankPlace) -> dict[str, str]:
         env.SOCKET: place.socket,
         env.BOOTSTRAP: BOOTSTRAP,
         env.TIMEOUTS: place.timeouts,
+        env.SAVES: place.saves,
         env.ERROR_FILE: place.error_file,
         # Also without a keeper: a run within a run must not find the outer one's.
         env.KEEPER: place.keeper,

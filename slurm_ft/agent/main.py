@@ -22,6 +22,7 @@ from functools import partial
 from typing import Any
 
 from slurm_ft import env
+from slurm_ft.agent.checkpoints import HostWrites
 from slurm_ft.agent.leftovers import Housekeeping
 from slurm_ft.agent.network import Forwarder, free_port
 from slurm_ft.agent.news import Outbox, RankSocket, Saves
@@ -84,6 +85,7 @@ class Agent:
         self._observed = Observed(0, self._tell)
         save_signal = self._spec.replica.save_signal
         self._saves = Saves(self._index, save_signal, self._socket.send, self._signal_rank, self._tell)
+        self._writes = HostWrites(0, (), (), self._tell)
         self._files = IOThread("files")  # the run folder's file system may be away
         self._housekeeping = Housekeeping(
             self._paths.root, host, replica, lambda: list(self._ranks.pids.values()), lambda: bool(self._gpus)
@@ -213,6 +215,9 @@ class Agent:
             self._outbox.tell(message)
 
     def _exited(self, end: Exit) -> None:
+        self._socket.drain(end.rank)
+        if end.code == 0 and not self._ranks.numbers:
+            self._writes.close()
         self._observed.flush(last=True)
         self._do(self._tell_end(end, self._attempt))
 
@@ -250,9 +255,11 @@ class Agent:
         }
 
     def _packet(self, rank: int, packet: dict[str, Any]) -> None:
-        if not self._saves.packet(rank, packet, self._attempt):
+        if packet.get("type") == "checkpoint":
+            self._writes.packet(rank, packet)
+        elif not self._saves.packet(rank, packet, self._attempt):
             self._observed.packet(rank, packet)
-        if packet.get("type") == "waits":
+        if packet.get("type") in ("waits", "can_save"):
             self._to_say.set()
 
     def _signal_rank(self, number: int, rank: int) -> bool:
@@ -281,6 +288,7 @@ class Agent:
     async def _flush(self) -> None:
         while True:
             await asyncio.sleep(PROGRESS_INTERVAL * self._every)
+            self._writes.announce()
             if not self._observed.settled:
                 self._observed.flush()
 
@@ -297,7 +305,8 @@ class Agent:
             self._outbox.flush()
             ranks = len(self._ranks.numbers) if self._begun.is_set() else None
             told = {"attempt": self._attempt, "told": self._outbox.last, "epoch": self._epoch, "ranks": ranks}
-            self._client.send({"type": "alive", **told, "warned": self._warned, **self._observed.sign()})
+            saver = {"saver": self._saves.able[min(self._saves.able)]} if self._saves.able else {}
+            self._client.send({"type": "alive", **told, **saver, "warned": self._warned, **self._observed.sign()})
             silence = self._silence()
             if silence > REDIAL_AFTER:
                 with contextlib.suppress(OSError):  # the folder may be away too
@@ -355,9 +364,12 @@ class Agent:
         elif kind == "save":
             if int(message["attempt"]) == self._attempt:
                 self._saves.ask(str(message["id"]), self._attempt, self._ranks.numbers)
+        elif kind == "periodic_save":
+            self._saves.ask_periodic(str(message["id"]), self._ranks.numbers, bool(message["signal"]))
         elif kind == "who":  # asks a controller that was started again, or has missed something
             self._hello()
             self._outbox.again()
+            self._writes.repeat()
 
     def _start(self, message: Message) -> None:
         attempt = int(message["attempt"])
@@ -373,6 +385,11 @@ class Agent:
         self._observed = Observed(
             attempt, self._tell, join, self._every, self._index * self._spec.replica.ranks_per_host
         )
+        count = self._spec.replica.ranks_per_host
+        ranks = range(self._index * count, (self._index + 1) * count)
+        # A controller of an earlier release would never acknowledge these messages.
+        send = self._tell if message.get("checkpoints") else lambda message: None
+        self._writes = HostWrites(attempt, ranks, self._saves.able, send)
         self._begun.clear()
         self._meet = str(message["first_host"]), int(message["port"])
         self._do(self._begin(attempt, self._planner.plans(attempt, *self._meet, bool(message.get("kept", True)))))

@@ -16,6 +16,7 @@ import itertools
 import json
 import os
 import secrets
+import select
 import signal
 import socket
 import struct
@@ -26,7 +27,7 @@ from typing import Any
 
 from slurm_ft.channel import Message
 from slurm_ft.core.commits import Commits
-from slurm_ft.train.progress import PACKET_BYTES
+from slurm_ft.train.progress import KEPT_PACKETS, PACKET_BYTES
 
 MOST = 100_000
 """Messages that are kept. A run without a controller for so long that there are more loses the oldest."""
@@ -65,6 +66,9 @@ class RankSocket:
             packet = json.loads(data) if data else None
         except BlockingIOError:
             return
+        except ConnectionResetError:  # reported once, ahead of the packets that are still queued
+            self._read(connection, who)
+            return
         except (OSError, ValueError):
             packet = None
         hello = isinstance(packet, dict) and packet.get("type") == "hello"
@@ -75,6 +79,16 @@ class RankSocket:
             self._connections.setdefault(who["rank"], []).append(connection)
         else:
             self._on_packet(who["rank"], packet)
+
+    def drain(self, rank: int) -> None:
+        """Reads the last packets of a rank that has exited, so that they are reported before its exit."""
+        for connection in list(self._connections.get(rank, ())):
+            poller = select.poll()
+            poller.register(connection, select.POLLIN)
+            for _ in range(KEPT_PACKETS):  # bounded: a child of the rank may still be sending
+                if connection.fileno() < 0 or not poller.poll(0):
+                    break
+                self._read(connection, {"rank": rank})
 
     def _drop(self, connection: socket.socket, rank: int) -> None:
         asyncio.get_running_loop().remove_reader(connection)
@@ -172,19 +186,20 @@ class Saves:
     ) -> None:
         self._index, self._tell, self._signal_rank, self._send = index, tell, signal_rank, send
         self._number = signal.Signals[save_signal] if save_signal else 0
-        self._able: set[int] = set()
+        self.able: dict[int, Message] = {}
+        """The ranks that take requests, with the program's defaults for periodic checkpoints."""
         self._id = ""
         self._said: list[Message] = []
 
     def begin_attempt(self) -> None:
         """The ranks are new ones: what the old ones could, or were asked, is forgotten."""
-        self._able.clear()
+        self.able.clear()
         self._id, self._said = "", []
 
     def packet(self, rank: int, packet: Message, attempt: int) -> bool:
         """Take in a rank's packet; says whether it was about saving."""
         if packet.get("type") == "can_save":
-            self._able.add(rank)
+            self.able[rank] = {"every": packet.get("every", ""), "keep": packet.get("keep", 0)}
             return True
         if packet.get("type") != "saved":
             return False
@@ -200,11 +215,19 @@ class Saves:
                 self._send(message)
             return
         self._id, self._said = id, []
-        able = [rank for rank in ranks if rank in self._able and self._tell(rank, {"type": "save", "id": id})]
+        able = [rank for rank in ranks if rank in self.able and self._tell(rank, {"type": "save", "id": id})]
         others = [rank for rank in ranks if rank not in able] if self._number else []
         signalled = [rank for rank in others if self._signal_rank(self._number, rank)]
         self._say({"type": "save_asked", "id": id, "attempt": attempt, "index": self._index, "able": able,
                    "signalled": signalled})  # fmt: skip
+
+    def ask_periodic(self, id: str, ranks: Iterable[int], by_signal: bool) -> None:
+        """Requests a periodic checkpoint. Nobody waits for an answer."""
+        for rank in ranks:
+            if rank in self.able:
+                self._tell(rank, {"type": "save", "id": id, "periodic": True})
+            elif by_signal and self._number:
+                self._signal_rank(self._number, rank)
 
     def _say(self, message: Message) -> None:
         self._said.append(message)

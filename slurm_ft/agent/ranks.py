@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import functools
 import hashlib
+import json
 import os
 import re
 import signal
@@ -130,6 +131,7 @@ class Planner:
             replica=self.replica,
             replicas=self.spec.replicas,
             min_replicas=self.spec.policy.min_replicas,
+            saves=json.dumps({"every": self.spec.policy.save_every, "keep": self.spec.policy.keep_saves}),
             attempt=attempt,
             rank=rank,
             local_rank=local,

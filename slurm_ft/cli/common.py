@@ -184,6 +184,12 @@ _OPTIONS = (
     click.option("--replace-slow", is_flag=True, help="A spare takes the place of such a host."),
     click.option("--on-divergence", type=click.Choice(ON_DIVERGENCE), default=_DEFAULTS.on_divergence,
                  show_default=True, help="What follows when replicas have different weights."),
+    click.option("--save-every", default="", metavar="INTERVAL",
+                 help="Write a checkpoint at this interval: a duration (30m), a number of steps (500), or off.  "
+                      "[default: 30m for titan and the templates]"),
+    click.option("--keep-saves", type=click.IntRange(min=0), metavar="N",
+                 help="Delete all but the newest N checkpoints and the final one; 0 keeps all.  "
+                      "[default: 2 for titan and the templates, else all]"),
     click.option("--save-within", type=float, default=_DEFAULTS.save_within, show_default=True, metavar="SECONDS",
                  help="Time for ranks that can save, before a stop or the time limit."),
     click.option("--save-signal", default="", metavar="SIGNAL",
@@ -263,6 +269,8 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
         replace_slow=options["replace_slow"],
         on_divergence=options["on_divergence"],
         save_within=options["save_within"],
+        save_every=options["save_every"],
+        keep_saves=_DEFAULTS.keep_saves if options["keep_saves"] is None else options["keep_saves"],
         requeue=options["requeue"],
         orphan_timeout=ORPHAN_TIMEOUT_HERE if cluster == "local" else _DEFAULTS.orphan_timeout,
     )
@@ -280,6 +288,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
             image,
             (*config.settings(os.environ, Path.cwd()).texts("binds"), *options["binds"]) if image else (),
             options["copies"],
+            _periodic_signal(options),
         ),
         replicas=replicas,
         spares=options["spares"],
@@ -288,6 +297,12 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
         host=_host_spec(options, cluster),
         on_event=options["on_event"],
     ).validate()
+
+
+def _periodic_signal(options: Mapping[str, Any]) -> bool:
+    """Programs exit after TERM, INT and the job's time limit warning, so these never request a periodic checkpoint."""
+    harmless = _signal_name(options["save_signal"]) not in ("", "SIGTERM", "SIGINT")
+    return bool(options["save_every"]) and harmless and not options.get("signal_is_warning")
 
 
 def _given(variable: str, text: str) -> dict[str, str]:

@@ -86,6 +86,7 @@ def run_command(**options: Any) -> None:
         )
     options = _with_the_scripts(options)
     local = options["cluster"] == "local"
+    options["signal_is_warning"] = not options["save_signal"]
     options["save_signal"] = options["save_signal"] or ("" if local else formats.to_save(os.environ))
     place = None if local else allocation_place(os.environ)
     if not options["name"] and not local and os.environ.get("SLURM_JOB_NAME"):

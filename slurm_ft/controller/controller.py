@@ -33,13 +33,15 @@ from slurm_ft.controller.agents import (
     Verdict,
     gone,
 )
+from slurm_ft.controller.checkpoints import Collector, Schedule
 from slurm_ft.controller.event_writer import NO_ANSWER, SETTLE_WITHIN, EventWriter, Trouble
 from slurm_ft.controller.loop import OF_ONE_ALONE, History, Supervisor
 from slurm_ft.controller.notify import JobComment, StillWatch, Teller, summary
 from slurm_ft.controller.requests import Injector
+from slurm_ft.controller.retention import Catalog
 from slurm_ft.controller.staging import BUSY, Staging
 from slurm_ft.controller.steps import Keepers, Launched, ReturnWatch, SpareWatch, Standbys, Steps
-from slurm_ft.core import saves
+from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.commits import Commits, apart
 from slurm_ft.core.decide import explain, is_calm
 from slurm_ft.core.divergence import DivergenceWatch, went_on
@@ -71,6 +73,8 @@ LAST_WRITES_WITHIN = 5.0
 TOLD_AT_ONCE, TOLD_APART = 50, 0.001
 """Survivors of a loss, and seconds in which others have their turn."""
 REQUEST_INTERVAL = 0.5
+MANUAL_SAVE_TIMEOUT = 3600.0
+"""Seconds that `slurm-ft save` waits: for the next synchronization of DiLoCo, and for a large write."""
 EXIT_CRASHED = 70
 """This process failed, not the training (EX_SOFTWARE of sysexits.h): the head starts it again."""
 EXIT_DEPOSED = 76
@@ -87,7 +91,12 @@ SAME_NAME = (
     Kind.PHASE, Kind.QUORUM, Kind.COMMIT, Kind.COMMITS, Kind.TORCHFT_ERROR, Kind.MEMBER, Kind.WEIGHTS,
     Kind.RANK_FAILED, Kind.RANK_DONE, Kind.INJECTED, Kind.SAVE_ASKED, Kind.SAVED,
 )  # fmt: skip
-NEWS = {"stepped": Kind.SEPARATE, "cleared": Kind.AGENT_CLEARED, **{str(kind): kind for kind in SAME_NAME}}
+NEWS = {
+    "stepped": Kind.SEPARATE,
+    "cleared": Kind.AGENT_CLEARED,
+    "checkpoint": Kind.CHECKPOINT_ENDED,
+    **{str(kind): kind for kind in SAME_NAME},
+}
 """The event that each message is which an agent repeats until we have it."""
 NOTHING_TO_DO = frozenset({Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS, Kind.NOTE, Kind.KEEPER, Kind.SURVIVORS_TOLD})
 """After these the next tick is soon enough to look whether there is."""
@@ -115,7 +124,6 @@ class Controller:
         self._paths, self._spec, self._server, self._session = paths, spec, server, session
         self._clock = Clock()
         self._log = EventWriter(EventLog(paths.events))
-        self._saves: list[Event] = []  # the complete ones of the whole run
         self._trouble: Trouble | None = None
         self._files = IOThread("files")
         self._training = RunProgress()
@@ -150,6 +158,18 @@ class Controller:
         self._slow = SlowWatch(spec.policy.slow_after, self._clock, self._state, self.supervisor.take)
         self._injector = Injector(paths, spec, self._log, self._peers, self._state, self.supervisor.take)
         self._returns = ReturnWatch(launcher.allocation, self._clock, self._state, self.supervisor.take)
+        self._checkpoints = Collector(self._state, self.supervisor.take)
+        self._catalog = Catalog(paths, self._state, self._keep_saves, self._note)
+        self._schedule = Schedule(spec, self._catalog.index, self._peers.tell, self._note)
+
+    def _keep_saves(self) -> int:
+        given = self._spec.policy.keep_saves
+        return given if given >= 0 else int(self._checkpoints.defaults.get("keep", 0))
+
+    def _observe_checkpoint(self, event: Event) -> None:
+        self._catalog.observe(event)
+        self._checkpoints.observe(event)
+        self._schedule.observe(event)
 
     def _state(self) -> RunState:
         return self.supervisor.state
@@ -159,16 +179,14 @@ class Controller:
             self._changed.set()
             return
         self._log.append(replace(event, epoch=self._lease.epoch))
-        if event.kind is Kind.SAVE_ENDED and event.data["complete"]:
-            self._saves.append(event)
-            write = partial(write_json, self._paths.saved, saves.marker(self._saves))
-            self._files.post(write, lambda error: log.error("saved.json was not written: %s", error))
+        if event.kind in Index.KINDS:
+            self._observe_checkpoint(event)
         if event.kind is Kind.RUN_STARTED:
             self._facts = {**event.data, "started": event.t}
         self._teller.hear(event, self.supervisor.state, str(self._facts.get("job_id", "")))
         if event.kind not in NOTHING_TO_DO:
             self._changed.set()
-        if event.kind not in OF_ONE_ALONE | NOTHING_TO_DO:
+        if event.kind not in OF_ONE_ALONE | NOTHING_TO_DO | {Kind.CHECKPOINT_STARTED, Kind.CHECKPOINT_ENDED}:
             self._calm_since = event.t
 
     # --- the life of a run -----------------------------------------------------------------------------
@@ -198,6 +216,7 @@ class Controller:
             self._listen(), self._tick(), self._read_requests(), self._write_states(),
             self._read_ahead(), self._spares.run(), self._returns.run(), self._standbys.run(self._state, self.hold),
             self._comment.run(self._state, self._summary), self._staging.run(hosts),
+            self._catalog.publish(), self._catalog.prune(),
         ):  # fmt: skip
             self._do(work)
         while self.supervisor.state.ended is None:
@@ -251,8 +270,14 @@ class Controller:
 
     def _recover(self, history: History) -> bool:
         """Is this a session that an earlier controller began? Then take its state from the log."""
-        self._before, self._saves = history.state, history.saves
-        if history.started is None or history.started.data.get("session") != self._session:
+        self._before = history.state
+        ours = history.started is not None and history.started.data.get("session") == self._session
+        for event in history.saves:
+            if ours and event.t >= history.state.started:
+                self._observe_checkpoint(event)  # the previous controller may have died before it wrote saved.json
+            else:
+                self._catalog.observe(event, publish=False)
+        if history.started is None or not ours:
             return False
         self.supervisor.state = history.state
         self._facts = {**history.started.data, "started": history.started.t, "head_host": self._host}
@@ -318,6 +343,7 @@ class Controller:
         for task in self._work:
             task.cancel()
         await asyncio.gather(*self._work, return_exceptions=True)
+        await self._catalog.close()
         await self._staging.end()
         self._files.post(lambda: self._paths.stop.unlink(missing_ok=True))
         self._files.post(partial(write_json, self._paths.state, self._snapshot(), indent=None))
@@ -404,6 +430,7 @@ class Controller:
             self._stop(*SIGNALS[signal.SIGUSR2])
         self._hangs.waits(peer.replica, peer.index, int(message.get("waits", 0)))
         self._slow.heard(peer.replica, peer.index, peer.host, message.get("pace", {}))
+        self._checkpoints.heartbeat(peer.replica, peer.index, message)
         got = self._deliveries.last(peer.who)
         if not self.supervisor.said and self._log.settle(0.0):
             first = self.supervisor.commits.first_news(peer.replica) if peer.index == 0 else None
@@ -468,6 +495,10 @@ class Controller:
         data = {name: value for name, value in message.items() if name not in ("v", "type", "epoch")}
         replica = self.supervisor.state.replicas[peer.replica]
         current = message.get("attempt") == replica.attempt
+        if kind is Kind.CHECKPOINT_ENDED:
+            torchft = self._training.of(peer.replica).member is not None
+            self._checkpoints.report(peer.replica, peer.index, message, torchft, self._clock())
+            return
         if kind is Kind.WEIGHTS:
             if current:
                 self._divergence.heard(peer.replica, message)
@@ -595,6 +626,7 @@ class Controller:
         self._find_missing(now)
         self._divergence.look()
         self._slow.look()
+        self._schedule.tick(self.supervisor.state, self._checkpoints.defaults, self._clock())
         if words := self._still.look(self.supervisor.state, self._training, now):
             self._note(words, still=True)
 
@@ -642,18 +674,18 @@ class Controller:
         about = {"attempt": replica.attempt, "rank": rank, "host": replica.hosts[rank // replica.ranks_per_host]}
         self.supervisor.take(Kind.RANK_FAILED, replica.id, **about, what=what, **more)
 
-    def _save(self, why: str) -> None:
+    def _save(self, why: str, within: float) -> None:
         """Ask the ranks to save, unless they have been asked already."""
         state = self.supervisor.state
         if state.save is None and state.ended is None:
-            request = self._save_requests.request(state, why, self._spec.policy.save_within)
+            request = self._save_requests.request(state, why, within)
             self.supervisor.take(Kind.SAVE_REQUESTED, **request)
             self._save_requests.remind(self.supervisor.state, time.monotonic())
 
     def _stop(self, why: str, code: int) -> None:
         if not self.supervisor.state.stop:
-            self._save(why)
-        self.supervisor.take(Kind.STOP_REQUESTED, why=why, code=code)
+            self._save(why, self._spec.policy.save_within)
+        self.supervisor.take(Kind.STOP_REQUESTED, why=why, code=code, within=self._spec.policy.save_within)
 
     def _signalled(self, why: str, code: int) -> None:
         """A signal while the run stops because somebody asked for that is a cancellation: Slurm kills us soon, and what
@@ -681,7 +713,7 @@ class Controller:
             if await self._files.do(partial(requests.asked_for, self._paths.stop)):
                 self._stop(STOP_WORDS, 128 + signal.SIGTERM)
             if await self._files.do(partial(requests.asked_for, self._paths.save)):
-                self._save("a save was asked for")
+                self._save("a save was asked for", max(MANUAL_SAVE_TIMEOUT, self._spec.policy.save_within))
             if not self._peers.missing:  # who has not called cannot be told
                 complaints: list[str] = []
                 found = await self._files.do(lambda: list(requests.taken(self._paths, complaints.append)))  # noqa: B023
@@ -714,7 +746,7 @@ class Controller:
         self._training.started(replica.id, replica.attempt)
         self._hangs.started(replica.id)
         self._slow.started(replica)
-        order = {"type": "start", "attempt": replica.attempt, "every": self._every}
+        order = {"type": "start", "attempt": replica.attempt, "every": self._every, "checkpoints": True}
         meet = {"first_host": replica.addresses[0], "port": replica.agents[0]}
         kept = replica.failure is None or not replica.failure.parted
         self._peers.tell(replica, {**order, **meet, "kept": kept})

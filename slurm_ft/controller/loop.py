@@ -14,6 +14,7 @@ from typing import Any, Protocol
 
 from slurm_ft.controller.agents import Deliveries
 from slurm_ft.core import decide, phases
+from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.commits import OpenCommits, join_records, to_record
 from slurm_ft.core.events import Event, Follower, Kind
 from slurm_ft.core.progress import RunProgress
@@ -175,7 +176,7 @@ class Supervisor:
 class History:
     """What the log tells, read in one pass beside the event loop: a log of days has millions of lines, and a controller
     that reads for a minute must renew its lease meanwhile. `epoch` is the highest that is in the log, `saves` are the
-    complete ones of the whole run; the rest is of the last session, which `started` began. `still`: the last that was
+    checkpoint events of the run; the rest is of the last session, which `started` began. `still`: the last that was
     heard of the training is that it stands still."""
 
     epoch: int = 0
@@ -194,7 +195,7 @@ class History:
 
     def take(self, event: Event) -> None:
         self.epoch = max(self.epoch, event.epoch)
-        if event.kind is Kind.SAVE_ENDED and event.data.get("complete"):
+        if event.kind in Index.KINDS:
             self.saves.append(event)
         if event.kind is Kind.RUN_STARTED:
             self.started, self.state, self.training, self.keepers = event, RunState(), RunProgress(), []

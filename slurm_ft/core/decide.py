@@ -123,7 +123,7 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
         return [], reasons
     doomed = _doom(state, policy)
     actions: list[Action] = []
-    if state.save and not saves.waits_for(state.save, state.running, now, bool(state.stop)):
+    if state.save and not _save_is_open(now, state, state.save):
         actions.append(EndSave(state.save.id, saves.outcome(state.save, state.collective)))
     state = replace(state, spares=tuple(host for host in state.spares if host not in state.unfit))
     room = policy.launches_at_once - sum(r.state is State.LAUNCHING for r in state.replicas)
@@ -144,6 +144,12 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
     if all(r.state in FINAL for r in state.replicas):
         actions.append(_verdict(state, policy))
     return actions, reasons
+
+
+def _save_is_open(now: float, state: RunState, save: saves.Save) -> bool:
+    """A stop also waits for checkpoints that it has not requested."""
+    writing = state.stop and now < save.due and state.writes.active(state.running)
+    return bool(writing or saves.waits_for(save, state.running, now, bool(state.stop)))
 
 
 def explain(now: float, state: RunState, reasons: Mapping[int, str]) -> dict[int, str]:
@@ -272,7 +278,7 @@ def _left_behind(now: float, r: Replica, state: RunState, policy: Policy) -> str
     In a torchft run all replicas train one model. When one of them is done, the training is; a replica
     that starts again would find no peer to heal from and would train from nothing.
     """
-    if not state.collective or state.first_done is None:
+    if not state.collective or state.first_done is None or state.is_writing(r):
         return ""
     if r.state not in RANKS_RUN:
         return "the training was finished by its peers"
@@ -391,6 +397,9 @@ def _verdict(state: RunState, policy: Policy) -> EndRun:
     why = f"{len(done) - len(behind)} of {len(state.replicas)} replicas finished"
     for r in behind:
         why += f"; replica {r.id} ended at step {r.committed} of {_finished_step(state)} and has other weights"
+    if done and state.writes.final_error:
+        why += f", but the final checkpoint is missing: {next(iter(state.writes.final_error.values()))}"
+        return EndRun(state.stop_code if state.stop else EXIT_FAILED, why)
     if done and state.collective and state.broken_off and state.broken_off[1] >= _finished_step(state) - 1:
         why += f", but replica {state.broken_off[0]} did not write the last checkpoint to its end"
         return EndRun(state.stop_code if state.stop else EXIT_FAILED, why)

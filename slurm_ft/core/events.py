@@ -70,6 +70,8 @@ class Kind(StrEnum):
     SAVE_ASKED = "save_asked"
     SAVED = "saved"
     SAVE_ENDED = "save_ended"
+    CHECKPOINT_STARTED = "checkpoint_started"
+    CHECKPOINT_ENDED = "checkpoint_ended"
 
     PHASE = "phase"
     PHASES = "phases"

@@ -192,6 +192,7 @@ class HangWatch:
         finished = state.collective and state.first_done is not None  # who is left may be writing the last checkpoint
         training = frozenset(r.id for r in replicas if r.state is State.TRAINING)
         standing = frozenset(r.id for r in replicas if not STANDING_PHASES.isdisjoint(r.phases.values()))
+        standing |= {r.id for r in replicas if state.is_writing(r)}
         alone = finished or sum(r.state not in FINAL for r in replicas) == 1
         waiting = frozenset(r.id for r in replicas if self._waits_as_a_whole(r))
         found = hanging(self._paces, training, standing, alone, now, self._hang_after, waiting)

@@ -11,7 +11,7 @@ must have written; in other runs all must have. What a program wrote on a signal
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -142,14 +142,3 @@ def _whole(save: Save, replica: int, answers: Mapping[Spot, SaveAnswer]) -> int 
 
 def _path(save: Save, replica: int) -> str:
     return next((a.path for (number, _), a in save.answers if number == replica and a.path), "")
-
-
-def marker(events: Iterable[Event], kept: int = 10) -> dict[str, Any]:
-    """`saved.json`: the newest complete saves of a run's events, the newest last."""
-    saves = [
-        {"step": e.data.get("step"), "path": e.data.get("path", ""), "t": round(e.t, 3), "id": e.data.get("id")}
-        | ({"parts": e.data["parts"]} if e.data.get("parts") else {})
-        for e in events
-        if e.kind is Kind.SAVE_ENDED and e.data.get("complete")
-    ]
-    return {"schema": 1, "saves": saves[-kept:]}

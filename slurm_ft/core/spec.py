@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, get_type_hints
 
+from slurm_ft.core import interval
 from slurm_ft.env import KEEPER_MODES, STATE_TRANSPORT, STATE_TRANSPORT_HINT, STATE_TRANSPORTS
 from slurm_ft.errors import SpecError
 
@@ -152,6 +153,8 @@ class Policy:
     When replicas have different weights that must be equal, `on_divergence` says what follows: a `note`; `heal`, where
     there is an odd one, restarts it, so that it takes its peers' weights; `stop` ends the run.
     With `requeue` a Slurm job that ends for its time limit or a preemption is put back into the queue.
+    `save_every` is the interval of periodic checkpoints: a duration ("30m"), a number of steps ("500") or "off".
+    `keep_saves` is how many checkpoints to keep; 0 keeps all. Their defaults, "" and -1, leave it to the program.
     """
 
     min_replicas: int = 1
@@ -176,6 +179,11 @@ class Policy:
     on_divergence: str = "note"
     slow_after: float = 60.0
     replace_slow: bool = False
+    save_every: str = ""
+    keep_saves: int = -1
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
 
     def pause(self, failures: int) -> float:
         """Seconds before a repair: none after the first failure, and more with each that follows without progress in
@@ -201,6 +209,8 @@ class Policy:
              "leave --slow-after out: slow hosts are replaced when they are found"),
             (self.on_divergence not in ON_DIVERGENCE, f"--on-divergence is `{self.on_divergence}`",
              f"one of {', '.join(ON_DIVERGENCE)}"),
+            (interval.parse_interval(self.save_every) is None, f"--save-every is `{self.save_every}`", interval.HINT),
+            (self.keep_saves < -1, f"--keep-saves is {self.keep_saves}", "a number of checkpoints, or 0 to keep all"),
             (self.same_failures < 0, f"same_failures is {self.same_failures}",
              "a number of times, or 0 to turn it off"),
             (not 0 <= self.backoff <= self.backoff_max,
@@ -225,6 +235,7 @@ class ReplicaSpec:
     host, too. `standby` says where agents stand by.
     `image` is the container image that the ranks run in; '' is none. `binds` are places of the host that they see there
     beside the usual ones, as SRC[:DEST[:ro]].
+    With `periodic_signal`, `save_signal` is also sent for periodic checkpoints: the program must train on after it.
     """
 
     command: tuple[str, ...]
@@ -238,6 +249,7 @@ class ReplicaSpec:
     image: str = ""
     binds: tuple[str, ...] = ()
     copies: int = 1
+    periodic_signal: bool = False
 
     @property
     def ranks(self) -> int:

@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import Any
 
 from slurm_ft.core import repeated_failures, saves
+from slurm_ft.core.checkpoints import Writes
 from slurm_ft.core.events import changed
 from slurm_ft.errors import EXIT_DONE
 
@@ -224,11 +225,16 @@ class RunState:
     separate: bool = False
     parted: Divergence | None = None
     slow: Mapping[str, SlowHost] = field(default_factory=dict)
+    writes: Writes = field(default_factory=Writes)
 
     @property
     def running(self) -> dict[int, int]:
         """The attempts of the replicas whose ranks run."""
         return {r.id: r.attempt for r in self.replicas if r.state in RANKS_RUN}
+
+    def is_writing(self, replica: Replica) -> bool:
+        """Returns whether the replica has begun a checkpoint and not finished it."""
+        return replica.state in RANKS_RUN and bool(self.writes.active({replica.id: replica.attempt}))
 
     def with_replica(self, replica: Replica) -> RunState:
         return changed(self, replicas=(*self.replicas[: replica.id], replica, *self.replicas[replica.id + 1 :]))

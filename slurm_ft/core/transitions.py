@@ -323,7 +323,14 @@ def _stop_requested(state: RunState, event: Event) -> RunState:
     why, code = str(event.data["why"]), int(event.data["code"])
     if state.stop and not (state.stop_code == EXIT_TRY_AGAIN and why == STOP_WORDS):
         return state
+    if state.save and not state.stop and "within" in event.data:  # an open request gets the deadline of the stop
+        state = replace(state, save=replace(state.save, due=event.t + float(event.data["within"])))
     return replace(state, stop=why, stop_code=code)
+
+
+def _checkpoint(state: RunState, event: Event) -> RunState:
+    broken_off = None if event.data.get("complete") and event.data.get("final") else state.broken_off
+    return replace(state, writes=state.writes.observe(event), broken_off=broken_off)
 
 
 def _save_goes_on(state: RunState, event: Event) -> RunState:
@@ -385,6 +392,8 @@ OF_THE_RUN: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.SAVE_ASKED: _save_goes_on,
     Kind.SAVED: _save_goes_on,
     Kind.SAVE_ENDED: lambda state, _: replace(state, save=None),
+    Kind.CHECKPOINT_STARTED: _checkpoint,
+    Kind.CHECKPOINT_ENDED: _checkpoint,
     Kind.HOST_RETURNED: _host_returned,
     Kind.HOST_SLOW: _host_slow,
     Kind.HOST_STEADY: lambda state, event: _no_more_slow(state, str(event.data.get("host", "")), event.t),

@@ -410,6 +410,15 @@ def _save_ended(data: Data) -> str:
     return f"step {data.get('step', '?')} is saved{where}, {data.get('why', '')}"
 
 
+def _checkpoint_ended(data: Data) -> str | None:
+    what = f"{'final ' if data.get('final') else ''}checkpoint of step {data.get('step', '?')}"
+    if data.get("requested") and not data.get("final"):
+        return None  # the end of the request says it
+    if data.get("complete"):
+        return f"{what} written" + (f" to {data['path']}" if data.get("path") else "")
+    return f"{what} failed: {data['error']}" if data.get("error") else None
+
+
 _WORDS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.RUN_STARTED: _run_started,
     Kind.HEAD_STARTED: _head_started,
@@ -435,6 +444,7 @@ _WORDS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.STOP_REQUESTED: lambda data: f"the run is being stopped: {data.get('why', NO_REASON)}",
     Kind.SAVE_REQUESTED: lambda data: f"the ranks are asked to save: {data.get('why', NO_REASON)}",
     Kind.SAVE_ENDED: _save_ended,
+    Kind.CHECKPOINT_ENDED: _checkpoint_ended,
     Kind.INJECTED: _injected,
     Kind.KEEPER: _keeper,
     Kind.SEPARATE: lambda data: separate_words(_count(data, "replicas"), _count(data, "hosts")),

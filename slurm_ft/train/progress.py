@@ -66,14 +66,25 @@ class Channel:
             if self._socket is None or len(packet) > PACKET_BYTES:  # what is cut short cannot be read
                 return
             self._waiting.append(packet)
-            try:
-                while self._waiting:
-                    self._socket.send(self._waiting[0], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
-                    self._waiting.popleft()
-            except BlockingIOError:
-                pass
-            except OSError:
-                self._socket = None
+            self._send_waiting()
+
+    def _send_waiting(self) -> None:
+        try:
+            while self._waiting and self._socket is not None:
+                self._socket.send(self._waiting[0], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                self._waiting.popleft()
+        except BlockingIOError:
+            pass
+        except OSError:
+            self._socket = None
+
+    def flush(self, timeout: float = 10.0) -> None:
+        """Waits until the queued packets are sent. For packets that may be the last ones of this process."""
+        deadline = time.monotonic() + timeout
+        while self._waiting and self._socket is not None and time.monotonic() < deadline:
+            time.sleep(0.01)
+            with self._lock:
+                self._send_waiting()
 
     def _listen(self, connection: socket.socket) -> None:
         with contextlib.suppress(OSError, ValueError):
@@ -102,6 +113,8 @@ def _faults() -> Any:
 _channel: Channel | None = None
 at_step: Callable[[int], None] | None = None
 """What `report(step)` calls in the training's own thread; see slurm_ft.train.save."""
+latest: dict[str, Any] = {}
+"""The `step` and `loss` that this rank has reported last."""
 
 
 def channel() -> Channel | None:
@@ -133,6 +146,9 @@ def report(
     """
     here = channel()
     if here is not None:
+        for name, value in (("step", step), ("loss", loss)):
+            if value is not None:
+                latest[name] = value if isinstance(value, (int, float)) else _plain(value)
         here.send("progress", step=step, loss=loss, tokens=tokens, phase=phase)
         if at_step is not None and step is not None:
             at_step(step)

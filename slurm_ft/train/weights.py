@@ -167,6 +167,7 @@ class Watch(logging.Handler):
             return
         vote, self._vote = self._vote, None
         try:
+            optimizers.add(optimizer)
             if not self._trains:
                 self._count(optimizer)
             if self._on_its_way:
@@ -231,6 +232,9 @@ class Watch(logging.Handler):
         spanning = [wrapper for wrapper in wrappers if wrapper.process_group.size() == self._ranks]
         return any(p is parameters[0] for wrapper in spanning for p in wrapper.parameters())
 
+
+optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The optimizers that have stepped in this process. save.py checks their parameters for NaN."""
 
 _found: dict[str, Any] = {"loaded": False, "saved": None}
 

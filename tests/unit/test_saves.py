@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from slurm_ft.core import saves
+from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.saves import Outcome, Save
 
@@ -101,6 +102,6 @@ def test_the_marker_names_complete_saves_only_and_the_newest_last() -> None:
     def ended(step: int, complete: bool) -> Event:
         return Event(float(step), Kind.SAVE_ENDED, None, {"step": step, "complete": complete, "path": "", "id": "x"})
 
-    found = saves.marker([ended(1, True), ended(2, False), ended(3, True)])
+    found = Index([ended(1, True), ended(2, False), ended(3, True)]).to_json()
     assert [item["step"] for item in found["saves"]] == [1, 3]
-    assert len(saves.marker(ended(n, True) for n in range(30))["saves"]) == 10
+    assert len(Index(ended(n, True) for n in range(30)).to_json()["saves"]) == 10

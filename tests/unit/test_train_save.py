@@ -33,7 +33,11 @@ class Wire:
         self.sent: list[dict[str, Any]] = []
 
     def send(self, kind: str, **fields: Any) -> None:
-        self.sent.append({"type": kind, **fields})
+        if kind == "saved":
+            self.sent.append({"type": kind, **fields})
+
+    def flush(self) -> None:
+        pass
 
 
 @pytest.fixture

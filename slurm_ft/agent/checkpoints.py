@@ -1,0 +1,82 @@
+"""Combines what the ranks of one host report about a checkpoint into one message for the controller."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+
+from slurm_ft.channel import Message
+from slurm_ft.core.checkpoints import MAX_OPEN, UNREPORTED
+
+ANNOUNCE_AFTER = 1.0
+"""Seconds before a requested write is announced. Replicas that leave the write to another one finish sooner, and so
+stay out of the event log."""
+
+
+@dataclass
+class _Write:
+    first: Message
+    results: dict[int, Message] = field(default_factory=dict)
+    sent: Message | None = None
+    ended: bool = False
+
+
+class HostWrites:
+    """The recent checkpoints of one attempt. `ranks` are all ranks of the host, and `able` those that take requests."""
+
+    def __init__(
+        self, attempt: int, ranks: Collection[int], able: Collection[int], send: Callable[[Message], None]
+    ) -> None:
+        self._attempt, self._ranks, self._able, self._send = attempt, ranks, able, send
+        self._writes: dict[str, _Write] = {}
+
+    def packet(self, rank: int, packet: Message) -> None:
+        write = self._writes.setdefault(packet["id"], _Write(packet))
+        if write.ended:
+            return
+        if packet["ended"]:
+            write.results[rank] = packet
+            if not self._missing(write):
+                self._end(write)
+        elif write.sent is None and (packet["own"] or packet["final"] or packet["files"]):
+            write.first = {**packet, "m": write.first["m"]}
+            self._report(write)
+        if len(self._writes) > MAX_OPEN:
+            oldest = self._writes.pop(next(iter(self._writes)))
+            if not oldest.ended:
+                self._end(oldest)
+
+    def announce(self) -> None:
+        """Reports the writes that are taking a while."""
+        for write in self._writes.values():
+            if not write.sent and not write.first["ended"] and time.monotonic() - write.first["m"] > ANNOUNCE_AFTER:
+                self._report(write)
+
+    def close(self) -> None:
+        """Ends the checkpoints that only some ranks have reported, once all ranks have exited."""
+        for write in self._writes.values():
+            if write.results and not write.ended:
+                self._end(write)
+
+    def repeat(self) -> None:
+        """Reports everything again: a new controller does not know which hosts have finished."""
+        for write in self._writes.values():
+            if write.sent:
+                self._send({**write.sent, "age": time.monotonic() - write.first["m"]})
+
+    def _missing(self, write: _Write) -> set[int]:
+        return set(self._ranks if write.first["own"] else self._able) - write.results.keys()
+
+    def _end(self, write: _Write) -> None:
+        write.ended = True
+        results = [{**result, "rank": rank} for rank, result in sorted(write.results.items())]
+        if missing := self._missing(write):
+            results.append({"rank": min(missing), "error": UNREPORTED})
+        self._report(write, results=results)
+
+    def _report(self, write: _Write, **more: object) -> None:
+        about = {name: write.first.get(name) for name in ("id", "step", "own", "final", "files")}
+        timing = {"age": time.monotonic() - write.first["m"], "timed": not write.first["ended"]}
+        write.sent = {"type": "checkpoint", "attempt": self._attempt, **about, **timing, **more}
+        self._send(write.sent)

@@ -1,0 +1,167 @@
+"""Checkpoints in the event log: those being written, and those that a run can resume from.
+
+    CHECKPOINT_STARTED  a replica writes a checkpoint (omitted for some short writes)
+    CHECKPOINT_ENDED    all its ranks have finished: it is `complete`, has an `error`, or was left to another replica
+
+These cover every write, whatever caused it. saves.py tracks the requests that somebody waits for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import zip_longest
+from typing import Any
+
+from slurm_ft.core.events import Event, Kind
+
+SHARED = -1
+"""The owner of a checkpoint that is valid for all replicas. Others are owned by the replica that wrote them."""
+LISTED = 10
+"""Checkpoints per owner in `saved.json`."""
+MAX_OPEN = 8
+"""A checkpoint that some ranks have not reported is given up after this many later ones."""
+UNREPORTED = "it did not report this checkpoint (every rank of the replica must call saved())"
+
+
+def owner_of(event: Event) -> int:
+    return SHARED if event.replica is None or event.data.get("shared") else event.replica
+
+
+@dataclass(frozen=True)
+class Writes:
+    """The writes of one session.
+
+    `open` holds the CHECKPOINT_STARTED events without an end. `final_writer` is the replica that completed each owner's
+    final checkpoint, and `final_error` says why an owner's final checkpoint is missing.
+    """
+
+    open: tuple[Event, ...] = ()
+    final_writer: Mapping[int, int | None] = field(default_factory=dict)
+    final_error: Mapping[int, str] = field(default_factory=dict)
+
+    def active(self, running: Mapping[int, int]) -> list[Event]:
+        """Returns the open writes whose ranks still run. `running` maps replicas to their attempts."""
+        return [e for e in self.open if e.replica is not None and running.get(e.replica) == e.data.get("attempt")]
+
+    def observe(self, event: Event) -> Writes:
+        data, owner = event.data, owner_of(event)
+        started = event.kind is Kind.CHECKPOINT_STARTED
+        others = tuple(e for e in self.open if e.replica != event.replica or not _replaces(data, e.data))
+        after = replace(self, open=(*others, event) if started else others)
+        if not data.get("final") or self.final_writer.get(owner, event.replica) != event.replica:
+            return after
+        if data.get("complete"):
+            errors = {other: why for other, why in self.final_error.items() if other != owner}
+            return replace(after, final_writer={**self.final_writer, owner: event.replica}, final_error=errors)
+        why = f"replica {event.replica} did not finish writing it" if started else data.get("error")
+        why = why or self.final_error.get(owner, "no replica wrote it")
+        return replace(after, final_error={**self.final_error, owner: why})
+
+
+def _replaces(new: Mapping[str, Any], old: Mapping[str, Any]) -> bool:
+    ours, theirs = new.get("attempt", 0), old.get("attempt", 0)
+    return bool(ours > theirs or (ours == theirs and new.get("id") == old.get("id")))
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """A checkpoint that was written between `since` and `t`.
+
+    `path` is as the program named it, and `files` are the absolute paths that retention may delete. With `dcp` only the
+    files of torch.distributed.checkpoint in them belong to the checkpoint.
+    """
+
+    step: int
+    path: str
+    t: float
+    id: str = ""
+    final: bool = False
+    model: str = ""
+    since: float = 0.0
+    files: tuple[str, ...] = ()
+    dcp: bool = False
+
+    @staticmethod
+    def of(event: Event) -> Checkpoint:
+        data = event.data
+        return Checkpoint(
+            step=int(data.get("step") or 0),
+            path=str(data.get("path", "")),
+            t=event.t,
+            id=str(data.get("id", "")),
+            final=bool(data.get("final")),
+            model=str(data.get("model", "")),
+            since=float(data.get("since", event.t)),
+            files=tuple(data.get("files", ())),
+            dcp=bool(data.get("dcp")),
+        )
+
+    def to_json(self) -> dict[str, Any]:
+        final = {"final": True, "model": self.model} if self.final else {}
+        return {"step": self.step, "path": self.path, "t": round(self.t, 3), "id": self.id, **final}
+
+
+class Index:
+    """The complete checkpoints of all sessions, by owner and path, the newest last."""
+
+    KINDS = (Kind.CHECKPOINT_STARTED, Kind.CHECKPOINT_ENDED, Kind.SAVE_ENDED)
+
+    def __init__(self, events: Iterable[Event] = ()) -> None:
+        self.owners: dict[int, dict[str | int, Checkpoint]] = {}
+        self._requests: set[str] = set()
+        for event in events:
+            self.observe(event)
+
+    def observe(self, event: Event) -> bool:
+        """Returns whether the index has changed."""
+        data = event.data
+        if data.get("overwritten"):
+            return self.owners.get(owner_of(event), {}).pop(data.get("path", ""), None) is not None
+        if not data.get("complete"):
+            return False
+        checkpoint = Checkpoint.of(event)
+        if event.kind is Kind.CHECKPOINT_ENDED:
+            self._add(owner_of(event), checkpoint)
+            if data.get("requested"):
+                self._requests.add(checkpoint.id)
+            return True
+        if checkpoint.id in self._requests:
+            return False
+        # Earlier releases recorded only the end of a request.
+        for owner, (step, path) in (data.get("parts") or {SHARED: (checkpoint.step, checkpoint.path)}).items():
+            self._add(int(owner), replace(checkpoint, step=step, path=path))
+        return True
+
+    def _add(self, owner: int, checkpoint: Checkpoint) -> None:
+        known, key = self.owners.setdefault(owner, {}), checkpoint.path or checkpoint.step
+        before = known.pop(key, None)
+        if before and before.final and not checkpoint.final and before.step == checkpoint.step:
+            checkpoint = replace(checkpoint, final=True, model=before.model)
+        known[key] = checkpoint
+
+    def discard(self, owner: int, checkpoint: Checkpoint) -> None:
+        if self.owners[owner].get(checkpoint.path) == checkpoint:
+            del self.owners[owner][checkpoint.path]
+
+    def newest(self, owner: int) -> Checkpoint | None:
+        return next(reversed(self.owners.get(owner, {}).values()), None)
+
+    def results(self) -> dict[int, Checkpoint]:
+        """Returns each owner's final checkpoint, or its newest one if there is none or training continued after it."""
+        found = {}
+        for owner, known in sorted(self.owners.items()):
+            if newest := self.newest(owner):
+                found[owner] = next((c for c in reversed(known.values()) if c.final and c.step == newest.step), newest)
+        return found
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns `saved.json`. The n-th newest checkpoints of independent replicas are the `parts` of one entry."""
+        recent = {owner: list(known.values())[: -LISTED - 1 : -1] for owner, known in sorted(self.owners.items())}
+        saves = [checkpoint.to_json() for checkpoint in recent.pop(SHARED, [])]
+        for row in zip_longest(*recent.values()):
+            parts = {owner: part for owner, part in zip(recent, row, strict=True) if part}
+            entry = replace(min(parts.values(), key=lambda part: part.step), t=max(part.t for part in parts.values()))
+            saves.append(entry.to_json() | {"parts": {str(owner): [c.step, c.path] for owner, c in parts.items()}})
+        saves.reverse()  # the oldest first among equal times, too
+        return {"schema": 1, "saves": sorted(saves, key=lambda entry: entry["t"])}

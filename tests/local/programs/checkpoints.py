@@ -1,0 +1,60 @@
+"""Counts steps and writes checkpoints without torch. Files in the working directory control it.
+
+finish: end the training; hold: writes wait; nan: the loss is NaN.
+"""
+
+import os
+import sys
+import threading
+import time
+from pathlib import Path
+
+from slurm_ft.train import last_save, on_save, progress, report, save, saved
+
+MODE = sys.argv[1]
+REPLICA, RANK = os.environ["SLURM_FT_REPLICA"], os.environ["RANK"]
+
+
+def write(step):
+    folder = Path(f"checkpoints/{REPLICA}-{step}").absolute()
+    folder.mkdir(parents=True, exist_ok=True)
+    while Path("hold").exists():
+        time.sleep(0.02)
+    (folder / RANK).write_text(str(step))
+    return folder
+
+
+def write_in_background(step, request="", final=False):
+    """As titan does: replica 0 writes for all."""
+    pending = save.saver().begin(step, request, final)
+    if REPLICA == "0":
+        threading.Thread(target=lambda: pending.finish(write(step), model="exported")).start()
+    else:
+        pending.finish(wrote=False)
+
+
+if MODE == "callback":
+    on_save(write)
+if MODE == "defaults":
+    on_save(write, every=5, keep=1)
+if MODE == "trainer":
+    save.saver()
+    progress.channel().send("quorum", quorum_id=1, step=0)
+step = last.step if (last := last_save()) else 0
+print("starts at", step, flush=True)
+while not Path("finish").exists() and str(step) not in sys.argv[2:]:
+    step += 1
+    report(step=step, loss=float("nan") if Path("nan").exists() else 1.0)
+    if MODE == "own" and step % 10 == 0:
+        saved(step, write(step))
+    if MODE == "trainer" and (request := save.saver().waiting):
+        write_in_background(step, request)
+    time.sleep(0.02)
+if MODE != "trainer":
+    saved(step, write("final"), final=True)
+elif REPLICA == "0":
+    write_in_background(step, final=True)
+else:
+    while Path("hold").exists() and not Path("leave").exists():
+        time.sleep(0.02)
+    save.saver().expect_final(step)

@@ -35,7 +35,10 @@ SLURM = (
     *("gpus_per_task", "gres", "max_num_timeout", "mem_per_cpu", "mem_per_gpu", "partition", "qos", "setup"),
     *("signal_delay_s", "srun_args"),
 )
-OURS = ("hang_after", "min_replicas", "nodes_per_replica", "restarts_by_step", "restarts_in_place", "spares")
+OURS = (
+    *("hang_after", "keep_saves", "min_replicas", "nodes_per_replica", "restarts_by_step", "restarts_in_place"),
+    *("save_every", "spares"),
+)
 
 ConfigStore.instance().store(
     group="hydra/launcher",

@@ -30,8 +30,10 @@ for layer in (model[0], model[2], model):
 # This joins the replicas: each step is made with the average gradient of them all.
 optimizer = ReplicatedOptimizer(model, torch.optim.AdamW(model.parameters(), lr=1e-3))
 
-# Before a time limit the run saves, and it goes on from there.
-on_save(lambda step: optimizer.save(f"checkpoints/step-{step}"))
+# Write a checkpoint every 30 minutes and before the time limit, keep the newest two, and resume from the last one.
+# --save-every and --keep-saves override these values.
+output = os.environ.get("SLURM_FT_RUN", ".")
+on_save(lambda step: optimizer.save(f"{output}/checkpoints/step-{step}", blocking=False), every="30m", keep=2)
 if last := last_save():
     optimizer.load(last.path)
 
@@ -50,4 +52,5 @@ for x, y in loader:
     optimizer.step()
     report(step=optimizer.current_step(), loss=loss.item())
 
+optimizer.save(f"{output}/checkpoints/final", final=True)
 dist.destroy_process_group()

@@ -61,6 +61,7 @@ KEYS = (
     Key("binds", "texts", "folders of the hosts that each container has, as SRC[:DEST[:ro]]"),
     Key("container_runtime", "text", "apptainer, podman, pyxis or oci", (env.CONTAINER_RUNTIME,)),
     Key("on_event", "text", "a command that is told what matters: see monitoring.md", (env.ON_EVENT,)),
+    Key("save_every", "text", "the interval of periodic checkpoints: see saving.md", (env.SAVE_EVERY,)),
     Key("runs", "text", "the folder that holds run folders; $NAME and ~ are replaced", (env.RUNS,), "runs"),
     Key("setup", "texts", "shell lines that a job runs first, such as module load"),
     Key("sbatch_args", "texts", "more options for sbatch"),
@@ -201,6 +202,8 @@ def _checked(key: Key, value: Any, origin: str) -> Any:
     match key.kind, value:
         case "text", str():
             return value
+        case "text", int() if key.name == "save_every":  # a number of steps
+            return str(value)
         case "count", int() if not isinstance(value, bool) and value >= 0:
             return value
         case "texts", list() if all(isinstance(item, str) for item in value):

@@ -44,6 +44,7 @@ CHECK = "SLURM_FT_CHECK"
 HURRY = "SLURM_FT_HURRY"
 HEALTH_CHECK = "SLURM_FT_HEALTH_CHECK"
 SPARE_CHECK = "SLURM_FT_SPARE_CHECK"
+SAVE_EVERY = "SLURM_FT_SAVE_EVERY"
 ON_EVENT = "SLURM_FT_ON_EVENT"
 IMAGE = "SLURM_FT_IMAGE"
 CONTAINER_RUNTIME = "SLURM_FT_CONTAINER_RUNTIME"
@@ -173,6 +174,7 @@ VARIABLES = (
     Variable(SCRATCH_ROOT, "user", "stands for the setting `scratch`"),
     Variable(STAGE, "user", "stands for the option of the same name"),
     Variable(HEALTH_CHECK, "user", "stands for the option of the same name"),
+    Variable(SAVE_EVERY, "user", "stands for the option of the same name"),
     Variable(ON_EVENT, "user", "stands for the option of the same name"),
     Variable(IMAGE, "user", "stands for the option of the same name"),
     Variable(CONTAINER_RUNTIME, "user", "stands for the option of the same name"),

@@ -234,7 +234,7 @@ def spec_options(function: F) -> F:
 
 
 OF_HOSTS = ("health_check", "gpu_cpus", "stage")
-SETTINGS = (*OF_HOSTS, "on_event", "image", "container_runtime")
+SETTINGS = (*OF_HOSTS, "on_event", "image", "container_runtime", "save_every")
 """The settings that options here stand for."""
 
 

@@ -7,6 +7,7 @@ import contextlib
 import logging
 import math
 import os
+import re
 import shutil
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -96,9 +97,10 @@ class Catalog:
         active = state.writes.active(state.running)
         loading = {r.id: r.since for r in state.replicas if r.state is State.RUNNING}
         old = await self._deleter.do(partial(expired, listed, keep, loading))
+        abandoned = await self._deleter.do(partial(_without_metadata, list(self._abandoned(active))))
         kept = [c for known in self.index.owners.values() for c in known.values() if c not in old]
         needed = [path for c in [*kept, *map(Checkpoint.of, active)] for path in (*c.files, c.path, c.model) if path]
-        doomed = [c for c in old if c not in self._refused] + list(self._abandoned(active))
+        doomed = [c for c in old if c not in self._refused] + abandoned
         refused = await self._deleter.do(partial(delete, doomed, needed, self._paths.root))
         for checkpoint in (c for c in doomed if c in old):
             if checkpoint not in refused:
@@ -121,26 +123,35 @@ class Catalog:
                 yield replace(Checkpoint.of(event), t=newest.since, dcp=True)
 
 
+def _without_metadata(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
+    """A failed write may have been aimed at a folder that holds somebody else's complete checkpoint."""
+    return [c for c in checkpoints if not any(os.path.lexists(f"{folder}/.metadata") for folder in c.files)]
+
+
 def expired(
     owners: Mapping[int, Sequence[Checkpoint]], keep: int, loading: Mapping[int, float]
 ) -> dict[Checkpoint, int]:
     """Returns the checkpoints older than the newest `keep` that exist, with their owners.
 
+    One expires only if a newer path differs from it in numbers alone: `step-20` supersedes `step-10`, but not `best`.
     `loading` has the start times of replicas that do not train yet. They may be reading what was newest then.
     """
     found = {}
     for owner, known in owners.items():
         starts = [t for replica, t in loading.items() if owner in (SHARED, replica)]
-        steps, replaced = set[int](), math.inf
+        steps, series, replaced = set[int](), set[str](), math.inf
         for checkpoint in reversed(known):
             in_use = any(checkpoint.t <= t < replaced for t in starts)
             replaced = checkpoint.t
+            name = re.sub(r"[0-9]+", "0", checkpoint.path)
+            superseded = name in series
+            series.add(name)
             if checkpoint.final or not checkpoint.files or checkpoint.step in steps:
                 continue
             if len(steps) < keep:
                 if all(map(os.path.exists, checkpoint.files)):
                     steps.add(checkpoint.step)
-            elif not in_use:
+            elif superseded and not in_use:
                 found[checkpoint] = owner
     return found
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import zip_longest
+from itertools import takewhile, zip_longest
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind
@@ -134,11 +134,17 @@ class Index:
         return True
 
     def _add(self, owner: int, checkpoint: Checkpoint) -> None:
-        known, key = self.owners.setdefault(owner, {}), checkpoint.path or checkpoint.step
-        before = known.pop(key, None)
+        known = self.owners.setdefault(owner, {})
+        before = known.pop(checkpoint.path or checkpoint.step, None)
         if before and before.final and not checkpoint.final and before.step == checkpoint.step:
             checkpoint = replace(checkpoint, final=True, model=before.model)
-        known[key] = checkpoint
+        # A slow background write may end after another replica has completed a later step.
+        later = list(
+            takewhile(lambda c: c.since > checkpoint.since and c.step > checkpoint.step, reversed(known.values()))
+        )
+        for each in (checkpoint, *reversed(later)):
+            known.pop(each.path or each.step, None)
+            known[each.path or each.step] = each
 
     def discard(self, owner: int, checkpoint: Checkpoint) -> None:
         if self.owners[owner].get(checkpoint.path) == checkpoint:
@@ -153,7 +159,9 @@ class Index:
         for owner, known in sorted(self.owners.items()):
             if newest := self.newest(owner):
                 found[owner] = next((c for c in reversed(known.values()) if c.final and c.step == newest.step), newest)
-        return found
+        # A run that was resumed with another number of replicas may have both kinds. The newer one counts.
+        shared = found.pop(SHARED, None)
+        return {SHARED: shared} if shared and all(shared.t >= other.t for other in found.values()) else found
 
     def to_json(self) -> dict[str, Any]:
         """Returns `saved.json`. The n-th newest checkpoints of independent replicas are the `parts` of one entry."""
@@ -163,5 +171,5 @@ class Index:
             parts = {owner: part for owner, part in zip(recent, row, strict=True) if part}
             entry = replace(min(parts.values(), key=lambda part: part.step), t=max(part.t for part in parts.values()))
             saves.append(entry.to_json() | {"parts": {str(owner): [c.step, c.path] for owner, c in parts.items()}})
-        saves.reverse()  # the oldest first among equal times, too
-        return {"schema": 1, "saves": sorted(saves, key=lambda entry: entry["t"])}
+        saves.reverse()
+        return {"schema": 1, "saves": sorted(saves, key=lambda entry: entry["t"]) if recent else saves}

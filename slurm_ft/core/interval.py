@@ -20,7 +20,7 @@ class Interval(NamedTuple):
 def parse_interval(text: str) -> Interval | None:
     """Returns None if the text is not an interval."""
     text = text.strip().lower()
-    if text in ("", "off", "never"):
+    if text in ("", "off", "never", "false"):  # YAML reads `off` as False
         return Interval()
     if steps := re.fullmatch(r"([0-9]{1,18})(?: ?steps?)?", text):
         return Interval(steps=int(steps[1]))

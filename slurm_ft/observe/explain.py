@@ -17,7 +17,7 @@ from slurm_ft.core.decide import used
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, LostHost, Replica, RunState, State
 from slurm_ft.errors import EXIT_PERMANENT
-from slurm_ft.observe import text
+from slurm_ft.observe import results, text
 from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.status import Snapshot, explain_all, note_lines
 from slurm_ft.observe.text import exit_meaning
@@ -266,7 +266,7 @@ def last_words(paths: RunPaths, code: int) -> list[str]:
     """The lines to show for a run that ended with this exit code. From the events; from the controller's log
     when the run did not get as far."""
     if not code:
-        return []
+        return results.lines(ledger_of(paths).checkpoints.results()) if paths.events.exists() else []
     ledger = ledger_of(paths)
     if ledger.state.ended is None:
         try:
@@ -275,6 +275,7 @@ def last_words(paths: RunPaths, code: int) -> list[str]:
             tail = [str(error)]
         return [f"the run ended without a last word; the end of {paths.controller_log}:", *tail]
     lines = [f"run ended with exit code {ledger.state.ended}: {ledger.end_reason}"]
+    lines += results.lines(ledger.checkpoints.results())
     shown = (State.FAILED, State.STOPPED) if code == EXIT_PERMANENT else (State.FAILED,)
     failed = [(r.id, r.first_failure) for r in ledger.state.replicas if r.state in shown and r.first_failure]
     for replica, failure in failed[:MOST_REPLICAS]:

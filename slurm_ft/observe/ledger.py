@@ -16,6 +16,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.commits import Commits, join_commits, join_records, of_event, of_record
 from slurm_ft.core.events import Event, Follower, Kind, by_snapshot, happened, number, whole
 from slurm_ft.core.progress import LONGEST_INTERVAL, LossCurve, RunProgress
@@ -402,6 +403,7 @@ class Ledger:
         self.tokens: dict[int, int] = {}
         self.incidents = IncidentBook()
         self.loss = LossCurve()
+        self.checkpoints = Index()
         self.take(events)
 
     def read_on(self, log: Follower) -> None:
@@ -422,6 +424,8 @@ class Ledger:
         try:
             if event.kind is not Kind.QUORUM or not before.collective:  # much of a long log, and changes nothing
                 self.state = observe(before, event)
+            if event.kind in Index.KINDS:
+                self.checkpoints.observe(event)
         except (KeyError, ValueError, TypeError, AttributeError, OverflowError):
             return
         self.last = event.t if self.last is None else max(self.last, event.t)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.errors import EXIT_TRY_AGAIN
-from slurm_ft.observe import report, requests, runs, text
+from slurm_ft.observe import report, requests, results, runs, text
 from slurm_ft.observe.ledger import OF_A_HEAD, OUTCOMES, STAGES, Incident, Ledger, read
 from slurm_ft.observe.report import Report
 from slurm_ft.observe.status import STALE_SECONDS, ReplicaRow, Snapshot, colour, with_newest
@@ -398,6 +398,7 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
         "snapshot": snapshot,
         "state": snapshot.state(alive),
         "about": _about(snapshot, now, alive),
+        "results": results.lines(found.checkpoints),
         "answers": [
             is_it_well(found, alive, now, ledger.loss.odd_since is not None, waits),
             what_broke(found, alive),

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from statistics import mean, median
 from typing import Any
 
+from slurm_ft.core.checkpoints import Checkpoint
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, State
 from slurm_ft.errors import EXIT_TRY_AGAIN
-from slurm_ft.observe import ledger, runs, text
+from slurm_ft.observe import ledger, results, runs, text
 from slurm_ft.observe.explain import failure_json, failure_lines
 from slurm_ft.observe.goodput import Goodput, measure
 from slurm_ft.observe.ledger import OUTCOMES, STAGES, Incident, Ledger, SessionLedger
@@ -61,6 +62,13 @@ class Report:
     """Hosts that were slower than their peers, and are no more or were replaced. Those that are stand in the notes."""
     damaged: int = 0
     """Lines of the log that cannot be read: what they told is missing in all of this."""
+    checkpoints: Mapping[int, Checkpoint] = field(default_factory=dict)
+    """The final or else the newest checkpoint; one for each replica where they train independently."""
+
+    @property
+    def final_model(self) -> str | None:
+        """The path of the final model; the first replica's where each has its own."""
+        return next((checkpoint.model for checkpoint in self.checkpoints.values() if checkpoint.model), None)
 
 
 def of_run(paths: RunPaths) -> Report:
@@ -91,6 +99,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         end_reason=ledger.end_reason,
         advice=tuple(advise(incidents, goodput, snapshot))[:MOST_ADVICE],
         unfit=ledger.state.unfit,
+        checkpoints=ledger.checkpoints.results(),
         slow_before=tuple(host.words for host in ledger.state.slow.values() if host.until is not None),
     )
 
@@ -196,6 +205,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     if snapshot.ended is not None:
         why = f": {report.end_reason}" if report.end_reason else ""
         shown.append(text.clean(f"exit code {snapshot.ended}, {exit_meaning(snapshot.ended)}{why}"))
+    shown += results.lines(report.checkpoints)
     shown += note_lines(snapshot)
     shown += [f"slow host: {text.clean(words)}" for words in report.slow_before]
     rows = [text.cells(COLUMNS, values(row, now)) for row in snapshot.replicas]
@@ -324,6 +334,8 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
             "sessions": report.sessions,
             "restarts": snapshot.restarts,
             "notes": list(snapshot.notes),
+            "final_model": report.final_model,
+            "checkpoints": results.to_json(report.checkpoints),
         },
         "replicas": [
             {name: told[name] for name in OF_A_REPLICA}

@@ -102,6 +102,10 @@ class Plan:
         budgets = {"restarts-in-place": (s.policy.in_place, Policy().in_place),
                    "restarts-by-step": (s.policy.step, Policy().step)}  # fmt: skip
         options |= {name: own.restarts for name, (own, usual) in budgets.items() if own != usual}
+        if self.wish.state is not None:
+            options["save-every"] = (
+                f"{round(s.save_every / 60)}m" if s.save_every >= 600 else f"{math.ceil(s.save_every)}s"
+            )
         return " ".join(["slurm-ft submit", *(f"--{name} {value}" for name, value in options.items()), "-- "])
 
 

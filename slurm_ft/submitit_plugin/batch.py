@@ -107,6 +107,8 @@ def spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -> RunS
         kill_grace=KILL_GRACE,
         save_within=max(1.0, warned - STOP_GRACE - TO_LEAVE, warned / 2),
         stop_grace=STOP_GRACE,
+        save_every=asked.get("save_every", _POLICY.save_every),
+        keep_saves=asked.get("keep_saves", _POLICY.keep_saves),
     )
     flags = [
         flag for flag, holds in ((TOGETHER, by_node(parameters)), (ONE_LOG, asked.get("stderr_to_stdout"))) if holds

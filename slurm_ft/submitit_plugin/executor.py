@@ -144,7 +144,10 @@ class SlurmFTJob(SlurmJob):  # type: ignore[misc]
 # --- the executor --------------------------------------------------------------------------------------------------
 
 
-OWN = frozenset({"nodes_per_replica", "min_replicas", "spares", "restarts_in_place", "restarts_by_step", "hang_after"})
+OWN = frozenset({
+    "nodes_per_replica", "min_replicas", "spares", "restarts_in_place", "restarts_by_step", "hang_after", "save_every",
+    "keep_saves",
+})  # fmt: skip
 """Our own parameters; their defaults are in batch.py."""
 
 OURS, SLURMS = f"{NAME}_", "slurm_"

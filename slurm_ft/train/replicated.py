@@ -14,8 +14,13 @@ the data. Nothing runs beside the quorum, so a peer never reads a state that a f
 
 from __future__ import annotations
 
+import itertools
 import os
+import sys
+import threading
+import traceback
 from collections.abc import Iterable, Iterator, Mapping, Sized
+from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any, Protocol
 
@@ -30,6 +35,8 @@ from torch.nn.parallel import DistributedDataParallel
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train import survivors
+from slurm_ft.train.checkpoint_writer import DeferredWriter, ReplacingWriter
+from slurm_ft.train.finite import all_finite
 from slurm_ft.train.ft import Manager, PeerTransport, own_address
 from slurm_ft.train.kept.state import (
     Part,
@@ -42,13 +49,15 @@ from slurm_ft.train.kept.state import (
     parameters_of,
 )
 from slurm_ft.train.progress import report_phase
-from slurm_ft.train.save import saved
+from slurm_ft.train.save import NOT_FINITE, absolute, local_saver
 
 BUNDLE_BYTES = 32 << 20
 """Small gradients are averaged together up to this size: each reduction costs a round trip."""
 
 GROUPS = {"cpu": torchft.ProcessGroupGloo, "cuda": torchft.ProcessGroupNCCL, "xpu": torchft.ProcessGroupXCCL}
 """What joins the replicas, by the device of the parameters."""
+
+_write_numbers = itertools.count()
 
 
 class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
@@ -75,6 +84,8 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
         self._averaged = False
         self._first: State = {}  # the weights that all begin with, while the first step is under way
         self.manager.register_state_dict_fn("replicated", self._load_peer_state, self._peer_state)
+        self._in_quorum = False  # whether this process has ever met its peers
+        self._background: threading.Thread | None = None
 
     def __getattr__(self, name: str) -> Any:
         """What torch's schedules and hooks look for in an optimizer is that of the one within."""
@@ -117,6 +128,7 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
             self._vote()
         self.manager.start_quorum()
         self.manager.wait_quorum()
+        self._in_quorum = True
         parameters = [parameter for parameter in parameters_of(self.optim) if parameter.requires_grad]
         unused = [parameter.grad is None for parameter in parameters]
         for parameter in parameters:
@@ -169,16 +181,63 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
         extra = {name: part.state_dict() for name, part in self.extra.items()}
         return {"model": model, "optimizer": optimizer, "extra": extra, "torchft": self.manager.state_dict()}
 
-    def save(self, path: str | os.PathLike[str]) -> str:
-        """Write a checkpoint by torch.distributed.checkpoint, and give its absolute path. To be called by all ranks,
-        between two steps: one replica writes, as all are equal."""
-        if self.manager.participating_rank() == 0 and self.current_step() > 0:
-            report_phase("checkpoint")
-            dcp.save(self._whole_state(), checkpoint_id=path)
-            report_phase("train")
+    def save(self, path: str | os.PathLike[str], *, blocking: bool = True, final: bool = False) -> str:
+        """Writes a checkpoint with torch.distributed.checkpoint, and returns its absolute path.
+
+        Call it in all ranks, between two steps. One replica writes, as all are equal. A state that is not finite is
+        reported as a failed checkpoint and not written.
+
+        blocking    with False, returns once the state is copied to CPU memory, and writes it in the background
+        final       the checkpoint is the result of the training
+        """
+        folder, written = absolute(os.fspath(path)), Future[bool]()
+        if not self._is_writer(final):
+            written.set_result(False)
+        if saver := local_saver():
+            saver.track(self.current_step(), folder, written, final)
+        if written.done():
+            return folder
+        report_phase("checkpoint")
+        try:
+            self._write(folder, blocking, written)
+        except BaseException as failure:
+            written.set_exception(failure)
+            raise
+        report_phase("train")
+        return folder
+
+    def _is_writer(self, final: bool) -> bool:
+        if final and not self._in_quorum:  # resumed at the last step, so no quorum has chosen one
+            return int(os.environ.get(env.REPLICA_GROUP_ID, "0")) == 0
+        return bool(self.manager.participating_rank() == 0 and self.current_step() > 0)
+
+    def _write(self, folder: str, blocking: bool, written: Future[bool]) -> None:
+        if self._background is not None:
+            self._background.join()  # at most one copy of the state is in memory
+        remote = "://" in folder  # torch chooses the writer for a URL
+        if not self._is_finite():
+            print(f"slurm-ft: {folder} is not written: {NOT_FINITE}", file=sys.stderr)
+            written.set_exception(FloatingPointError(NOT_FINITE))
+        elif blocking or remote:
+            storage = None if remote else ReplacingWriter(folder)
+            dcp.save(self._whole_state(), checkpoint_id=folder, storage_writer=storage)
+            written.set_result(True)
         else:
-            saved(self.current_step(), wrote=False)
-        return os.path.abspath(path)
+            writer = DeferredWriter(folder, str(next(_write_numbers)))
+            dcp.save(self._whole_state(), storage_writer=writer)
+            # Python waits for this thread before it exits.
+            self._background = threading.Thread(target=_flush, args=(writer, written), name="checkpoint", daemon=False)
+            self._background.start()
+
+    def _is_finite(self) -> bool:
+        """Returns the same answer in all ranks of the replica."""
+        trained = [parameter for parameter in parameters_of(self.optim) if parameter.requires_grad]
+        finite = all_finite([trained, self.optim.state]) and all_finite(list(self.model.buffers()), allow_inf=True)
+        if not torch.distributed.is_initialized():
+            return finite
+        answers = [finite] * torch.distributed.get_world_size()
+        torch.distributed.all_gather_object(answers, finite)
+        return all(answers)
 
     def load(self, path: str | os.PathLike[str]) -> None:
         """Go on from a checkpoint that `save` has written, also with another number of ranks. Before the first step."""
@@ -191,6 +250,16 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
         for name, part in self.extra.items():
             part.load_state_dict(state["extra"][name])
         self.manager.load_state_dict(state["torchft"])
+
+
+def _flush(writer: DeferredWriter, written: Future[bool]) -> None:
+    try:
+        writer.flush()
+    except BaseException as failure:
+        traceback.print_exc()
+        written.set_exception(failure)
+    else:
+        written.set_result(True)
 
 
 def check_joined(model: torch.nn.Module, environ: Mapping[str, str] = os.environ) -> None:

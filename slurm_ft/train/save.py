@@ -83,13 +83,13 @@ class Pending:
             error = error or (describe(failure) if failure else "")
             wrote = wrote and not failure and write.result()
         name = (os.fspath(path) or next(iter(self.writes), "")) if wrote else ""
-        absolute = _absolute(name)
+        full = absolute(name)
         result = {"path": name, "wrote": wrote, "error": error[:ERROR_LETTERS]}
         self._send(
             ended=True,
-            model=(_absolute(os.fspath(model)) or absolute) if self.final else "",
-            files=[absolute] if name and self.removable else [],
-            dcp=absolute in self.writes,
+            model=(absolute(os.fspath(model)) or full) if self.final else "",
+            files=[full] if name and self.removable else [],
+            dcp=full in self.writes,
             overwritten=self.overwritten,
             **result,
         )
@@ -103,7 +103,7 @@ class Pending:
             channel.send("checkpoint", id=self.id, step=self.step, own=self.own, final=self.final, **fields)
 
 
-def _absolute(path: str) -> str:
+def absolute(path: str) -> str:
     return os.path.abspath(path) if path and "://" not in path else path
 
 
@@ -129,8 +129,6 @@ class Saver:
         self._registered = False
         self.every_steps: int | None = None
         self.callback: Callback | None = None
-        self.checks_state = False
-        """Set by a writer that tests the state for NaN itself."""
 
     def register(self, every: str = "", keep: int = 0) -> None:
         """Tells the agent that this rank takes requests, and the program's defaults for periodic checkpoints."""
@@ -182,14 +180,13 @@ class Saver:
 
     def _diverged(self) -> bool:
         """Judges by the parameters of the program's torch optimizers, or without any by the reported loss."""
-        if self.checks_state:
-            return False
         weights = sys.modules.get("slurm_ft.train.weights")
         if optimizers := list(getattr(weights, "optimizers", ())):
             from slurm_ft.train.finite import all_finite
 
             with contextlib.suppress(RuntimeError, TypeError):  # tensor subclasses may lack the operators
-                return not all_finite([group["params"] for each in optimizers for group in each.param_groups])
+                groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+                return not all_finite([p for group in groups for p in group["params"] if p.requires_grad])
         return not _loss_is_finite()
 
     def _share_divergence(self) -> None:
@@ -246,6 +243,7 @@ class Saver:
             self._done.add(request)
         else:
             self._own_counts[step] = self._own_counts.get(step, 0) + 1
+            removable = removable and keep_saves() is not None  # on_save(keep=) covers only what its callback writes
         return Pending(request or f"own-{step}.{self._own_counts[step]}", step, not request, final, removable)
 
     def track(self, step: int, folder: str, write: Future[bool], final: bool) -> None:
@@ -269,12 +267,12 @@ class Saver:
         pending, self._current = self._current, None
         if pending is None:
             pending, last = self._open(step, final=final), self._last_own
-            if last and (last.step == step or _absolute(path) in last.writes):
-                if not final and (not path or _absolute(path) in last.writes):
+            if last and (last.step == step or absolute(path) in last.writes):
+                if not final and (not path or absolute(path) in last.writes):
                     return  # reported already
                 pending.writes = last.writes  # saved() after optimizer.save() cannot vouch for more than that wrote
             if final and wrote and not pending.writes:
-                pending.announce()
+                pending.announce()  # the run fails if another rank dies before it has reported its part
         pending.step, pending.final = int(step), pending.final or final
         if not error and not pending.writes and self._diverged():
             error, pending.overwritten = NOT_FINITE, True

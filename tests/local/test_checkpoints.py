@@ -1,5 +1,6 @@
 """Periodic, unrequested and final checkpoints in real runs."""
 
+import importlib.util
 import json
 import os
 import signal
@@ -9,6 +10,7 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
+from slurm_ft.observe import page, report
 from slurm_ft.train import last_save
 from tests.local.running import PYTHON
 
@@ -39,6 +41,7 @@ def test_interval_and_retention(run, mode, options, steps):
     assert code == 0, words
     assert [entry["step"] for entry in listed(run)] == [*steps, 37]
     assert on_disk(run) == {f"0-{step}" for step in [*steps, "final"]}
+    assert f"final model (step 37): {run.folder}/checkpoints/0-final" in words
 
 
 def test_independent_replicas_resume_from_their_own_checkpoints(run):
@@ -128,7 +131,12 @@ def test_final_writer_outlives_its_peers_and_decides_the_exit_code(run, killed):
         (run.folder / "hold").unlink()
         code, words = run.ended()
         assert code == 0, words
-        assert listed(run)[-1]["model"] == str(run.folder / "exported")
+        model = str(run.folder / "exported")
+        assert listed(run)[-1]["model"] == model
+        found = report.of_run(run.paths)
+        assert report.to_json(found)["run"]["final_model"] == model
+        assert f"final model (step 3): {model}" in report.lines(found)
+        assert model in page.of_run(run.paths)
 
 
 def test_periodic_signal_for_a_program_without_slurm_ft(run):
@@ -142,3 +150,16 @@ def test_warning_when_the_program_cannot_save(run):
     run.start("--save-every=1s")
     run.noted("--save-every has no effect")
     assert run.finished() == 0
+
+
+@pytest.mark.skipif(importlib.util.find_spec("torchft") is None, reason="needs slurm-ft[train]")
+def test_optimizer_save_never_damages_the_previous_checkpoint(run):
+    program = Path(PROGRAM[1]).with_name("optimizer_saves.py")
+    run.start("--ranks-per-node=2", "--restarts-in-place=0", "--restarts-by-step=0", command=(PYTHON, str(program)))
+    words = run.head.communicate(timeout=200)[1]
+    assert run.head.returncode == 0, words
+    errors = {e.data["step"]: e.data["error"] for e in run.events(Kind.CHECKPOINT_ENDED) if "error" in e.data}
+    assert errors.keys() == {3, 4, 5, 6}
+    assert "no space left" in errors[3] and "not finite" in errors[5] and "not finite" in errors[6]
+    assert [(entry["step"], Path(entry["path"]).name) for entry in listed(run)] == [(2, "latest"), (5, "final")]
+    assert (run.folder / "final" / ".metadata").exists()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 import signal
+import subprocess
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -57,3 +59,22 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
     weights = [[(run.folder / f"weights-{replica}-{rank}").read_text() for rank in range(2)] for replica in range(2)]
     assert weights[0] == weights[1]
     assert name == "train_fsdp" or weights[0][0] == weights[0][1]
+
+    final = run.paths.root / "checkpoints" / "final"
+    assert f"final model (step {saved['step'] + 20}): {final}" in words
+    assert digest_of_rank_0(final, sharded=name == "train_fsdp") == weights[0][0]
+
+
+def digest_of_rank_0(path, sharded):
+    """Loads the model with the snippet of the docs, in a process that cannot import slurm-ft."""
+    page = (Path(__file__).parents[2] / "docs" / "saving.md").read_text()
+    snippet = textwrap.dedent(page.partition("With `path` as printed:")[2].partition("\n#")[0])
+    code = f"""
+import hashlib, sys
+sys.modules.update(slurm_ft=None, torchft=None)
+path = sys.argv[1]
+{snippet}
+shards = [tensor.chunk({2 if sharded else 1})[0] for tensor in model.state_dict().values()]
+print(hashlib.sha256(b"".join(shard.numpy().tobytes() for shard in shards)).hexdigest())
+"""
+    return subprocess.check_output([PYTHON, "-c", code, path], text=True).strip()

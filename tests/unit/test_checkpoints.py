@@ -10,7 +10,7 @@ from slurm_ft import config
 from slurm_ft.controller.checkpoints import Collector, Schedule
 from slurm_ft.controller.retention import Catalog, delete, expired
 from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Checkpoint, Index
-from slurm_ft.core.events import Event
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.interval import parse_interval
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State

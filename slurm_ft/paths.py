@@ -1,6 +1,6 @@
 """The run folder: every file name of a run has its owner here.
 
-run.json                    the spec; written once, for its owner only: it may hold secrets of --env
+run.json                    the spec of the latest job; for its owner only: it may hold secrets of --env
 events.jsonl                what happened; append only; the controller is its only writer
 state.json                  a snapshot for readers; replaced at most once a second
 lease/                      who looks after the run: one file for each term of office (slurm_ft/lease.py)
@@ -61,6 +61,7 @@ class RunPaths:
         self.endpoint = self.secret / "endpoint"
         self.lighthouse = self.secret / "lighthouse"
         self.transport_secret = self.secret / "agent.key_secret"
+        self.previous_spec = self.secret / "previous_run.json"
         self.history = self.secret / "history"
         self.ledger = self.secret / "ledger"
         self.control = self.root / "control"

@@ -15,7 +15,6 @@ requests into it. So nothing is lost with the process that submitted it.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import html
 import io
 import os
@@ -34,12 +33,14 @@ from slurm_ft.core.spec import Budget, Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import logs, report, requests, runs, status
 from slurm_ft.observe.explain import last_words
+from slurm_ft.observe.job_failure import diagnose
 from slurm_ft.observe.report import Report
 from slurm_ft.observe.runs import JobWatch
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.paths import RunPaths, read_json
-from slurm_ft.slurm.client import cluster_of
+from slurm_ft.slurm.client import SlurmClient, cluster_of
 from slurm_ft.submit import local_run, slurm_job
+from slurm_ft.submit.starting_point import announce
 
 POLL_SECONDS = 0.2
 LAST_WORDS_SECONDS = 5.0
@@ -77,7 +78,9 @@ class Run:
         """The exit code of a run that has ended, else None."""
         if not self._since:
             return self.status().ended
-        ending = runs.RunEnding(self.paths, self._since)
+        if (start := runs.session_start(self.paths, self._since)) is None:
+            return None
+        ending = runs.RunEnding(self.paths, start)
         ending.news()
         return ending.code
 
@@ -90,8 +93,8 @@ class Run:
         return report.of_run(self.paths)
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait for the end; gives the exit code. Raises TimeoutError after `timeout` seconds, RunFailed for a run
-        that everybody has left without its having ended."""
+        """Wait for the end; gives the exit code. Raises TimeoutError after `timeout` seconds, and RunFailed, with
+        the cause and the log's path, if the job ends before the run has started or finished."""
         give_up = None if timeout is None else time.monotonic() + timeout
         for _, code in self._news():
             if code is not None:
@@ -100,9 +103,9 @@ class Run:
             if give_up is not None and time.monotonic() > give_up:
                 raise TimeoutError(f"run {self.paths.root.name} has not ended within {timeout:g} s")
             time.sleep(POLL_SECONDS)
-        if (code := self.status().ended) is None:
-            left = f"run {self.paths.root.name} was left by everybody without having ended"
-            raise errors.RunFailed(left, f"see `slurm-ft explain {self.paths.root}`")
+        if (code := self.exit_code) is None:
+            slurm = SlurmClient(cluster=self._cluster or cluster_of(os.environ)) if self.job_id.isdigit() else None
+            raise diagnose(self.paths, self.job_id, self._since, slurm)
         return code
 
     def result(self, timeout: float | None = None) -> Report:
@@ -153,8 +156,12 @@ class Run:
 
     def _news(self) -> Iterator[tuple[list[Event], int | None]]:
         """What is new, again and again, with the exit code once the run has ended; ends with the run."""
-        ending, gone = runs.RunEnding(self.paths, self._since), self._gone()
-        last = False
+        gone, last = self._gone(), False
+        while (start := self._since and runs.session_start(self.paths, self._since)) is None:
+            if gone():
+                return
+            yield [], None
+        ending = runs.RunEnding(self.paths, start)
         while ending.code is None and not last:
             last = gone()  # asked before reading: what was written up to then is given
             yield ending.news(), ending.code
@@ -167,10 +174,7 @@ class Run:
 
     def _gone(self) -> Callable[[], bool]:
         """Has everybody left the run? Of a Slurm job that has not begun, Slurm is asked now and then."""
-        cluster = "local"
-        with contextlib.suppress(errors.SlurmFTError):
-            cluster = self.spec.cluster
-        if cluster == "local" or not self._job_id:
+        if not self._job_id.isdigit():
             return runs.Gone(self.paths)
         return JobWatch(self.paths, self._job_id, lambda words: None, cluster=self._cluster or cluster_of(os.environ))
 
@@ -236,11 +240,12 @@ class Cluster:
         """Submit a run; returns as soon as it is queued, or has started on this machine.
 
         Raises SpecError with all that is wrong with the spec, UsageError, TryAgain or LaunchError with Slurm's
-        words, RunFolderError when `run_dir` holds another run.
+        words, RunFolderError when `run_dir` holds an unrelated training.
         """
         spec = replace(spec, cluster=self.kind).validate()
         check_launcher(spec.replica)
         folder = None if run_dir is None else str(run_dir)
+        announce(spec, self._runs, folder)
         since = written(RunPaths(folder).events) if folder and "%j" not in folder else 0
         if self.kind == "local":
             submitted = local_run.start(spec, local_run.place_for(spec, self._runs, folder))

@@ -165,7 +165,9 @@ ORPHAN_TIMEOUT_HERE = 120.0
 
 _OPTIONS = (
     click.option("--name", help="The run's name.  [default: the program's]"),
-    click.option("--run-dir", type=click.Path(), help="The run folder.  [default: RUNS/NAME-JOBID]"),
+    click.option("--run-dir", type=click.Path(),
+                 help="The run folder; reuse it to resume.  [default: RUNS/NAME-JOBID]"),
+    click.option("--force-resume", is_flag=True, help="Resume in --run-dir although another program has run there."),
     click.option("--runs", type=click.Path(), metavar="DIR", default="runs", show_default=True, help=RUNS_HELP),
     click.option("--replicas", type=int, help="Replicas of the model that train together."),
     click.option("--min-replicas", type=int, default=1, show_default=True,
@@ -296,6 +298,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
         policy=policy,
         host=_host_spec(options, cluster),
         on_event=options["on_event"],
+        force_resume=options["force_resume"],
     ).validate()
 
 

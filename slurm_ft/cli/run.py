@@ -39,6 +39,7 @@ from slurm_ft.submit.batch_step import (
 )
 from slurm_ft.submit.local_run import new_job_id
 from slurm_ft.submit.script import lines_of_job, told_by_script, without_suffix
+from slurm_ft.submit.starting_point import warn_of_namesake
 
 EPILOG = """\b
 Examples:
@@ -113,6 +114,11 @@ def run_command(**options: Any) -> None:
     if not local and is_second(os.environ):
         wait_for_first(paths.lease)
         return
+    if not paths.spec.exists():
+        if paths.root != RunPaths(root).root:
+            click.echo(f"note: this job has used {root} already; this is a new run, without its checkpoints", err=True)
+        elif not options["run_dir"]:
+            warn_of_namesake(runs, spec.name)
     sys.exit(_look_after(paths, spec, place, options["tail"], local))
 
 
@@ -141,7 +147,7 @@ def _look_after(paths: RunPaths, spec: RunSpec, place: HeadPlace, tail: str, loc
             click.echo(f"warning: {words}", err=True)
     click.echo(f"run folder: {paths.root}", err=True)
     with telling(paths, tail):
-        code = look_after(paths, place, *(() if local else alarm(spec.policy, place.job_id)))
+        code = look_after(paths, place, *(() if local else alarm(spec.policy, place.job_id)), spec=spec)
     for line in last_words(paths, code):
         click.echo(line, err=True)
     if not local:

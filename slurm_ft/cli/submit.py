@@ -29,15 +29,18 @@ from slurm_ft.cli.common import Configured, check_image, check_program, folder_n
 from slurm_ft.cli.kubernetes import KUBERNETES_ONLY, kubernetes_options, submit_to_kubernetes
 from slurm_ft.controller import requeue
 from slurm_ft.controller.requeue import begun_again, goes_on_in
+from slurm_ft.controller.resume import check_same_training
+from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.events import written
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
-from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError, UsageError
+from slurm_ft.errors import EXIT_TRY_AGAIN, UsageError
 from slurm_ft.observe import requests, runs
 from slurm_ft.observe.explain import last_words
+from slurm_ft.observe.job_failure import diagnose
 from slurm_ft.observe.runs import JobWatch
-from slurm_ft.observe.status import follow
+from slurm_ft.observe.status import POLL_SECONDS, follow
 from slurm_ft.paths import RunPaths, write_json
-from slurm_ft.slurm.client import JobView, SlurmClient, SubmittedJob
+from slurm_ft.slurm.client import SlurmClient, SubmittedJob
 from slurm_ft.submit import launch_line, local_run, sbatch_lines, slurm_job
 from slurm_ft.submit import script as scripts
 from slurm_ft.submit.batch_step import local_place
@@ -52,6 +55,7 @@ from slurm_ft.submit.slurm_job import (
     too_short,
     warning_seconds,
 )
+from slurm_ft.submit.starting_point import announce, warn_of_namesake
 
 SBATCH = {"time_limit": "time", "partition": "partition", "account": "account", "qos": "qos",
           "gpus_per_node": "gpus-per-node", "cpus_per_node": "cpus-per-task", "mem": "mem"}  # fmt: skip
@@ -107,9 +111,25 @@ def submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str
         check_launcher(ReplicaSpec(program, chosen.get("nodes_per_replica") or 1, ranks))
     for trouble in filter(None, (*scripts.remarks(script), launch, late, short)):
         click.echo(f"warning: {trouble}", err=True)
+    only_run = len(re.findall(r"^[^#\n]*slurm-ft\s+run\b", script.text, re.MULTILINE)) == 1
+    _check_resume(run_dir, program if only_run else (), bool(chosen.get("force_resume")))
     words.append(f"--run-dir={run_dir}")
     request = Submission(script, arguments, tuple(options["command"][1:]), tuple(words), warning=warning)
     return request, run_dir, nodes or 2
+
+
+def _check_resume(run_dir: str, program: tuple[str, ...], force: bool) -> None:
+    """Check what is known before the script runs; its `slurm-ft run` checks the rest. Raises RunFolderError."""
+    if run_dir.endswith("-%j"):
+        warn_of_namesake(Path(run_dir).parent, Path(run_dir).name.removesuffix("-%j"))
+    elif program and _is_literal(program):
+        check_same_training(RunPaths(run_dir), RunSpec("script", ReplicaSpec(program), force_resume=force))
+
+
+def _is_literal(program: tuple[str, ...]) -> bool:
+    """Whether the shell's expansions cannot change which training this command runs."""
+    name = program_of(program)
+    return "-c" not in program and not re.search(r"[$`*\"']", name if name.endswith(".py") else " ".join(program))
 
 
 def _own_run(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:
@@ -306,8 +326,13 @@ def _show(
         return
     click.echo(f"submitted {name} as {'job ' if cluster == 'slurm' else ''}{job_id}", err=True)
     click.echo(f"run folder: {paths.root}", err=True)
-    if not options["no_wait"]:
-        sys.exit(_wait(paths, job_id, cluster, where, since))
+    if options["no_wait"]:
+        return
+    code = _wait(paths, job_id, cluster, where, since)
+    if 0 < code < 128 and cluster == "slurm":  # a setup line may have failed without ending the script
+        for log in SlurmClient(cluster=where).log_files(job_id)[-1:]:
+            click.echo(f"job log: {log}", err=True)
+    sys.exit(code)
 
 
 def _cluster(choice: str, dry_run: bool) -> str:
@@ -333,6 +358,7 @@ def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     check_launcher(spec.replica)
     if options["tail"]:
         raise UsageError("--tail writes into the log of a job, and here is none", "`slurm-ft logs 0/0 -f` shows it")
+    announce(spec, Path(options["runs"]), options["run_dir"])
     place = local_run.place_for(spec, Path(options["runs"]), options["run_dir"])
     if options["dry_run"]:
         click.echo(run.dry_run(place.paths, spec, local_place(spec, place.job_id)))
@@ -352,6 +378,7 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     settings = config.settings(os.environ, Path.cwd())
     runs, extra, setup = Path(options["runs"]), options["sbatch_args"], options["setup"]
     request = replace(prepare(spec, runs, options["run_dir"], named, extra, setup, settings), tail=options["tail"])
+    announce(spec, runs, options["run_dir"])
     if options["dry_run"]:
         click.echo(f"# sbatch {request.folder}/submission_file_<id>.sh")
         click.echo(slurm_job.render(request, slurm_job.batch_command(request.folder)), nl=False)
@@ -366,8 +393,9 @@ def _wait(paths: RunPaths, job_id: str, cluster: str, where: str = "", since: in
     history: int | None = None
     while True:
         try:
+            since = _await_start(paths, since, gone) if since else 0
             code = follow(paths, sys.stdout, sys.stdout.isatty(), gone, history=history, since=since)
-            following = _following(paths, job_id, code, where) if cluster == "slurm" else ""
+            following = _following(paths, job_id, code, where, since) if cluster == "slurm" else ""
         except KeyboardInterrupt:
             history = 0  # what was shown is not shown again
             answer = click.prompt("\nstop the run, leave it alone, or watch on?", default="leave", err=True,
@@ -383,31 +411,34 @@ def _wait(paths: RunPaths, job_id: str, cluster: str, where: str = "", since: in
             job_id, history, gone = following, 0, _watch(paths, following, where)
             continue
         if code is None:
-            raise _no_last_word(paths, job_id, cluster, where)
+            raise diagnose(paths, job_id, since, SlurmClient(cluster=where) if cluster == "slurm" else None)
         for line in last_words(paths, code):
             click.echo(line, err=True)
         return code
+
+
+def _await_start(paths: RunPaths, since: int, gone: Callable[[], bool]) -> int:
+    """Returns where the new job's events begin, or the end of the log if the job is gone without any."""
+    while (start := runs.session_start(paths, since)) is None:
+        end = written(paths.events)
+        if gone():
+            return runs.session_start(paths, since) or end
+        time.sleep(POLL_SECONDS)
+    return start
 
 
 def _watch(paths: RunPaths, job_id: str, where: str) -> JobWatch:
     return JobWatch(paths, job_id, partial(click.echo, err=True), cluster=where)
 
 
-def _no_last_word(paths: RunPaths, job_id: str, cluster: str, where: str) -> SlurmFTError:
-    """The run ended, or never began, and did not say why: Slurm may know."""
-    view = SlurmClient(cluster=where).job(job_id) if cluster == "slurm" else None
-    why = view.end_words if isinstance(view, JobView) else ""
-    hint = f"see `slurm-ft explain {paths.root}`" if paths.events.exists() else "see the log of the job"
-    return SlurmFTError(f"run {job_id} ended without a last word{f': {why}' if why else ''}", hint)
-
-
-def _following(paths: RunPaths, job_id: str, code: int | None, where: str) -> str:
+def _following(paths: RunPaths, job_id: str, code: int | None, where: str, since: int) -> str:
     """The job to watch next when the run has left this one with this code, None without a last word; '' when it does
     not go on."""
     if code is None:  # the next link of a chain begins however this one has ended
         link = next(iter(requeue.links_after(paths, job_id)), "")
         if link:
-            click.echo(f"job {job_id} ended without a last word; {requeue.goes_on(link, job_id)}", err=True)
+            click.echo(diagnose(paths, job_id, since, SlurmClient(cluster=where)).message, err=True)
+            click.echo(requeue.goes_on(link, job_id), err=True)
         return link
     if code != EXIT_TRY_AGAIN:
         return ""
@@ -418,4 +449,7 @@ def _following(paths: RunPaths, job_id: str, code: int | None, where: str) -> st
         return ""
     following, words = found
     click.echo(words, err=True)
-    return following if begun_again(paths, _watch(paths, following, where)) else ""
+    if begun_again(paths, _watch(paths, following, where)):
+        return following
+    diagnose(paths, following, written(paths.events), SlurmClient(cluster=where)).show()
+    return ""

@@ -38,6 +38,7 @@ from slurm_ft.controller.event_writer import NO_ANSWER, SETTLE_WITHIN, EventWrit
 from slurm_ft.controller.loop import OF_ONE_ALONE, History, Supervisor
 from slurm_ft.controller.notify import JobComment, StillWatch, Teller, summary
 from slurm_ft.controller.requests import Injector
+from slurm_ft.controller.resume import Resume
 from slurm_ft.controller.retention import Catalog
 from slurm_ft.controller.staging import BUSY, Staging
 from slurm_ft.controller.steps import Keepers, Launched, ReturnWatch, SpareWatch, Standbys, Steps
@@ -147,6 +148,7 @@ class Controller:
         self._missing = MissingRanks(spec.policy.agent_timeout + self._every - 1.0)
         self._said: dict[int, str] = {}
         self._hurried = False
+        self._resume: Resume | None = None
         self._calm = False  # when we acted last; a thousand replicas are not looked at with each tick
         self._facts: dict[str, Any] = {}
         self._changed = asyncio.Event()
@@ -202,6 +204,7 @@ class Controller:
         adopted = self._recover(history)
         if not adopted:
             self._begin(hosts, job_id, host)
+            await self._record_resume(history)
         self.supervisor.take(
             Kind.CONTROLLER_STARTED, pid=os.getpid(), host=host, endpoint=self._server.endpoint, adopted=adopted
         )
@@ -271,6 +274,7 @@ class Controller:
     def _recover(self, history: History) -> bool:
         """Is this a session that an earlier controller began? Then take its state from the log."""
         self._before = history.state
+        self._started_before = history.started.data if history.started else {}
         ours = history.started is not None and history.started.data.get("session") == self._session
         for event in history.saves:
             if ours and event.t >= history.state.started:
@@ -306,11 +310,25 @@ class Controller:
             min_replicas=spec.policy.min_replicas,
             restart=int(os.environ.get("SLURM_RESTART_COUNT") or 0),
             version=__version__,
-            attempts={str(r.id): r.attempt for r in before},
-            steps={str(r.id): r.step for r in before},
+            # Replicas that the last session did not have keep their counters too, so that no log is overwritten.
+            attempts=self._started_before.get("attempts", {}) | {str(r.id): r.attempt for r in before},
+            steps=self._started_before.get("steps", {}) | {str(r.id): r.step for r in before},
         )
         if words := lighthouse.lack(spec.replica.command, spec.replicas, {**os.environ, **spec.replica.environment}):
             self._note(words)
+
+    async def _record_resume(self, history: History) -> None:
+        if history.started is None:
+            return
+        self._resume = await asyncio.to_thread(Resume, self._paths, self._spec, history)
+        for note in self._resume.notes:
+            self._note(note, resume=True)
+        forget = partial(self._paths.previous_spec.unlink, missing_ok=True)
+        self._files.post(forget, lambda error: log.warning("the previous spec was not removed: %s", error))
+
+    def _check_resumed(self, replica: int, step: int | None, loaded: bool | None = None) -> None:
+        if self._resume and (warning := self._resume.check_start(replica, step, loaded)):
+            self._note(warning, resume=True)
 
     def _adopt(self) -> None:
         """Take over the steps that an earlier controller of this session has started."""
@@ -483,6 +501,7 @@ class Controller:
         current = message["attempt"] == self.supervisor.state.replicas[peer.replica].attempt
         if not current or not message.get("step"):  # a phase before the first step is no progress yet
             return
+        self._check_resumed(peer.replica, message["step"])
         if message["step"] != self._training.of(peer.replica).step:
             self._hangs.moved(peer.replica)
         self._training.progress(peer.replica, message, self._clock() - float(message.get("age", 0.0)))
@@ -513,6 +532,7 @@ class Controller:
             return  # every rank of a replica says the same
         if kind is Kind.SEPARATE:
             self._stepped(peer.replica, int(message.get("world") or 1))
+            self._check_resumed(peer.replica, None, message.get("loaded"))
             if current and self._training.of(peer.replica).member is None:
                 trained = self.supervisor.state.replicas[peer.replica].ever_joined
                 self._get_on(peer.replica, message["attempt"], **(went_on(message) if trained else {}))
@@ -531,6 +551,7 @@ class Controller:
             data["train_step"] = self._training.of(peer.replica).step
         self.supervisor.take(kind, peer.replica, **data)
         if kind is Kind.COMMIT and message.get("committed"):
+            self._check_resumed(peer.replica, message.get("train_step") or None)
             self._get_on(peer.replica, message["attempt"])
 
     def _commits(self, replica: int, message: Message) -> None:

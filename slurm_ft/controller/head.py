@@ -29,6 +29,7 @@ from slurm_ft.controller import lighthouse
 from slurm_ft.controller.controller import EXIT_CRASHED, EXIT_DEPOSED, SIGNALS
 from slurm_ft.controller.lighthouse import trains_between
 from slurm_ft.controller.requeue import requeue_or_end
+from slurm_ft.controller.resume import check_same_training, install_spec
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import (
@@ -54,6 +55,7 @@ LIGHTHOUSE_PAUSE = 30.0
 """Seconds before a Lighthouse that dies again and again is started once more."""
 LEAVES_WITHIN = 5.0
 """Seconds that a deposed head gives its controller to find out by itself."""
+PREVIOUS_JOB_TIMEOUT = 600.0
 MOST_CRASHES = 5
 CRASH_WINDOW = 300.0
 LONGEST_PAUSE = 4.0
@@ -80,16 +82,11 @@ class HeadPlace:
 
 
 def open_run(paths: RunPaths, spec: RunSpec) -> None:
-    """Make the run folder, or go on in one that holds the same run. Raises RunFolderError when it holds another."""
+    """Create the run folder, or check that `spec` may resume in it. Raises RunFolderError."""
     paths.create()
-    if paths.spec.exists():
-        if RunSpec.from_json(read_json(paths.spec)) != spec:
-            raise RunFolderError(
-                f"the run folder `{paths.root}` holds another run",
-                "choose another folder with --run-dir, or repeat that run's options to go on with it",
-            )
-        return
-    write_json(paths.spec, spec.to_json(), 0o600)  # --env may hold secrets
+    check_same_training(paths, spec)
+    if not paths.spec.exists():
+        write_json(paths.spec, spec.to_json(), 0o600)  # --env may hold secrets
 
 
 @contextlib.contextmanager
@@ -393,15 +390,21 @@ def _lighthouse_argv(paths: RunPaths, spec: RunSpec, place: HeadPlace, last_port
 
 
 def look_after(
-    paths: RunPaths, place: HeadPlace, warn_in: WarnIn = lambda: None, named: int = 0, goes_on: bool = False
+    paths: RunPaths,
+    place: HeadPlace,
+    warn_in: WarnIn = lambda: None,
+    named: int = 0,
+    goes_on: bool = False,
+    *,
+    spec: RunSpec | None = None,
 ) -> int:
     """Look after the run in this folder until it is over; gives its exit code. With `goes_on` the steps of an earlier
-    head may still run: then it is the same session.
+    head may still run: then it is the same session. `spec` replaces the folder's.
 
     Raises UsageError when somebody else looks after it, LaunchError when it cannot be started.
     """
     forgive()
-    spec = RunSpec.from_json(read_json(paths.spec))
+    spec = spec or RunSpec.from_json(read_json(paths.spec))
     if len(place.hosts) < spec.hosts:
         raise UsageError(
             f"the run needs {spec.hosts} hosts ({spec.replicas} replicas of {spec.replica.hosts}, "
@@ -409,7 +412,8 @@ def look_after(
             "lower --replicas or --spares, or ask Slurm for more nodes",
         )
     try:
-        lease = leases.acquire(paths.lease, place.host, place.job_id)
+        lease = _acquire(paths, spec, place)
+        install_spec(paths, spec)
     except OSError as error:
         raise RunFolderError(
             f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
@@ -432,6 +436,23 @@ def look_after(
         raise
     finally:
         give_back(paths, spec, lease, code)
+
+
+def _acquire(paths: RunPaths, spec: RunSpec, place: HeadPlace) -> Lease:
+    """Take the lease. A job that was just cancelled holds it until Slurm has killed it, so that is waited for."""
+    deadline = time.monotonic() + PREVIOUS_JOB_TIMEOUT
+    while True:
+        try:
+            return leases.acquire(paths.lease, place.host, place.job_id)
+        except leases.Held:
+            claim = leases.newest(paths.lease)
+            if spec.cluster != "slurm" or claim is None or not claim.job_id.isdigit() or time.monotonic() > deadline:
+                raise
+            view = SlurmClient().job(claim.job_id)
+            if not isinstance(view, JobView) or not (view.state.state.final or view.state.state.name == "COMPLETING"):
+                raise
+            _say(f"waiting for job {claim.job_id} to release the run folder")
+            time.sleep(LEAVES_WITHIN)
 
 
 def govern(paths: RunPaths, spec: RunSpec, place: HeadPlace, lease: Lease, warn_in: WarnIn, named: int = 0) -> int:

@@ -187,6 +187,14 @@ class History:
     keepers: list[Event] = field(default_factory=list)
     still: bool = False
     deliveries: Deliveries = field(default_factory=lambda: Deliveries(1))
+    trained: bool = False
+    """Whether any session has made progress."""
+    earlier_step: int = 0
+
+    @property
+    def step_reached(self) -> int:
+        """The training step of the last session that reported one, or 0."""
+        return max((known.step or 0 for known in self.training.replicas.values()), default=0) or self.earlier_step
 
     def read_on(self, log: Follower) -> None:
         """Take in what the log has more by now."""
@@ -197,7 +205,9 @@ class History:
         self.epoch = max(self.epoch, event.epoch)
         if event.kind in Index.KINDS:
             self.saves.append(event)
+        self.trained = self.trained or event.kind is Kind.PROGRESSED
         if event.kind is Kind.RUN_STARTED:
+            self.earlier_step = self.step_reached
             self.started, self.state, self.training, self.keepers = event, RunState(), RunProgress(), []
             self.still = False
             self.deliveries = Deliveries(int(event.data["ranks_per_host"]))

@@ -280,7 +280,7 @@ class ReplicaSpec:
 @dataclass(frozen=True)
 class RunSpec:
     """One training as its owner sees it. `on_event` is a shell command that is told what matters to them; '' is none. A
-    run is the same whoever is told."""
+    run is the same whoever is told. `force_resume` allows a run folder in which another program has run."""
 
     name: str
     replica: ReplicaSpec
@@ -290,6 +290,7 @@ class RunSpec:
     policy: Policy = Policy()
     host: HostSpec = field(default_factory=HostSpec)
     on_event: str = field(default="", compare=False)
+    force_resume: bool = field(default=False, compare=False)
 
     @property
     def stage(self) -> str:

@@ -268,12 +268,15 @@ def last_words(paths: RunPaths, code: int) -> list[str]:
     if not code:
         return results.lines(ledger_of(paths).checkpoints.results()) if paths.events.exists() else []
     ledger = ledger_of(paths)
-    if ledger.state.ended is None:
+    if ledger.state.ended != code:  # no end was recorded, or only that of an earlier job
         try:
             tail = paths.controller_log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_LINES:]
         except OSError as error:
             tail = [str(error)]
-        return [f"the run ended without a last word; the end of {paths.controller_log}:", *tail]
+        return [
+            f"the controller exited with code {code} before the run finished; the end of {paths.controller_log}:",
+            *tail,
+        ]
     lines = [f"run ended with exit code {ledger.state.ended}: {ledger.end_reason}"]
     lines += results.lines(ledger.checkpoints.results())
     shown = (State.FAILED, State.STOPPED) if code == EXIT_PERMANENT else (State.FAILED,)

@@ -383,6 +383,8 @@ class SessionLedger:
     """The newest attempt of each replica."""
     ended: float | None = None
     code: int | None = None
+    job_id: str = ""
+    resume_notes: list[str] = field(default_factory=list)
 
     @property
     def last_progress(self) -> float | None:
@@ -443,7 +445,8 @@ class Ledger:
         self.began = event.t if self.began is None else self.began
         self.about = dict(event.data)
         self.end_reason = ""
-        self.sessions.append(SessionLedger(event.t, event.t, len(self.state.replicas)))
+        job_id = str(event.data.get("job_id", ""))
+        self.sessions.append(SessionLedger(event.t, event.t, len(self.state.replicas), job_id=job_id))
         self.training = RunProgress()
 
     def _note(self, before: RunState, event: Event) -> None:
@@ -451,6 +454,8 @@ class Ledger:
         session.last = max(session.last, event.t)
         if event.kind is Kind.RUN_ENDED:
             session.ended, session.code = event.t, self.state.ended
+        elif event.kind is Kind.NOTE and event.data.get("resume"):
+            session.resume_notes.append(str(event.data.get("text", "")))
         votes: Sequence[Vote] = ()
         if event.kind is Kind.COMMITS:
             votes = self._commits(session, event)

@@ -405,7 +405,9 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
             what_it_cost(found),
         ],
         "axis": axis,
-        "participants": participants_chart(changes, axis, max(1, len(snapshot.replicas))) if changes else None,
+        "participants": participants_chart(changes, axis, max([1, *(each.replicas for each in ledger.sessions)]))
+        if changes
+        else None,
         "loss": loss_chart(ledger, axis),
         "bars": told,
         "marks": list({round(bar.x, 1): bar for bar in told}.values()),

@@ -70,6 +70,9 @@ class Report:
         """The path of the final model; the first replica's where each has its own."""
         return next((checkpoint.model for checkpoint in self.checkpoints.values() if checkpoint.model), None)
 
+    resumes: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    """For each job that resumed the run: its id, and notes on where it started and what changed."""
+
 
 def of_run(paths: RunPaths) -> Report:
     """The report of the run in this folder, so far or at its end."""
@@ -100,6 +103,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         advice=tuple(advise(incidents, goodput, snapshot))[:MOST_ADVICE],
         unfit=ledger.state.unfit,
         checkpoints=ledger.checkpoints.results(),
+        resumes=tuple((each.job_id, tuple(each.resume_notes)) for each in ledger.sessions if each.resume_notes),
         slow_before=tuple(host.words for host in ledger.state.slow.values() if host.until is not None),
     )
 
@@ -210,6 +214,8 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     shown += [f"slow host: {text.clean(words)}" for words in report.slow_before]
     rows = [text.cells(COLUMNS, values(row, now)) for row in snapshot.replicas]
     shown += ["", *text.table(COLUMNS, rows, RIGHT), ""]
+    for job_id, notes in report.resumes:
+        shown += [f"resumed in job {text.clean(job_id)}:", *(f"  {text.clean(note)}" for note in notes), ""]
     shown.append(f"incidents: {len(report.incidents)}")
     for incident in report.incidents:
         together = len(snapshot.replicas) > 1 and report.goodput.basis == "commits"
@@ -350,6 +356,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
         },
         "tokens": report.tokens,
         "steps": None if report.steps is None else vars(report.steps),
+        "resumes": [{"job_id": job_id, "notes": list(notes)} for job_id, notes in report.resumes],
         "advice": list(report.advice),
         "unfit_hosts": dict(report.unfit),
         "slow_before": list(report.slow_before),

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft import env, lease
+from slurm_ft.controller.requeue import links_after
 from slurm_ft.core import events
 from slurm_ft.core.spec import Policy, RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
@@ -58,8 +59,8 @@ def _is_file(path: Path) -> bool:
 
 
 def age_of(folder: Path) -> float:
-    """When a run was made: `run.json` is written once, at its start. The script that is to start it may have been
-    submitted before that."""
+    """When a run was created, or last resumed with changes: `run.json` is written then. The script that is to start it
+    may have been submitted before that."""
     paths = RunPaths(folder)
     for path in (paths.submitted, paths.spec, paths.events, paths.state):
         with contextlib.suppress(OSError):
@@ -291,6 +292,18 @@ class Gone:
         return quiet > STALE_SECONDS and not is_held(self._paths, self._now())
 
 
+def session_start(paths: RunPaths, since: int) -> int | None:
+    """Returns the offset of the first `run_started` event from byte `since` on, if there is one. What precedes it is
+    from the previous job, which may still have been stopping when the new one was submitted."""
+    with contextlib.suppress(OSError), open(paths.events, "rb") as file:
+        file.seek(since)
+        for line in file:
+            if b'"event":"run_started"' in line:
+                return since
+            since += len(line)
+    return None
+
+
 class RunEnding:
     """Follows a run's events, from the byte `since` on. `code` is the exit code once the newest session has ended."""
 
@@ -320,12 +333,13 @@ class Over:
 class JobWatch:
     """Callable for the live view's `until`: has the job left Slurm without the run's last word?
 
-    As long as the run gives no news, Slurm is asked: after FIRST_ASK seconds, then every ASK_INTERVAL. Why a
-    job waits is told when it changes. No answer from Slurm is no answer, and changes nothing.
+    Slurm is asked only while this job's run gives no news. Most jobs that fail do so at once, so the interval starts at
+    FIRST_ASK seconds with each change of the job's state and grows to ASK_INTERVAL. Why a job waits is printed when it
+    changes. A query that Slurm does not answer changes nothing.
     """
 
-    FIRST_ASK = 3.0
-    ASK_INTERVAL = 60.0
+    FIRST_ASK = 2.0
+    ASK_INTERVAL = 10.0
 
     def __init__(
         self,
@@ -337,16 +351,32 @@ class JobWatch:
     ) -> None:
         self._slurm = SlurmClient(cluster=cluster)
         self._paths, self._job_id, self._say, self._clock = paths, job_id, say, clock
-        self._gone = Gone(paths)
+        self._interval, self._state, self._over = self.FIRST_ASK, "", False
         self._ask_at = clock() + self.FIRST_ASK
         self._said = ""
 
     def __call__(self) -> bool:
-        if (self._paths.events.exists() and not self._gone()) or self._clock() < self._ask_at:
+        if not self._over and self._clock() >= self._ask_at:
+            self._over = not self._has_news() and self._ask()
+            self._ask_at = self._clock() + self._interval
+        return self._over
+
+    def _has_news(self) -> bool:
+        """Whether the run is alive in this job, or in a later job of its chain."""
+        claim = holder(self._paths)
+        if claim is None or claim.ended is not None:
             return False
-        self._ask_at = self._clock() + self.ASK_INTERVAL
+        ours = claim.job_id == self._job_id or claim.job_id in links_after(self._paths, self._job_id)
+        with contextlib.suppress(OSError):
+            return ours and time.time() - (self._paths.lease / str(claim.epoch)).stat().st_mtime <= STALE_SECONDS
+        return False
+
+    def _ask(self) -> bool:
+        self._interval = min(1.25 * self._interval, self.ASK_INTERVAL)
         match self._slurm.job(self._job_id):
             case JobView(state=field, reason=reason):
+                if field.state.name != self._state:
+                    self._state, self._interval = field.state.name, self.FIRST_ASK
                 if field.state.pending and reason != self._said:
                     self._said = reason
                     self._say(f"job {self._job_id} waits: {wait_words(reason, self._job_id)}")

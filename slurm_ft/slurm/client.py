@@ -19,6 +19,7 @@ import re
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from signal import Signals
 from typing import NamedTuple, Protocol
 
@@ -338,6 +339,17 @@ class SlurmClient:
         answer = self._commands.ask("sacct", *asked, "--json")
         found = rows.account_in_json("" if isinstance(answer, Unreachable) else answer.out)
         return Unreachable("sacct's answer cannot be read") if found is None else found
+
+    def log_files(self, job_id: int | str) -> list[Path]:
+        """Returns the job's --output file and, if it differs, its --error file; [] if Slurm does not say."""
+        answer = self._commands.ask("scontrol", "show", "job", _checked_id(job_id))
+        if isinstance(answer, Unreachable) or answer.code:
+            return []
+        fields = dict(re.findall(r"^\s*(StdOut|StdErr|BatchHost)=(.+)$", answer.out, re.MULTILINE))
+        # scontrol leaves some of sbatch's filename patterns as they are, depending on its version.
+        values = {"j": str(job_id), "J": str(job_id), "N": fields.get("BatchHost", "%N"), "n": "0", "t": "0"}
+        names = dict.fromkeys(fields[key] for key in ("StdOut", "StdErr") if key in fields)
+        return [Path(re.sub(r"%(\d*)([jJNnt])", lambda m: values[m[2]].zfill(int(m[1] or 0)), name)) for name in names]
 
     def gpus_by_host(self, job_id: int | str) -> dict[str, int]:
         """Ask how many GPUs a job has on each of its hosts; {} where Slurm does not say. Raises UsageError if the id is

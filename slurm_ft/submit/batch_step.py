@@ -34,6 +34,8 @@ from typing import BinaryIO, cast
 from slurm_ft import env, lease
 from slurm_ft.agent.network import reachable
 from slurm_ft.controller.head import HeadPlace, WarnIn
+from slurm_ft.controller.requeue import FINISHED
+from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.events import READ_EVERY, written
 from slurm_ft.core.spec import Policy, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, SlurmFTError, TryAgain, UsageError
@@ -330,6 +332,15 @@ def check_gpus(place: HeadPlace, surroundings: Mapping[str, str]) -> None:
         )
 
 
+def _was_interrupted(paths: RunPaths, spec: RunSpec) -> bool:
+    """Whether this job ran the same program here until a requeue or a Ctrl-C. Then `spec` resumes it and is not the
+    script's next stage: the node count, or an argument such as a date, may differ after a requeue."""
+    ledger, previous = ledger_of(paths), RunSpec.from_json(read_json(paths.spec))
+    requeued = ledger.about.get("restart", 0) < int(os.environ.get("SLURM_RESTART_COUNT") or 0)
+    interrupted = (requeued and ledger.state.ended not in FINISHED) or ledger.state.ended == 128 + signal.SIGINT
+    return interrupted and program_of(previous.replica.command) == program_of(spec.replica.command)
+
+
 def folder_in_job(root: str, spec: RunSpec, job_id: str) -> RunPaths:
     """The folder of a run. Where a script runs several programs one after the other, the later ones have folders of
     their own beside that of the first: `train-12`, `train-12.2` and so on.
@@ -338,8 +349,8 @@ def folder_in_job(root: str, spec: RunSpec, job_id: str) -> RunPaths:
     """
     number, paths = 1, RunPaths(root)
     while paths.session.exists() and RunSpec.from_json(read_json(paths.spec)) != spec:
-        if Session.read(paths).job_id != job_id:
-            break  # another job's: nothing of it is touched
+        if Session.read(paths).job_id != job_id or _was_interrupted(paths, spec):
+            break  # resumed, if `open_run` agrees
         with contextlib.suppress(RunFolderError, KeyError):
             if read_json(paths.again)["job_id"] == job_id:
                 raise TryAgain(f"job {job_id} is put back into the queue for run {paths.root.name}", "this one follows")

@@ -36,6 +36,7 @@ from slurm_ft.channel import make_keys
 from slurm_ft.controller.head import HeadPlace, look_after, open_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError, UsageError
+from slurm_ft.launch import Session
 from slurm_ft.launch.kubernetes import hosts
 from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
 from slurm_ft.launch.kubernetes.entry import KEYS, MOUNTED
@@ -256,10 +257,20 @@ def follow(api: Api, run: str, show: Callable[[str], None], warn: Callable[[str]
             holds = {each["type"] for each in job["status"].get("conditions") or () if each["status"] == "True"}
             if holds & OVER:
                 codes = [ended[0] for pod in pods if (ended := end(pod)) and ended[0] not in ENDED]
+                if "Complete" not in holds:
+                    warn(_failure(job, pods, api.namespace))
                 return codes[-1] if codes else int("Complete" not in holds)
         except Busy as error:
             once(error.message)
         time.sleep(LOOK_EVERY)
+
+
+def _failure(job: Manifest, pods: Sequence[Any], namespace: str) -> str:
+    """Why a Job has failed. Its log alone may not say: the head can be killed before it prints anything."""
+    name = job["metadata"]["name"]
+    causes = [ended[1] for pod in pods if (ended := end(pod))]
+    causes = causes or [each.get("message") or each["type"] for each in job["status"]["conditions"]]
+    return f"the Job {name} has failed: {causes[-1]}; log: `kubectl -n {namespace} logs job/{name}`"
 
 
 def _why_no_head(api: Api, run: str) -> str:
@@ -296,7 +307,7 @@ def main() -> None:
             if claimed:
                 code = take_over(paths, int(claimed[0]), claimed[1], address)
             else:
-                code = _until_its_end(paths, HeadPlace(run, tuple(hosts(spec.hosts)), "head", address))
+                code = _until_its_end(paths, HeadPlace(run, tuple(hosts(spec.hosts)), "head", address), spec)
         print(*last_words(paths, code), sep="\n", flush=True)
         if claimed:
             finish_job(Api(), run)
@@ -306,14 +317,15 @@ def main() -> None:
     sys.exit(code if code < 128 else 1)  # the Job takes the others for the end of its pod, and makes a new one
 
 
-def _until_its_end(paths: RunPaths, place: HeadPlace) -> int:
+def _until_its_end(paths: RunPaths, place: HeadPlace, spec: RunSpec) -> int:
     """Be the run's head, or wait for its end while another is; gives the run's exit code."""
     while True:
         claim = leases.newest(paths.lease)
-        if claim is not None and claim.ended is not None:
+        same_job = paths.session.exists() and Session.read(paths).job_id == place.job_id
+        if same_job and claim is not None and claim.ended is not None:
             return claim.ended
         try:
-            return look_after(paths, place, goes_on=claim is not None and paths.session.exists())
+            return look_after(paths, place, goes_on=same_job, spec=spec)
         except leases.Held:
             time.sleep(RENEW)
 

@@ -1,14 +1,16 @@
 """A run on this machine, without Slurm.
 
 Its head is `python -m slurm_ft.submit.local_run RUN-DIR JOB-ID`, in the background and in a session of its own, so that
-it outlives the terminal.
+it outlives the terminal. A spec in JSON on its standard input replaces the folder's.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from pathlib import Path
@@ -16,7 +18,9 @@ from pathlib import Path
 from slurm_ft.controller.head import look_after, open_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError, SlurmFTError
+from slurm_ft.observe.explain import last_words
 from slurm_ft.observe.requests import forget_stop
+from slurm_ft.observe.runs import session_start
 from slurm_ft.paths import RunPaths, read_json
 from slurm_ft.submit.batch_step import local_place
 from slurm_ft.submit.slurm_job import Submitted
@@ -41,21 +45,25 @@ def start(spec: RunSpec, place: Submitted) -> Submitted:
     forget_stop(paths)
     open_run(paths, spec)
     size = paths.events.stat().st_size if paths.events.exists() else 0
-    with open(paths.head_log, "ab") as log:
+    with open(paths.head_log, "ab") as log, tempfile.TemporaryFile("w+") as request:
+        json.dump(spec.to_json(), request)
+        request.seek(0)
         before = log.tell()
         head = subprocess.Popen(
             [sys.executable, "-m", "slurm_ft.submit.local_run", str(paths.root), place.job_id],
-            stdin=subprocess.DEVNULL,
+            stdin=request,
             stdout=log,
             stderr=log,
             start_new_session=True,
         )
     give_up = time.monotonic() + STARTS_WITHIN
-    while not (paths.events.exists() and paths.events.stat().st_size > size):
+    while session_start(paths, size) is None:
         if head.poll() is not None or time.monotonic() > give_up:
             head.terminate()  # what comes up late must not run without anybody knowing
             head.wait()
-            words = paths.head_log.read_text(errors="replace")[before:].strip()
+            words = paths.head_log.read_bytes()[before:].decode(errors="replace").strip()
+            timed_out = time.monotonic() > give_up
+            words = words or (f"timeout after {STARTS_WITHIN:g} s" if timed_out else f"exit code {head.returncode}")
             raise LaunchError(f"the run did not start: {words.removeprefix('error: ')}", f"see {paths.head_log}")
         time.sleep(0.02)
     # It outlives us; as long as we are there, its end leaves no zombie.
@@ -66,8 +74,12 @@ def start(spec: RunSpec, place: Submitted) -> Submitted:
 def main() -> None:
     paths = RunPaths(sys.argv[1])
     try:
-        spec = RunSpec.from_json(read_json(paths.spec))
-        sys.exit(look_after(paths, local_place(spec, sys.argv[2])))
+        request = sys.stdin.read()
+        spec = RunSpec.from_json(json.loads(request) if request else read_json(paths.spec))
+        code = look_after(paths, local_place(spec, sys.argv[2]), spec=spec)
+        for line in last_words(paths, code):
+            print(line, file=sys.stderr)
+        sys.exit(code)
     except SlurmFTError as error:
         error.show()
         sys.exit(error.exit_code)

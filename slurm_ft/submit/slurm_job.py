@@ -167,7 +167,7 @@ class LookAfter:
             for words in doubts():
                 print(f"warning: {words}", file=sys.stderr)
             with telling(paths, self.tail):
-                code = look_after(paths, place, *alarm(spec.policy, place.job_id))
+                code = look_after(paths, place, *alarm(spec.policy, place.job_id), spec=spec)
             print(*last_words(paths, code), sep="\n", file=sys.stderr)
         except SlurmFTError as error:
             error.show()

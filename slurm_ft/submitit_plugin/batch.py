@@ -188,7 +188,7 @@ def _look_after(paths: RunPaths, place: HeadPlace, spec: RunSpec, by_node: RunSp
     mark = joined(paths.root)
     if by_node is None or not mark.exists():
         open_run(paths, spec)
-        code = look_after(paths, place)
+        code = look_after(paths, place, spec=spec)
         if by_node is None or code not in (EXIT_DONE, EXIT_FAILED) or not mark.exists():
             return code
         shutil.rmtree(paths.root, ignore_errors=True)

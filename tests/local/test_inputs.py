@@ -174,12 +174,11 @@ def test_the_folder_is_taken_as_long_as_the_controller_lives_even_without_its_he
     run.all_gone()
 
 
-@pytest.mark.parametrize("options", [("--replicas=2",), ("--name=other",), ("--env", "A=1")])
-def test_a_folder_that_holds_another_run_is_refused_and_left_alone(run: Run, options: tuple[str, ...]) -> None:
+def test_a_folder_that_holds_another_run_is_refused_and_left_alone(run: Run) -> None:
     run.start(command=("true",))
     assert run.ended()[0] == 0
     before = {path: path.read_bytes() for path in run.paths.root.rglob("*") if path.is_file()}
-    code, words = run.start(*options, command=("true",)).ended()
+    code, words = run.start(command=("false",)).ended()
     assert code == 2
     assert "holds another run" in words
     assert {path: path.read_bytes() for path in run.paths.root.rglob("*") if path.is_file()} == before

@@ -113,6 +113,7 @@ def dies_without_a_word(
             return True
 
     monkeypatch.setattr(submit, "JobWatch", Watch)
+    monkeypatch.setenv("PATH", "")  # no Slurm to ask
     return watched
 
 
@@ -125,14 +126,15 @@ def test_submit_follows_a_chain_whose_link_died_without_a_last_word_into_the_nex
     watched = dies_without_a_word(paths, monkeypatch, again)
     assert submit._wait(paths, "4711", "slurm", "b") == 0
     assert watched == [("4711", "b"), ("4712", "b")]
-    assert "job 4711 ended without a last word; the run goes on in job 4712" in capsys.readouterr().err
+    printed = capsys.readouterr().err
+    assert "job 4711 ended before its run finished" in printed and "the run goes on in job 4712" in printed
 
 
 def test_submit_ends_with_the_last_link_of_a_chain_that_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     paths = write_run(tmp_path / "r", failed_run()[:8])
     write_json(paths.chain, {"links": ["4710", "4711"]})
     dies_without_a_word(paths, monkeypatch, [])
-    with pytest.raises(SlurmFTError, match="without a last word"):
+    with pytest.raises(SlurmFTError, match="ended before its run finished"):
         submit._wait(paths, "4711", "slurm")
 
 

@@ -1,0 +1,126 @@
+"""Resuming in a run folder that an earlier job has used (docs/resuming.md).
+
+Submitting only checks the new spec. The head installs it once it holds the lease, because until then the earlier job
+may still read `run.json`. The controller records what changed, and warns if the training starts over.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import replace
+from typing import Any
+
+from slurm_ft.controller.loop import History
+from slurm_ft.controller.spec_changes import changes, data_position, program_of
+from slurm_ft.core.events import written
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import RunFolderError, SlurmFTError
+from slurm_ft.paths import RunPaths, read_json, write_json
+
+
+def previous_spec(paths: RunPaths) -> RunSpec | None:
+    """Returns the spec of the last job that started here, if any. Raises UsageError for a damaged file."""
+    if not os.path.exists(paths.spec):
+        return None
+    spec = RunSpec.from_json(read_json(paths.previous_spec if os.path.exists(paths.previous_spec) else paths.spec))
+    return spec if written(paths.events) else None
+
+
+def check_same_training(paths: RunPaths, spec: RunSpec) -> None:
+    """Raises RunFolderError if the folder belongs to an evidently unrelated training."""
+    previous = previous_spec(paths)
+    if previous is None or spec.force_resume:
+        return
+    old, new = program_of(previous.replica.command), program_of(spec.replica.command)
+    if old != new:
+        raise RunFolderError(
+            f"the run folder `{paths.root}` holds another run: it ran `{old}`, and this is `{new}`",
+            "add --force-resume to resume from its checkpoint anyway, or use a new --run-dir to start from step 0",
+        )
+
+
+def install_spec(paths: RunPaths, spec: RunSpec) -> None:
+    """Replace `run.json`, and keep the previous spec until a controller has recorded the changes. Needs the lease."""
+    current = RunSpec.from_json(read_json(paths.spec))
+    spec = replace(spec, on_event=spec.on_event or current.on_event)
+    if current.to_json() != spec.to_json():
+        if previous := previous_spec(paths):
+            write_json(paths.previous_spec, previous.to_json(), 0o600)
+        write_json(paths.spec, spec.to_json(), 0o600)
+
+
+def recorded_checkpoints(paths: RunPaths) -> list[dict[str, Any]]:
+    """Returns the entries of `saved.json`, newest first."""
+    try:
+        return [{**save, "step": int(save["step"])} for save in reversed(read_json(paths.saved)["saves"])]
+    except (RunFolderError, KeyError, TypeError, ValueError):
+        return []
+
+
+def _newest_for(replica: int, recorded: list[dict[str, Any]]) -> tuple[int, str] | None:
+    """Returns the step and path that `last_save()` finds in this replica. Separate replicas each have their own."""
+    for save in recorded:
+        part = save["parts"].get(str(replica)) if "parts" in save else (save["step"], save.get("path", ""))
+        if part and (not part[1] or os.path.exists(part[1])):
+            return part[0], part[1]
+    return None
+
+
+class Resume:
+    """What a new job inherits from the earlier ones. `notes` tells the user; it is empty for a new run."""
+
+    def __init__(self, paths: RunPaths, spec: RunSpec, history: History) -> None:
+        self._trained, self._reached = history.trained, history.step_reached
+        self._recorded = recorded_checkpoints(paths)
+        self._checkpoints = [_newest_for(replica, self._recorded) for replica in range(spec.replicas)]
+        self._unchecked = set(range(spec.replicas))
+        self.notes = self._starting_point()
+        with contextlib.suppress(SlurmFTError):
+            if (previous := previous_spec(paths)) and (changed := changes(previous, spec)):
+                self.notes += [f"changed: {change}" for change in changed]
+                self.notes += [f"data position: {data_position(previous, spec)}"] if self._has_progress else []
+
+    @property
+    def _has_progress(self) -> bool:
+        return bool(self._trained or self._recorded)
+
+    def _starting_point(self) -> list[str]:
+        notes = []
+        if self._recorded and (newest := self._recorded[0]).get("path") and not os.path.exists(newest["path"]):
+            notes.append(f"warning: the checkpoint of step {newest['step']} is missing: {newest['path']}")
+        if found := set(filter(None, self._checkpoints)):
+            step, path = min(found)
+            lost = f" (the run had reached step {self._reached})" if self._reached > step else ""
+            notes.append(f"resuming from the checkpoint of step {step}{lost}{f': {path}' if path else ''}")
+            if len(found) > 1:
+                notes.append(f"each replica has its own checkpoint, of step {step} to {max(found)[0]}")
+            if lacking := [str(replica) for replica, own in enumerate(self._checkpoints) if own is None]:
+                notes.append(f"warning: these replicas have no checkpoint and start from step 0: {', '.join(lacking)}")
+        elif self._has_progress:
+            progress = f"had reached step {self._reached}" if self._reached else "has trained before"
+            notes.append(
+                f"warning: the run {progress}, but slurm-ft has no checkpoint of it: "
+                "it starts from step 0 unless the program loads a checkpoint of its own"
+            )
+        return notes
+
+    def check_start(self, replica: int, step: int | None, loaded: bool | None = None) -> str:
+        """Returns a warning, once per job, if a replica's first sign of progress shows that it has not resumed.
+
+        A program that reports no `step` is judged by whether it has `loaded` anything with torch.load.
+        """
+        if replica not in self._unchecked or (step is None and (loaded is None or self._reached)):
+            return ""
+        self._unchecked.remove(replica)
+        checkpoint = self._checkpoints[replica]
+        if step is None and self._has_progress and not loaded:
+            problem = "trains without having called torch.load: it has probably started from step 0"
+        elif step is not None and checkpoint and step < checkpoint[0]:
+            problem = f"is at step {step}: the program has not loaded the checkpoint of step {checkpoint[0]}"
+        elif step is not None and not checkpoint and step < self._reached:
+            problem = f"is back at step {step}, and the run had reached step {self._reached}"
+        else:
+            return ""
+        self._unchecked.clear()
+        return f"warning: replica {replica} {problem}"

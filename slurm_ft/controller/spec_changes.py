@@ -1,0 +1,149 @@
+"""Compares the specs of two jobs in one run folder: whether they are the same training, and what changed.
+
+The results go into the event log, which other users may read, so they contain no secret values.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import difflib
+import re
+import shlex
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from slurm_ft.agent.command import is_python, launcher_of, program_index, without_launcher
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.train import titan
+
+SHELLS = frozenset({"sh", "bash", "zsh"})
+SECRET_NAME = re.compile(r"(?i)(token|key|secret|passw(or)?d|credentials?|auth|webhook)(?![a-z])")
+HIDDEN = "***"
+SHELL_COMMANDS = frozenset({"on_event", "health_check"})
+"""Fields whose values may contain secrets anywhere."""
+LABELS = {"hosts": "nodes per replica", "ranks_per_host": "ranks per node"}
+
+
+def program_of(command: Sequence[str]) -> str:
+    """Names the training that a command runs, without its arguments.
+
+    Directories, interpreters and launchers do not count: they change with each new checkout or environment.
+    """
+    words = _split_shell(command)
+    if words[0] == "titan":
+        defaults = {option.opts[0]: option.default for option in titan.command.params}
+        return f"titan{_titan_config(words, defaults)}"
+    if launcher_of(words) or not (is_python(words[0]) or words[0].endswith(".py")):
+        words = _unwrap(words)
+    words = tuple("-m" if re.fullmatch(r"-[BEIOPsSu]+m", word) else word for word in words)
+    index = program_index(words) if is_python(words[0]) else None
+    if index is None:
+        return Path(words[0]).name
+    first, value = (*words[index:], "")[:2]
+    if first == "-c":
+        return f"python -c <code {zlib.crc32(ascii(value).encode()):08x}>"
+    if first == "-m":
+        return f"python -m {value}{_titan_config(words, {}) if 'titan' in value else ''}"
+    return Path(first).name
+
+
+def _split_shell(command: Sequence[str]) -> tuple[str, ...]:
+    """Splits the string of `bash -c STRING` into words."""
+    if Path(command[0]).name in SHELLS and len(command) > 2 and re.fullmatch(r"-\w*c", command[1]):
+        with contextlib.suppress(ValueError):
+            return (*shlex.split(command[2]), *command[3:]) or tuple(command)
+    return tuple(command)
+
+
+def _unwrap(words: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns what a shell, a launcher or a wrapper such as `env` or `uv run` starts."""
+    if Path(words[0]).name in SHELLS:
+        return tuple(word for word in words[1:] if not word.startswith("-")) or words
+    wraps_python = launcher_of(words) or any(is_python(word) or word.endswith(".py") for word in words)
+    return (without_launcher(words) if wraps_python else ()) or words
+
+
+def _titan_config(words: Sequence[str], defaults: Mapping[str, Any]) -> str:
+    values = {**defaults, **dict(pairwise(part for word in words for part in word.split("=", 1)))}
+    chosen = ((name, values.get(name)) for name in ("--module", "--config"))
+    return "".join(f" {name} {value}" for name, value in chosen if value and isinstance(value, str))
+
+
+def changes(old: RunSpec, new: RunSpec) -> list[str]:
+    """Returns one phrase for each difference. A run keeps its `on_event` until another one is given."""
+    new = dataclasses.replace(new, force_resume=old.force_resume, on_event=new.on_event or old.on_event)
+    return list(_field_changes(old, new))
+
+
+def _field_changes(old: Any, new: Any, prefix: str = "") -> Iterator[str]:
+    for name in (field.name for field in dataclasses.fields(old)):
+        before, after = getattr(old, name), getattr(new, name)
+        label = prefix + LABELS.get(name, name.replace("_", " "))
+        if before == after:
+            continue
+        if dataclasses.is_dataclass(before):
+            yield from _field_changes(before, after, "" if isinstance(old, RunSpec) else f"{label} ")
+        elif name == "environment":
+            for variable in sorted({variable for variable, _ in before.items() ^ after.items()}):
+                how = "added" if variable not in before else "removed" if variable not in after else "has a new value"
+                yield f"--env {variable} {how}"
+        elif name == "command":
+            yield from _word_changes(label, _split_shell(before), _split_shell(after))
+        elif isinstance(before, tuple):
+            yield from _word_changes(label, before, after)
+        elif name in SHELL_COMMANDS:
+            yield f"{label} command{'' if after else ' removed'}"
+        else:
+            yield f"{label} {before!r} -> {after!r}"
+
+
+def _word_changes(label: str, old: Sequence[str], new: Sequence[str]) -> Iterator[str]:
+    before, after = _arguments(old), _arguments(new)
+    for tag, i, j, k, m in difflib.SequenceMatcher(None, before, after, autojunk=False).get_opcodes():
+        removed, added = (" ".join(map(_redact, part)) for part in (before[i:j], after[k:m]))
+        if tag == "replace":
+            yield f"{label} `{removed}` -> `{added}`"
+        elif tag != "equal":
+            yield f"{label} `{removed}` removed" if tag == "delete" else f"{label} `{added}` added"
+
+
+def _arguments(words: Sequence[str]) -> list[str]:
+    """Joins each option with its value, so that a changed value is shown with its option."""
+    joined: list[str] = []
+    for word in words:
+        if joined and re.fullmatch(r"-[\w.-]+", joined[-1]) and not word.startswith("--"):
+            joined[-1] += f" {word}"
+        else:
+            joined.append(word)
+    return joined
+
+
+def _redact(argument: str) -> str:
+    """Hides credentials in URLs, the values of variables, and whatever follows a name such as `--hf-token`."""
+    argument = re.sub(r"(?<=://)[^/\s]+(?=@)|(?<=\?)\S+=\S+", HIDDEN, argument)
+    name = re.match(r"[A-Z][A-Z\d_]*(?==)", argument) or SECRET_NAME.search(argument)
+    if name is None:
+        return argument
+    return argument[: name.end()] + re.sub(r"(?s)([ =:]).+", rf"\1{HIDDEN}", argument[name.end() :])
+
+
+def data_position(old: RunSpec, new: RunSpec) -> str:
+    """Explains what the changes mean for the position in the training data."""
+    before, after = (spec.replicas * spec.replica.ranks for spec in (old, new))
+    is_titan = new.replica.command[0] == "titan"
+    if (old.replicas, before) == (new.replicas, after):
+        return "unaffected, unless the changes alter the dataset, the batch size or the seed"
+    if is_titan:
+        repeats = ", and no sequence is repeated" if old.replica.ranks == new.replica.ranks else ""
+        return f"the checkpoint holds each replica's loader position{repeats}; the ranks' logs have the details"
+    if before == after:
+        return f"still {after} ranks, so StepSampler keeps its position; other loaders must reshard by themselves"
+    effect = "forward and skips" if after > before else "back and repeats"
+    return (
+        f"{after} ranks share the data instead of {before}. StepSampler's position is step x ranks x batch size: with "
+        f"the same batch size it jumps {effect} examples. Other loaders must reshard by themselves"
+    )

@@ -1,0 +1,46 @@
+"""Tells the user where a training will start, before its job has waited in the queue."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import time
+from pathlib import Path
+
+import click
+
+from slurm_ft.controller.loop import History
+from slurm_ft.controller.resume import Resume, check_same_training, recorded_checkpoints
+from slurm_ft.core.events import by_snapshot, written
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.observe import runs
+from slurm_ft.paths import RunPaths
+
+MOST_NAMESAKES = 20
+"""How many earlier runs of the same name are read: a sweep may have thousands."""
+
+
+def announce(spec: RunSpec, runs_folder: Path, run_dir: str | None) -> None:
+    """Print what a submission resumes and changes. Raises RunFolderError for the folder of an unrelated training."""
+    if not run_dir:
+        warn_of_namesake(runs_folder, spec.name)
+    elif written((paths := RunPaths(run_dir)).events):
+        check_same_training(paths, spec)
+        history, _ = by_snapshot(History(), paths.events, paths.history)
+        for note in Resume(paths, spec, history).notes:
+            click.echo(note, err=True)
+
+
+def warn_of_namesake(runs_folder: Path, name: str) -> None:
+    """Warn that a new run does not resume an earlier one of the same name that has made progress."""
+    pattern = re.compile(rf"{re.escape(name)}-L?\d+")
+    namesakes = [RunPaths(folder) for folder in runs.all_runs(runs_folder) if pattern.fullmatch(folder.name)]
+    for paths in namesakes[:MOST_NAMESAKES]:
+        checkpoints = recorded_checkpoints(paths)
+        if step := checkpoints[0]["step"] if checkpoints else runs.read(paths, time.time()).snapshot.step:
+            click.echo(
+                f"warning: this is a new run, from step 0 unless the program finds a checkpoint by itself. To resume "
+                f"{paths.root.name} (step {step}) instead, use --run-dir {shlex.quote(str(paths.root))}",
+                err=True,
+            )
+            return

@@ -1,0 +1,58 @@
+"""Jobs that resume a killed job, and jobs that end before their run starts."""
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+import slurm_ft
+from slurm_ft.core.events import Kind
+from slurm_ft.train.save import last_save
+from tests.cluster.test_training import PROGRAMS, submit
+
+__all__ = ["submit"]
+
+
+def test_script_resumes_right_after_scancel_kill(submit, tmp_path):
+    first = submit("--", "python", str(PROGRAMS / "resumes.py"), "--steps", "0")
+    first.until(Kind.PROGRESSED, 0)
+    (first.run / "save").touch()
+    first.wait_until(lambda: last_save(first.run))
+    script = tmp_path / "job.sbatch"
+    header = f"#!/bin/bash\n#SBATCH --nodes=2 --output={tmp_path}/job.out\n"
+    script.write_text(f"{header}exec slurm-ft run -- python other.py --lr $LR\n")
+    assert "--force-resume" in submit(str(script)).finish(2)
+    script.write_text(f"{header}exec slurm-ft run -- python {PROGRAMS}/resumes.py --steps 1\n")
+    job_id = first.events(Kind.RUN_STARTED)[0].data["job_id"]
+    subprocess.run(["scancel", "--signal=KILL", job_id], env=first.environ, check=True)
+    assert "changed: replicas 1 -> 2" in submit(str(script)).finish(0)
+    log = (first.run / "replicas/0/attempt_2/0.log").read_text()
+    assert log == f"from step {last_save(first.run).step} of 2 replicas\n"
+
+
+@pytest.mark.parametrize(
+    ("option", "cause"),
+    [
+        ("--setup=source /no/such/activate || exit", "/no/such/activate: No such file"),
+        ("--setup=export PYTHONHOME=/no/such", "No module named 'encodings'"),
+        ("--setup=scancel $SLURM_JOB_ID; sleep 60", "CANCELLED"),
+        ("--sbatch-arg=--error=/proc/no/log", "/proc/no/log (not created"),
+    ],
+    ids=["setup", "python", "cancelled", "unwritable"],
+)
+def test_submit_prints_why_a_job_did_not_start(submit, option, cause):
+    output = submit(option, "--", "true").finish(1)
+    assert "ended before its run started" in output and cause in output
+    assert re.search(r"^log: /\S+/\d+_0_log\.", output, re.MULTILINE)
+
+
+def test_api_does_not_report_the_previous_jobs_success(devcluster, tmp_path, monkeypatch):
+    for name, value in devcluster.environ.items():
+        monkeypatch.setenv(name, value)
+    spec = slurm_ft.RunSpec("r", slurm_ft.ReplicaSpec(("true",)))
+    assert slurm_ft.Cluster("slurm", runs=tmp_path).submit(spec, tmp_path / "r").wait(60) == 0
+    broken = slurm_ft.Cluster("slurm", runs=tmp_path, setup=("echo no such module >&2; exit 3",))
+    with pytest.raises(slurm_ft.RunFailed, match="no such module") as error:
+        broken.submit(spec, tmp_path / "r").wait(60)
+    assert Path(re.search(r"log: (\S+\.err)", error.value.message)[1]).exists()

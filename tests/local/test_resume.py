@@ -1,0 +1,102 @@
+"""Resuming in a run folder with a changed command, environment or replica count."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from slurm_ft.core.events import Kind
+from slurm_ft.train.save import last_save
+from tests.local.running import PYTHON
+from tests.waiting import wait_until
+
+PROGRAM = (PYTHON, str(Path(__file__).parents[1] / "cluster/programs/resumes.py"))
+
+
+def submit(run, *options, arguments=("--steps", "1"), program=PROGRAM, code=0):
+    done = run.call("submit", "--cluster=local", f"--run-dir={run.paths.root}", *options, "--", *program, *arguments)
+    assert done.returncode == code, done.stderr
+    return done
+
+
+@pytest.fixture
+def checkpoint(run):
+    run.start(command=(*PROGRAM, "--steps", "0")).until(Kind.PROGRESSED)
+    wait_until(
+        lambda: run.paths.state.exists() and (json.loads(run.paths.state.read_text())["replicas"][0]["step"] or 0) > 2
+    )
+    run.paths.stop.touch()
+    assert run.ended()[0] == 143
+    return last_save(run.paths.root)
+
+
+def test_resume_with_more_and_fewer_replicas(run, checkpoint):
+    done = submit(run, "--replicas=2", "--env=HF_TOKEN=hunter2", "--hang-after=7")
+    submit(run, "--replicas=1")
+    for command in ("status", "explain", "logs", "metrics"):
+        assert run.call(command, str(run.paths.root)).returncode == 0
+    submit(run, "--replicas=2")
+    for attempt in (1, 2):
+        assert run.paths.rank_log(1, attempt, 0).read_text() == f"from step {checkpoint.step} of 2 replicas\n"
+    report = run.call("report", str(run.paths.root)).stdout
+    for output in (done.stderr, done.stdout, report):
+        assert f"resuming from the checkpoint of step {checkpoint.step}" in output
+        for change in ("`--steps 0` -> `--steps 1`", "HF_TOKEN added", "replicas 1 -> 2", "300.0 -> 7.0", "skips"):
+            assert change in output
+        assert "hunter2" not in output
+    assert "replicas 2 -> 1" in report and "repeats" in report
+    assert "hunter2" not in run.paths.events.read_text()
+
+
+def test_ignored_and_deleted_checkpoints_cause_warnings(run, checkpoint):
+    ignored = submit(run, arguments=("--steps", "2", "--ignore"))
+    assert f"has not loaded the checkpoint of step {checkpoint.step}" in ignored.stdout
+    for path in run.paths.root.glob("checkpoint-*"):
+        path.unlink()
+    deleted = submit(run)
+    assert "is missing" in deleted.stderr and "starts from step 0" in deleted.stderr
+    assert "is back at step 1, and the run had reached step 2" in deleted.stdout
+
+
+def test_another_program_needs_force_resume(run, checkpoint):
+    run.program.write_text(Path(PROGRAM[1]).read_text())
+    renamed = (PYTHON, str(run.program))
+    assert "--force-resume" in submit(run, program=renamed, code=2).stderr
+    submit(run, "--force-resume", program=renamed)
+    assert f"from step {checkpoint.step} " in run.paths.rank_log(0, 2, 0).read_text()
+    assert "changed" not in submit(run, program=renamed).stdout
+
+
+def test_a_live_run_keeps_its_spec(run):
+    run.start(command=(*PROGRAM, "--steps", "0")).until(Kind.PROGRESSED)
+    before = run.paths.spec.read_text()
+    assert "looked after already" in submit(run, "--replicas=2", code=97).stderr
+    assert run.paths.spec.read_text() == before
+    run.paths.stop.touch()
+    assert run.ended()[0] == 143
+
+
+KUBERNETES_HEAD = """
+import sys
+from slurm_ft import ReplicaSpec, RunSpec
+from slurm_ft.paths import RunPaths
+from slurm_ft.submit import batch_step, kubernetes
+
+spec = RunSpec("r", ReplicaSpec(tuple(sys.argv[2:])), cluster="local")
+sys.exit(kubernetes._until_its_end(RunPaths(sys.argv[1]), batch_step.local_place(spec, "new-job"), spec))
+"""
+
+
+def test_a_new_kubernetes_job_resumes_but_its_restarted_pod_does_not(run, checkpoint):
+    for _ in range(2):
+        assert (
+            run._begin([PYTHON, "-c", KUBERNETES_HEAD, str(run.paths.root), *PROGRAM, "--steps", "1"]).ended()[0] == 0
+        )
+        assert len(run.events(Kind.RUN_STARTED)) == 2
+
+
+def test_same_name_without_run_dir_names_the_earlier_run(run):
+    command = ("--", *PROGRAM, "--steps", "3")
+    assert "warning" not in run.call("submit", "--cluster=local", *command).stderr
+    (earlier,) = (run.folder / "runs").iterdir()
+    assert f"(step 3) instead, use --run-dir {earlier}" in run.call("submit", "--dry-run", *command).stderr

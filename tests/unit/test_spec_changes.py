@@ -1,0 +1,75 @@
+"""Which commands are the same training, and how their differences are described."""
+
+import shlex
+
+import pytest
+
+from slurm_ft.controller.head import open_run
+from slurm_ft.controller.loop import History
+from slurm_ft.controller.resume import Resume
+from slurm_ft.controller.spec_changes import changes, program_of
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.spec import ReplicaSpec, RunSpec
+from slurm_ft.launch import Session
+from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.submit.batch_step import folder_in_job
+
+
+def spec(command):
+    return RunSpec("r", ReplicaSpec(tuple(shlex.split(command))))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "same"),
+    [
+        ("python train.py --lr 1", "/env/bin/python3.12 -u v2/train.py --lr 2", True),
+        ("./train.py", "torchrun --nproc-per-node 8 train.py", True),
+        ("python -m torch.distributed.run train.py", "env A=1 python train.py", True),
+        ("bash -c 'cd x && python train.py --lr 1'", "bash -lc 'python train.py --lr 2'", True),
+        ("bash run.sh 1", "./run.sh 2", True),
+        ("titan", "titan --steps 9 --config=llama3_debugmodel", True),
+        ("titan", "titan --config llama3_8b", False),
+        ("titan --module a --config c", "titan --module=b --config c", False),
+        ("python -m torchtitan.train --config a", "python -m torchtitan.train --config b", False),
+        ("python -m a.train", "python -m b.train", False),
+        ("python -um a", "python -um b", False),
+        ("python -c 'import a'", "python -c 'import b'", False),
+        ("torchrun a.py", "torchrun b.py", False),
+        ("bash a.sh", "bash b.sh", False),
+    ],
+)
+def test_same_training(old, new, same):
+    assert (program_of(shlex.split(old)) == program_of(shlex.split(new))) is same
+
+
+@pytest.mark.parametrize(
+    ("argument", "shown"),
+    [
+        ("--hub_token abc", "--hub_token ***"),
+        ("wandb.api_key=abc", "wandb.api_key=***"),
+        ("MY_VARIABLE=abc", "MY_VARIABLE=***"),
+        ("--data s3://me:abc@bucket/x?sig=abc", "--data s3://***@bucket/x?***"),
+        ("--max-tokens 5 --tokenizer gpt2", "--max-tokens 5 --tokenizer gpt2"),
+    ],
+)
+def test_secrets_are_hidden(argument, shown):
+    assert changes(spec("train"), spec(f"train {argument}")) == [f"command `{shown}` added"]
+
+
+def test_separate_replicas_are_compared_with_their_own_checkpoints(tmp_path):
+    paths = RunPaths(tmp_path)
+    write_json(paths.saved, {"saves": [{"step": step, "parts": {r: [step, ""]}} for r, step in (("0", 5), ("1", 9))]})
+    resume = Resume(paths, RunSpec("r", ReplicaSpec(("train",)), replicas=3), History())
+    assert resume.notes[-1].endswith("start from step 0: 2")
+    assert resume.check_start(0, 6) == ""
+    assert "has not loaded the checkpoint of step 9" in resume.check_start(1, 6)
+
+
+def test_requeued_job_with_changed_arguments_keeps_its_folder(tmp_path, monkeypatch):
+    paths = RunPaths(tmp_path / "r")
+    open_run(paths, spec("train monday"))
+    Session("s", "7", ("a",)).write(paths)
+    paths.events.write_text(Event(1, Kind.RUN_STARTED, data={"replicas": [["a"]], "ranks_per_host": 1}).to_line())
+    assert folder_in_job(str(paths.root), spec("train tuesday"), "7").root.name == "r.2"
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert folder_in_job(str(paths.root), spec("train tuesday"), "7").root.name == "r"

@@ -144,6 +144,6 @@ def data_position(old: RunSpec, new: RunSpec) -> str:
         return f"still {after} ranks, so StepSampler keeps its position; other loaders must reshard by themselves"
     effect = "forward and skips" if after > before else "back and repeats"
     return (
-        f"{after} ranks share the data instead of {before}. StepSampler's position is step x ranks x batch size: with "
+        f"total ranks {before} -> {after}. StepSampler's position is step x ranks x batch size: with "
         f"the same batch size it jumps {effect} examples. Other loaders must reshard by themselves"
     )

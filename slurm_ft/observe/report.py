@@ -64,14 +64,13 @@ class Report:
     """Lines of the log that cannot be read: what they told is missing in all of this."""
     checkpoints: Mapping[int, Checkpoint] = field(default_factory=dict)
     """The final or else the newest checkpoint; one for each replica where they train independently."""
+    resumes: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    """For each job that resumed the run: its id, and notes on where it started and what changed."""
 
     @property
     def final_model(self) -> str | None:
         """The path of the final model; the first replica's where each has its own."""
         return next((checkpoint.model for checkpoint in self.checkpoints.values() if checkpoint.model), None)
-
-    resumes: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    """For each job that resumed the run: its id, and notes on where it started and what changed."""
 
 
 def of_run(paths: RunPaths) -> Report:

@@ -352,6 +352,7 @@ class JobWatch:
         self._slurm = SlurmClient(cluster=cluster)
         self._paths, self._job_id, self._say, self._clock = paths, job_id, say, clock
         self._interval, self._state, self._over = self.FIRST_ASK, "", False
+        self._restarts, self._nodes = 0, ""
         self._ask_at = clock() + self.FIRST_ASK
         self._said = ""
 
@@ -371,10 +372,23 @@ class JobWatch:
             return ours and time.time() - (self._paths.lease / str(claim.epoch)).stat().st_mtime <= STALE_SECONDS
         return False
 
+    def _report_requeue(self, view: JobView) -> None:
+        """A job that loses its node before its run starts does not end: Slurm puts it back into the queue."""
+        claim = holder(self._paths)
+        if view.restarts > self._restarts and (claim is None or claim.job_id != self._job_id):
+            where = f" on {self._nodes}" if self._nodes else ""
+            log = "".join(f"; log: {path}" for path in self._slurm.log_files(self._job_id)[-1:])
+            self._say(
+                f"job {self._job_id} was requeued before its run started{where}, "
+                f"as after a node failure or a preemption{log}"
+            )
+        self._restarts, self._nodes = view.restarts, view.nodelist
+
     def _ask(self) -> bool:
         self._interval = min(1.25 * self._interval, self.ASK_INTERVAL)
         match self._slurm.job(self._job_id):
-            case JobView(state=field, reason=reason):
+            case JobView(state=field, reason=reason) as view:
+                self._report_requeue(view)
                 if field.state.name != self._state:
                     self._state, self._interval = field.state.name, self.FIRST_ASK
                 if field.state.pending and reason != self._said:

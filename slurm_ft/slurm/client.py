@@ -12,6 +12,7 @@ through the commands.
 from __future__ import annotations
 
 import dataclasses
+import glob
 import importlib.metadata
 import itertools
 import os
@@ -345,11 +346,9 @@ class SlurmClient:
         answer = self._commands.ask("scontrol", "show", "job", _checked_id(job_id))
         if isinstance(answer, Unreachable) or answer.code:
             return []
-        fields = dict(re.findall(r"^\s*(StdOut|StdErr|BatchHost)=(.+)$", answer.out, re.MULTILINE))
-        # scontrol leaves some of sbatch's filename patterns as they are, depending on its version.
-        values = {"j": str(job_id), "J": str(job_id), "N": fields.get("BatchHost", "%N"), "n": "0", "t": "0"}
+        fields = dict(re.findall(r"^\s*(StdOut|StdErr)=(.+)$", answer.out, re.MULTILINE))
         names = dict.fromkeys(fields[key] for key in ("StdOut", "StdErr") if key in fields)
-        return [Path(re.sub(r"%(\d*)([jJNnt])", lambda m: values[m[2]].zfill(int(m[1] or 0)), name)) for name in names]
+        return [_log_file(name, str(job_id)) for name in names]
 
     def gpus_by_host(self, job_id: int | str) -> dict[str, int]:
         """Ask how many GPUs a job has on each of its hosts; {} where Slurm does not say. Raises UsageError if the id is
@@ -458,6 +457,13 @@ def cluster_of(environ: Mapping[str, str], options: Sequence[str] = ()) -> str:
         if word in ("--clusters", "--cluster", "-M"):
             return after.strip("'\"")
     return environ.get("SLURM_CLUSTERS") or environ.get("SBATCH_CLUSTERS", "")
+
+
+def _log_file(name: str, job_id: str) -> Path:
+    """Resolves the filename patterns that scontrol leaves in place, such as %N, to the newest matching file."""
+    name = re.sub(r"%(\d*)j", lambda match: job_id.zfill(int(match[1] or 0)), name)
+    pattern = re.sub(r"%\d*[A-Za-z]", "*", glob.escape(name).replace("%J", f"{job_id}*"))
+    return Path(max(filter(os.path.exists, glob.glob(pattern)), key=os.path.getmtime, default=name))
 
 
 def _checked_id(job_id: int | str) -> str:

@@ -182,7 +182,7 @@ def run(folder: Path | None, command: tuple[str, ...], **shape: Any) -> None:
 @click.option("--owner", type=(int, int), metavar="PID START_TIME", required=True)
 def watch_owner(folder: Path, owner: tuple[int, int]) -> None:
     """Started by `up`: wait for the end of the owner, then take the cluster down."""
-    DevCluster(folder=folder).watch(*owner)
+    DevCluster(folder=folder).watch_process(*owner)
 
 
 def running(folder: Path | None) -> DevCluster:

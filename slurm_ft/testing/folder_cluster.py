@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import select
 import subprocess
 import sys
 import time
@@ -98,11 +99,17 @@ class FolderCluster(ABC):
                 config.clear_folder(self.folder)
                 self.folder.rmdir()
 
-    def watch(self, owner: int, started: int) -> None:
+    def watch(self, owner: int) -> None:
+        """Take the cluster down when the descriptor `owner`, such as a pidfd, becomes readable."""
+        select.select([owner], [], [])
+        self.down(grace=0)
+
+    def watch_process(self, owner: int, started: int) -> None:
         """Take the cluster down when the process with this PID and start time exits."""
         with suppress(ProcessLookupError), ProcessHandle(owner) as handle:
             if start_time(owner) == started:
-                handle.wait()
+                self.watch(handle.fileno())
+                return
         self.down(grace=0)
 
     @abstractmethod

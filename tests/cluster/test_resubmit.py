@@ -47,6 +47,17 @@ def test_submit_prints_why_a_job_did_not_start(submit, option, cause):
     assert re.search(r"^log: /\S+/\d+_0_log\.", output, re.MULTILINE)
 
 
+def test_submit_finds_a_scripts_log_by_its_pattern(submit, tmp_path):
+    script = tmp_path / "job.sbatch"
+    script.write_text(f"#!/bin/bash\n#SBATCH -N1 -o {tmp_path}/%x-%j-%N.out\nexec slurm-ft run -- python9 x.py\n")
+    assert "there is no program `python9`" in submit(str(script)).finish(1)
+
+
+def test_submit_reports_a_requeue_before_the_start(submit):
+    job = submit("--setup=scontrol requeuehold $SLURM_JOB_ID; sleep 60", "--", "true")
+    job.wait_until(lambda: re.search(r"requeued before its run started.*log: /", job._output.read_text()))
+
+
 def test_api_does_not_report_the_previous_jobs_success(devcluster, tmp_path, monkeypatch):
     for name, value in devcluster.environ.items():
         monkeypatch.setenv(name, value)

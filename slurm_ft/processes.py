@@ -21,6 +21,11 @@ _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
+def signal_main_thread(pid: int, number: int) -> bool:
+    """Send a signal that only the main thread may handle. Returns False on failure, or before glibc 2.30."""
+    return hasattr(_libc, "tgkill") and _libc.tgkill(pid, pid, number) == 0
+
+
 def die_with_parent(
     parent: int, number: signal.Signals = signal.SIGKILL, cpus: Collection[int] = (), unheard: int = 0
 ) -> Callable[[], None]:

@@ -432,8 +432,7 @@ class Agent:
         logs = {pid: self._paths.rank_log(self._replica, self._attempt, n) for n, pid in self._ranks.pids.items()}
         await by_pyspy(logs)
         for rank in self._socket.ranks():
-            self._ranks.signal(signal.SIGCONT, rank)
-            self._ranks.signal(STACKS_SIGNAL, rank)
+            self._ranks.interrupt(STACKS_SIGNAL, rank)
         await asyncio.sleep(STACKS_WITHIN)
 
     async def _give_up(self, silence: float) -> None:

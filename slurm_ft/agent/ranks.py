@@ -33,7 +33,7 @@ from slurm_ft.core.spec import RunSpec, parse_cpus
 from slurm_ft.gpus import gpu_numbers, rank_cpus, rank_surroundings, step_mask, visibility
 from slurm_ft.keeper import socket_path
 from slurm_ft.paths import RunPaths, write_json
-from slurm_ft.processes import die_with_parent, open_log, signal_name
+from slurm_ft.processes import die_with_parent, open_log, signal_main_thread, signal_name
 from slurm_ft.slurm import formats
 from slurm_ft.staging import Copy
 from slurm_ft.syscalls import ProcessHandle
@@ -339,6 +339,18 @@ class Ranks:
         """Send a signal to one rank or to all; False when it has reached none."""
         sent = [item.signal(number) for n, item in self._ranks.items() if rank in (None, n)]
         return any(sent)
+
+    def interrupt(self, number: int, rank: int) -> None:
+        """Have the main thread of a rank handle a signal, even if the rank is stopped.
+
+        After SIGCONT, whichever thread wakes first takes a signal sent to the process. faulthandler would then read the
+        main thread's stack while it changes, and can crash.
+        """
+        item = self._ranks.get(rank)
+        if item is not None and item.signal(0):
+            if not signal_main_thread(item.pid, number):
+                item.signal(number)
+            item.signal(signal.SIGCONT)
 
     async def clear(self, grace: float) -> None:
         """End all ranks: TERM, up to `grace` seconds, KILL. Returns when they are gone; tells nobody."""

@@ -87,6 +87,27 @@ def test_how_a_rank_ended_is_told_in_words(tmp_path: Path, script: str, code: in
     assert (end.rank, end.code, end.words) == (0, code, words)
 
 
+STOPS_ITSELF = """
+import faulthandler, os, signal, threading
+faulthandler.register(signal.SIGUSR1, all_threads=False)
+for _ in range(8):
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+while True:
+    os.kill(os.getpid(), signal.SIGSTOP)
+"""
+
+
+def test_the_main_thread_of_a_stopped_rank_handles_the_stack_signal(tmp_path: Path) -> None:
+    async def story(host: Host) -> None:
+        host.ranks.start([host.plan(0, sys.executable, "-c", STOPS_ITSELF)])
+        for count in range(1, 21):
+            await until(lambda: state(host.ranks.pids[0]) == "T")
+            host.ranks.interrupt(signal.SIGUSR1, 0)
+            await until(lambda count=count: host.log(0).count("Stack (most recent") == count)
+
+    assert "threading.py" not in on_a_host(tmp_path, story).log(0)
+
+
 def test_ends_are_told_in_the_order_of_ending(tmp_path: Path) -> None:
     async def story(host: Host) -> None:
         host.start(f"cd {tmp_path}; until test -e go; do sleep 0.01; done; exit 1", "exit 2")

@@ -136,6 +136,8 @@ class Simulation:
         self.policy = Policy(min_replicas=self.dice.randint(1, self.replicas - 1))
         self.load, self.slurm_away, self.about_to_act = 1.0, False, False
         self.log = Memory()
+        self.crash_after: Kind | None = None  # the controller dies once it has logged this event
+        self.crashing, self.expected_code = False, 0
         self.steps: dict[int, list[Step]] = {}
         self.agents: dict[bytes, Agent] = {}
         self.dead: set[str] = set()
@@ -181,6 +183,9 @@ class Simulation:
                 self._check_processes()
         self._check_the_end()
         return self.code
+
+    def logged(self, kind: Kind) -> list[Event]:
+        return [event for event in self.log.disk + self.log.waiting if event.kind is kind]
 
     @property
     def code(self) -> int | None:
@@ -247,7 +252,11 @@ class Simulation:
         if self.controller is not None and self.code is None:
             self.controller.supervisor.act()
             self.controller._tell_survivors()
-            if not self.log.full and self.dice.random() < 0.9:
+            if self.crashing:
+                self.crashing = False
+                self.log.settle(0.0)
+                self._crash()
+            elif not self.log.full and self.dice.random() < 0.9:
                 self.log.settle(0.0)
 
     def _crash(self) -> None:
@@ -338,7 +347,7 @@ class Simulation:
     def send(self, name: bytes, message: dict[str, Any]) -> None:
         """A message of the controller to an agent."""
         agent = self.agents.get(name)  # nobody, for one that has not called yet
-        if agent is not None and agent.lives and agent.host not in self.cut:
+        if agent is not None and agent.lives and agent.host not in self.cut and not self.crashing:
             agent.last_down = max(agent.last_down + 1e-6, self.now + self._delay())
             self.after(agent.last_down - self.now, lambda: self._obey(agent, message))
 
@@ -542,6 +551,9 @@ class Simulation:
         self.tell(f"fault: {kind} {'' if agent is None else agent.host + ' of replica ' + str(replica)}")
         if kind == "controller":
             self._crash()
+        elif kind == "stop":
+            self.expected_code = 143
+            self.controller._stop("it got SIGTERM", self.expected_code)
         elif kind == "disk":
             self.log.full = True
             self.after(self.dice.uniform(5.0, 120.0), lambda: self._fault("free", replica))
@@ -570,6 +582,8 @@ class Simulation:
             agent.rank = "hangs"
         elif kind == "agent":
             self._kill(step, f"srun exited with code 137: srun: error: {agent.host}: task {agent.index}: Killed")
+        elif kind == "freeze":  # It sends nothing more, but its step does not exit.
+            agent.lives, agent.rank = False, ""
         elif kind == "cut":
             self.cut[agent.host] = self.now
             self.after(self.dice.choice([3.0, 60.0]), lambda: self.cut.pop(agent.host, None))
@@ -596,6 +610,8 @@ class Simulation:
     def _recorded(self, event: Event) -> None:
         """No healthy replica is ended for what others did."""
         self.arrivals.take(event)
+        if event.kind is self.crash_after:
+            self.crash_after, self.crashing = None, True  # and the commands that follow from it are lost
         if event.kind not in (Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS, Kind.QUORUM, Kind.PHASE, Kind.SAVE_ASKED):
             self.tell(f"{event.kind} {'' if event.replica is None else event.replica} {_short(event)}")
         ends = event.kind is Kind.CLEARING or (event.kind is Kind.STEP_ENDING and event.data["then"] != "DONE")
@@ -624,7 +640,7 @@ class Simulation:
             self.broken(f"commits are not in the log: {lost[:3]}")
         why = (self.log.disk + self.log.waiting)[-1].data["why"]
         writer_was_hit = "did not write the last checkpoint" in why and self.trouble
-        if self.code != 0 and not writer_was_hit:
+        if self.code != self.expected_code and not writer_was_hit:
             self.broken(f"the run ended with exit code {self.code}: {why}")
 
 

@@ -67,15 +67,6 @@ def test_a_killed_agent_takes_its_ranks_along_and_its_step_is_started_again(run:
     assert run.attempts(0) == [(1, "")]
 
 
-def test_a_rank_that_hangs_its_agent_too_is_found_by_its_silence(run: Run) -> None:
-    run.start_with(QUICK)
-    run.trains(0)
-    os.kill(run.agent(0), signal.SIGSTOP)
-    assert run.trains(0, attempt=2)
-    assert "silent" in run.until(Kind.AGENT_LOST).data["what"]
-    assert run.finished() == 0
-
-
 def test_nobody_notices_that_the_controller_was_killed(run: Run) -> None:
     run.start("--replicas=2")
     before = [run.trains(0), run.trains(1)]
@@ -122,19 +113,6 @@ def _binds(stranger: socket.socket, address: str, port: int) -> bool:
     return True
 
 
-def test_a_controller_that_dies_while_ranks_are_being_cleared_leaves_no_replica_behind(run: Run) -> None:
-    policy = Policy(kill_grace=1.5, stop_grace=0.5, orphan_timeout=60.0)
-    run.start_with(policy, ranks=2, command=_stubborn(run))
-    run.trains(0)
-    os.kill(run.trains(0, rank=1), signal.SIGKILL)
-    run.until(Kind.CLEARING)
-    os.kill(run.controller(), signal.SIGKILL)  # the other rank does not listen to TERM: it is being cleared
-    run.trains(0, attempt=2, rank=1)
-    assert not run.events(Kind.AGENT_CLEARED)[0].t < run.events(Kind.CONTROLLER_STARTED)[1].t
-    assert run.finished() == 0
-    assert run.attempts(0) == [(1, ""), (2, "in place")]
-
-
 def test_what_happens_while_there_is_no_controller_is_told_to_the_next_one(run: Run) -> None:
     run.start_with(Policy(kill_grace=0.5, orphan_timeout=60.0), replicas=2)
     run.trains(0)
@@ -149,7 +127,7 @@ def test_what_happens_while_there_is_no_controller_is_told_to_the_next_one(run: 
     assert run.attempts(1) == [(1, ""), (2, "in place")]
 
 
-def test_a_controller_that_dies_while_the_run_is_stopped_stops_it_soon(run: Run) -> None:
+def test_a_controller_that_dies_while_the_run_is_stopped_still_stops_it(run: Run) -> None:
     # Longer than the test may take: only the next controller can end this run in time.
     policy = Policy(kill_grace=0.5, stop_grace=1.5, agent_timeout=600.0, orphan_timeout=3600.0)
     run.start_with(policy, command=_stubborn(run))

@@ -4,6 +4,8 @@
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 venv=${SLURM_FT_VENV:-$root/.venv}
 conda=$root/.conda
+# shellcheck disable=SC2034
+kubernetes=${XDG_CACHE_HOME:-$HOME/.cache}/slurm-ft/kubernetes
 
 say() { printf '\n== %s\n' "$*" >&2; }
 

@@ -244,7 +244,7 @@ def test_every_state_has_a_reason_in_words(state: State) -> None:
     assert choice(in_state(state, failure=CRASH), now=101.0)[1]
 
 
-@pytest.mark.parametrize("state", set(State) - FINAL)
+@pytest.mark.parametrize("state", sorted(set(State) - FINAL))
 def test_a_stop_ends_every_replica_whatever_it_is_doing(state: State) -> None:
     action, reason = choice(in_state(state, failure=CRASH), stop="it got SIGTERM")
     if state is S.ENDING:
@@ -341,7 +341,7 @@ def test_a_replica_that_is_being_given_up_counts_as_lost_already() -> None:
 # --- the end of a run that trains one model together -------------------------------------------------------------
 
 
-@pytest.mark.parametrize("state", set(State) - FINAL - {S.RUNNING, S.TRAINING, S.FINISHED, S.ENDING, S.PARKED})
+@pytest.mark.parametrize("state", sorted(set(State) - FINAL - {S.RUNNING, S.TRAINING, S.FINISHED, S.ENDING, S.PARKED}))
 def test_a_replica_that_does_not_train_is_not_waited_for_when_its_peers_are_done(state: State) -> None:
     action, _ = choice(in_state(state, failure=CRASH), collective=True, first_done=199.0)
     assert (action.then, action.why) == (S.STOPPED, "the training was finished by its peers")

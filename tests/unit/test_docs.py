@@ -1,6 +1,7 @@
 """The documentation is true where a machine can tell: links, commands, options, messages, generated pages."""
 
 import importlib.util
+import os
 import re
 import shlex
 from collections.abc import Iterator
@@ -24,13 +25,15 @@ TEXT = {".md", ".py", ".sh", ".cfg", ".toml", ".txt", ".j2", ".json", ".jsonl", 
 def files() -> list[Path]:
     """The project's own text files, without what tools leave behind."""
     found = []
-    for path in ROOT.rglob("*"):
-        parts = path.relative_to(ROOT).parts
-        hidden = any(part.startswith(".") and part not in (".ci", ".gitignore") for part in parts)
-        made = any(part in SKIPPED or part == "__pycache__" or part.endswith(".egg-info") for part in parts)
-        if not hidden and not made and path.is_file() and path.suffix in TEXT:
-            found.append(path)
-    return found
+    for parent, folders, names in os.walk(ROOT):
+        folders[:] = filter(is_ours, folders)
+        found += [Path(parent, name) for name in filter(is_ours, names) if Path(name).suffix in TEXT]
+    return [path for path in found if path.is_file()]
+
+
+def is_ours(name: str) -> bool:
+    hidden = name.startswith(".") and name not in (".ci", ".gitignore")
+    return not (hidden or name in SKIPPED or name == "__pycache__" or name.endswith(".egg-info"))
 
 
 FILES = files()

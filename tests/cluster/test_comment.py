@@ -28,6 +28,7 @@ def test_the_comment_tells_of_a_repair_and_of_the_end(submit, tmp_path: Path) ->
     job: Job = submit("--replicas", "1", "--", "python", str(PROGRAMS / "until.py"), str(end))
     job.until(Kind.PROGRESSED, 0)
     state = job.run / "state.json"
+    job.wait_until(state.exists)
     job.wait_until(lambda: '"ends": 1' in state.read_text(), 30, "Slurm has said when the time limit is reached")
     assert 0 < float(re.search(r'"ends": ([\d.]+)', state.read_text())[1]) - time.time() < 600
     assert comment(job) == "", "nothing has happened"

@@ -108,17 +108,17 @@ def _committed(job: Job, replica: int) -> list[Event]:
     return [event for event in job.events(Kind.COMMIT, replica) if event.data["committed"]]
 
 
-def test_the_head_host_dies_and_its_run_goes_on_in_the_same_job(devcluster: DevCluster, submit) -> None:  # noqa: F811
+def test_the_head_host_dies_and_its_run_goes_on_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:  # noqa: F811
     """RW-18, but nothing starts from the top: one job, one session, and no healthy rank is restarted."""
     job: Job = submit("--replicas", "3", "--spares", "1",
-                      "--", "python", str(PROGRAMS / "user_localsgd.py"), "100")  # fmt: skip
+                      "--", "python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))  # fmt: skip
     for replica in range(3):
         job.until(Kind.COMMIT, replica)
     dead = job.events(Kind.RUN_STARTED)[0].data["head_host"]
     devcluster.kill_host(dead)
     try:
-        job.until(Kind.RANKS_STARTED, 0, lambda e: e.data["attempt"] == 2, SECONDS)
-        out = job.finish(0)
+        job.until(Kind.COMMIT, 0, lambda e: e.data["attempt"] == 2 and e.data["committed"], 2 * SECONDS)
+        out = job.finish_training(tmp_path / "end")
     finally:
         devcluster.revive_host(dead)
     assert [event.epoch for event in job.events(Kind.HEAD_STARTED)] == [1, 2]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from slurm_ft.controller import lighthouse
 from slurm_ft.core.events import Kind
-from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, Job, submit  # noqa: F401
 
 HANG_AFTER = "15"
@@ -12,8 +11,8 @@ HANG_AFTER = "15"
 these 10 s, and one that is rid of it a moment after another does not hang."""
 
 
-def test_a_hang_the_lighthouse_and_a_stalled_log_are_survived_in_one_job(devcluster: DevCluster, submit) -> None:  # noqa: F811
-    program = ("python", str(PROGRAMS / "user_localsgd.py"), "220")
+def test_a_hang_the_lighthouse_and_a_stalled_log_are_survived_in_one_job(submit, tmp_path) -> None:  # noqa: F811
+    program = ("python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))
     job: Job = submit("--replicas", "3", "--hang-after", HANG_AFTER, "--", *program)
     for replica in range(3):
         job.until(Kind.COMMIT, replica)
@@ -37,7 +36,7 @@ def test_a_hang_the_lighthouse_and_a_stalled_log_are_survived_in_one_job(devclus
     job.until(Kind.COMMIT, 1, lambda e: e.data["attempt"] == 2 and e.data["committed"])
     assert "Current thread" in (job.run / "replicas/1/attempt_1/0.log").read_text(), "the stacks are in its log"
 
-    job.finish(0)
+    job.finish_training(tmp_path / "end")
     for replica in (0, 2):
         assert len(job.events(Kind.RANKS_STARTED, replica)) == 1
     assert not job.events(Kind.STEP_EXITED, 0)[0].data.get("code")
@@ -45,15 +44,18 @@ def test_a_hang_the_lighthouse_and_a_stalled_log_are_survived_in_one_job(devclus
     assert quorums == sorted(quorums), "no quorum id came twice"
 
 
-def test_a_host_whose_processes_are_frozen_is_left_for_a_spare(devcluster: DevCluster, submit) -> None:  # noqa: F811
+def test_a_host_whose_processes_are_frozen_is_left_for_a_spare(submit, tmp_path) -> None:  # noqa: F811
     """What a user may do to his own run, without root: no connection is reset, as when a host is gone."""
-    job: Job = submit("--replicas", "2", "--spares", "1", "--", "python", str(PROGRAMS / "steps.py"), "500")
+    job: Job = submit(
+        "--replicas", "2", "--spares", "1", "--", "python", str(PROGRAMS / "until.py"), str(tmp_path / "end")
+    )
     job.until(Kind.PROGRESSED, 0)
     job.until(Kind.PROGRESSED, 1)
     job.slurm_ft("inject", str(job.run), "--replica", "1", "--kind", "host")
     assert "is silent" in job.until(Kind.AGENT_LOST, 1).data["what"]
     job.until(Kind.HOST_REPLACED, 1)
     job.until(Kind.PROGRESSED, 1, lambda e: e.data["attempt"] == 2)
+    (tmp_path / "end").touch()
     job.finish(0)
     assert len(job.events(Kind.RANKS_STARTED, 0)) == 1
     assert "agent lost" in job.slurm_ft("report", str(job.run))

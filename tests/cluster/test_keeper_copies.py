@@ -66,21 +66,29 @@ def copied_step(job: Job) -> int:
     return step
 
 
-def lose_the_host(cluster: DevCluster, job: Job) -> tuple[str, int]:
-    """The victim's host dies. Gives from what its replica goes on, and at which step."""
+def lose_the_host(cluster: DevCluster, job: Job) -> tuple[str, int, int]:
+    """Kill the victim's host. Returns the source and step that its replica resumes from, and the last copied step."""
     cluster.kill_host(job.events(Kind.AGENT_JOINED, VICTIM)[-1].data["host"])
     log = job.run / f"replicas/{VICTIM}/attempt_2/0.log"
-    job.wait_until(lambda: log.exists() and WORDS.search(log.read_text()), 60, "the spare's rank begins")
-    found = WORDS.search(log.read_text())
-    assert found is not None
-    return found[1], int(found[2])
+    copied = []
+
+    def resumed() -> re.Match[str] | None:
+        step = copied_step(job)
+        found = WORDS.search(log.read_text()) if log.exists() else None
+        if not found:  # Once it has resumed, the new rank makes newer copies.
+            copied.append(step)
+        return found
+
+    found = job.wait_until(resumed, 60, "the spare's rank begins")
+    return found[1], int(found[2]), copied[-1]
 
 
 def test_a_spare_goes_on_from_the_last_copy_of_a_dead_hosts_state(cluster: DevCluster, tmp_path: Path) -> None:
     job = start(cluster, tmp_path, "--copies", "2")
     try:
         job.wait_until(lambda: copied_step(job) >= STEPS // 4, 60, "a quarter of the interval is copied")
-        assert lose_the_host(cluster, job) == ("snapshot", copied_step(job))
+        source, step, copied = lose_the_host(cluster, job)
+        assert (source, step) == ("snapshot", copied)
         job.finish(0)
     finally:
         end(cluster, job)
@@ -100,6 +108,6 @@ def test_without_copies_the_interval_is_lost(cluster: DevCluster, tmp_path: Path
     job = start(cluster, tmp_path)
     try:
         job.wait_until(lambda: [e for e in job.events(Kind.PROGRESS, 0) if e.data["step"] >= STEPS // 4], 60)
-        assert lose_the_host(cluster, job) == ("none", 0)
+        assert lose_the_host(cluster, job) == ("none", 0, -1)
     finally:
         end(cluster, job)

@@ -82,6 +82,11 @@ class Job:
     def kill_agent(self, replica: int) -> None:
         os.kill(int(self.events(Kind.AGENT_JOINED, replica)[-1].data["agent_pid"]), signal.SIGKILL)
 
+    def finish_training(self, file: Path) -> str:
+        """End `user_localsgd.py FILE` at a step that no replica has reached yet, and expect exit code 0."""
+        file.write_text(str(max(event.data["step"] for event in self.events(Kind.COMMIT)) + 20))
+        return self.finish(0)
+
     def finish(self, code: int = 0) -> str:
         out = self.output()
         assert self.process.returncode == code, out
@@ -186,15 +191,16 @@ def _last_loss(job: Job) -> float:
     return sum(losses) / len(losses)
 
 
-def test_one_of_two_replicas_is_killed_twice_in_a_row_and_the_run_ends_well(submit) -> None:
+def test_one_of_two_replicas_is_killed_twice_in_a_row_and_the_run_ends_well(submit, tmp_path) -> None:
     """With a torchft script of a user's own, which knows nothing of slurm-ft."""
-    job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "user_localsgd.py"), "60")
+    job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))
+    job.until(Kind.COMMIT, 0)
     job.until(Kind.COMMIT, 1)
     job.kill_rank(1)
     job.until(Kind.COMMIT, 1, lambda e: e.data["attempt"] == 2 and e.data["committed"])
     job.kill_rank(1)
     job.until(Kind.COMMIT, 1, lambda e: e.data["attempt"] == 3 and e.data["committed"])
-    job.finish(0)
+    job.finish_training(tmp_path / "end")
     assert {event.data["attempt"] for event in job.events(Kind.RANKS_STARTED, 0)} == {1}
     assert [event.data["rung"] for event in job.events(Kind.RANKS_STARTED, 1)] == ["", "in place", "in place"]
 
@@ -209,8 +215,8 @@ def test_a_program_that_always_crashes_ends_the_run_and_its_first_traceback_is_s
     assert len(job.events(Kind.RANKS_STARTED)) == 3
 
 
-def test_a_dead_host_is_replaced_by_a_spare_in_the_same_job(devcluster: DevCluster, submit) -> None:
-    job = submit("--replicas", "2", "--spares", "1", "--", "python", str(PROGRAMS / "steps.py"), "900")
+def test_a_dead_host_is_replaced_by_a_spare_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:
+    job = submit("--replicas", "2", "--spares", "1", "--", "python", str(PROGRAMS / "until.py"), str(tmp_path / "end"))
     job.until(Kind.PROGRESSED, 1)
     job.until(Kind.PROGRESSED, 0)
     job.wait_until(lambda: list(job.run.glob("spares/*.log")), 30, "an agent stands by on the spare")
@@ -223,6 +229,7 @@ def test_a_dead_host_is_replaced_by_a_spare_in_the_same_job(devcluster: DevClust
         (before,) = job.events(Kind.CONTROLLER_STARTED)
         os.kill(before.data["pid"], signal.SIGKILL)
         job.wait_until(lambda: job.events(Kind.ADOPTED), 30, "another controller")
+        (tmp_path / "end").touch()
         job.finish(0)
     finally:
         devcluster.revive_host(dead)
@@ -235,7 +242,7 @@ def test_a_dead_host_is_replaced_by_a_spare_in_the_same_job(devcluster: DevClust
 
 def test_a_killed_srun_client_does_not_leave_its_ranks_behind(submit) -> None:
     """RW-19: the step outlives its client; it is cancelled before the next one starts on its host."""
-    job = submit("--replicas", "1", "--", "python", str(PROGRAMS / "steps.py"), "400")
+    job = submit("--replicas", "1", "--", "python", str(PROGRAMS / "steps.py"), "6000")
     job.until(Kind.PROGRESSED, 0)
     os.kill(int(job.events(Kind.STEP_LAUNCHED, 0)[-1].data["pid"]), signal.SIGKILL)
     job.until(Kind.PROGRESSED, 0, lambda e: e.data["attempt"] == 2)

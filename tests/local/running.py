@@ -193,6 +193,8 @@ class Run:
         return self.wait_until(lambda: [pid for pid, words in self.ours() if module in words])[0]
 
     def state(self) -> dict[str, Any]:
+        """state.json, which lags the event log by up to a second while the run is alive."""
+        self.wait_until(self.paths.state.exists)
         value: dict[str, Any] = json.loads(self.paths.state.read_text())
         return value
 

@@ -25,7 +25,7 @@ def gpu_check(folder: Path, environ: dict[str, str], *arguments: str) -> "subpro
         cwd=folder,
         capture_output=True,
         text=True,
-        timeout=workshop.LIMIT,
+        timeout=4 * workshop.LIMIT,  # up to 13 parts, several of which import torch
     )
 
 

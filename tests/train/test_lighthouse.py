@@ -18,6 +18,7 @@ from slurm_ft.controller import lighthouse
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse
 from tests.local.running import PYTHON, Run, a_run
+from tests.waiting import wait_until
 
 PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "user_localsgd.py"
 REPLICAS = 3
@@ -135,7 +136,7 @@ def test_a_lighthouse_comes_back_on_its_port_or_on_another_where_that_is_taken(t
             try:
                 assert process.stdout is not None
                 assert "counts its quorums on from 107; 7 had been seen" in process.stdout.readline()
-                run.wait_until(lambda: address.read_text(), SECONDS)
+                wait_until(address.read_text, SECONDS, exited=lambda: process.poll() is not None)
                 assert (address.read_text() == f"http://127.0.0.1:{port}\n") == (not taken)
             finally:
                 process.terminate()

@@ -1,19 +1,20 @@
 """A training script as a user of torchft writes it: torchft's own classes, its own store and environment.
 
-It knows nothing of slurm-ft. Started by torchrun it would run in the same way.
+It knows nothing of slurm-ft. Started by torchrun it would run in the same way. Its argument is the number of sync
+steps, or a file in which that number will appear.
 """
 
 import os
 import sys
 import time
 from datetime import timedelta
+from pathlib import Path
 
 import torch
 from torch import nn
 from torchft import Manager, ProcessGroupGloo
 from torchft.local_sgd import LocalSGD
 
-SYNCS = int(sys.argv[1])
 SYNC_EVERY = 5
 
 torch.manual_seed(0)
@@ -21,6 +22,13 @@ torch.set_num_threads(1)
 replica = int(os.environ["REPLICA_GROUP_ID"])
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+
+
+def last_step() -> int:
+    file = Path(sys.argv[1])
+    if sys.argv[1].isdigit():
+        return int(sys.argv[1])
+    return int((file.exists() and file.read_text()) or sys.maxsize)
 
 
 def load_state_dict(state: dict) -> None:
@@ -40,7 +48,7 @@ manager = Manager(
 )
 data = torch.Generator().manual_seed(replica)
 with LocalSGD(manager, model, optimizer, sync_every=SYNC_EVERY):
-    while manager.current_step() < SYNCS:
+    while manager.current_step() < last_step():
         x = torch.randn(16, 64, generator=data)
         optimizer.zero_grad()
         loss = nn.functional.mse_loss(model(x), x.sum(1, keepdim=True) / 8)

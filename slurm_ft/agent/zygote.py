@@ -45,6 +45,7 @@ def _load(name: str, path: str) -> ModuleType:
 
 
 def _preload(modules: list[str]) -> None:
+    gc.disable()  # Collections find almost nothing here, and cost a tenth of the time that importing torch takes.
     for name in modules:
         try:
             importlib.import_module(name)
@@ -52,6 +53,7 @@ def _preload(modules: list[str]) -> None:
             print(f"slurm-ft zygote: {name} is not preloaded: {error}", file=sys.stderr)
     gc.collect()
     gc.freeze()  # the collector must not touch, and so copy, what all ranks share
+    gc.enable()
 
 
 class _Zygote:

@@ -31,6 +31,7 @@ class Trial:
         argv = [sys.executable, "-m", "slurm_ft.keeper.server", f"--run-dir={folder}", "--host=h"]
         self.keeper = subprocess.Popen(argv, preexec_fn=die_with_parent(os.getpid()))
         self.path = socket_path(folder, "h")
+        KeeperClient.connect(self.path, SECONDS).close()  # It has a pid before it listens.
         self.environment = {env.KEEPER: str(self.path), env.REPLICA: "0", "RANK": "0", "WORLD_SIZE": "1"}
 
     def start(self, mode: str, work: Any = kept_workers.train, **options: Any) -> Any:

@@ -19,6 +19,13 @@ hypothesis.settings.register_profile("slurm-ft", deadline=None, max_examples=50,
 hypothesis.settings.load_profile("slurm-ft")
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    # Linux shares the CPU between sessions (autogroup), and each agent of a run starts its own. In a common session,
+    # all xdist workers and the commands they call would together get the share of one agent.
+    if hasattr(config, "workerinput") and os.getpgrp() != os.getpid():
+        os.setsid()
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--slurm-root", default="", metavar="DIR", help="run the cluster tests on the Slurm in DIR/bin and DIR/sbin"

@@ -41,6 +41,7 @@ from slurm_ft.paths import RunPaths, read_json
 from slurm_ft.slurm.client import SlurmClient, cluster_of
 from slurm_ft.submit import local_run, slurm_job
 from slurm_ft.submit.starting_point import announce
+from slurm_ft.submit.titan_check import check_titan
 
 POLL_SECONDS = 0.2
 LAST_WORDS_SECONDS = 5.0
@@ -244,6 +245,7 @@ class Cluster:
         """
         spec = replace(spec, cluster=self.kind).validate()
         check_launcher(spec.replica)
+        check_titan(spec.replica, spec.replicas)
         folder = None if run_dir is None else str(run_dir)
         announce(spec, self._runs, folder)
         since = written(RunPaths(folder).events) if folder and "%j" not in folder else 0

@@ -13,7 +13,7 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -56,6 +56,7 @@ from slurm_ft.submit.slurm_job import (
     warning_seconds,
 )
 from slurm_ft.submit.starting_point import announce, warn_of_namesake
+from slurm_ft.submit.titan_check import check_titan
 
 SBATCH = {"time_limit": "time", "partition": "partition", "account": "account", "qos": "qos",
           "gpus_per_node": "gpus-per-node", "cpus_per_node": "cpus-per-task", "mem": "mem"}  # fmt: skip
@@ -109,6 +110,7 @@ def submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str
     ranks = chosen.get("ranks_per_node", sbatch_lines.gpus_per_node(script_here.options))
     if program and ranks:
         check_launcher(ReplicaSpec(program, chosen.get("nodes_per_replica") or 1, ranks))
+        _check_titan_in_script(program, options["command"][1:], ranks, chosen)
     for trouble in filter(None, (*scripts.remarks(script), launch, late, short)):
         click.echo(f"warning: {trouble}", err=True)
     only_run = len(re.findall(r"^[^#\n]*slurm-ft\s+run\b", script.text, re.MULTILINE)) == 1
@@ -130,6 +132,12 @@ def _is_literal(program: tuple[str, ...]) -> bool:
     """Whether the shell's expansions cannot change which training this command runs."""
     name = program_of(program)
     return "-c" not in program and not re.search(r"[$`*\"']", name if name.endswith(".py") else " ".join(program))
+def _check_titan_in_script(program: Sequence[str], passed: Sequence[str], ranks: int, chosen: dict[str, Any]) -> None:
+    """Check a script's `titan` command, unless the shell computes a part of it. `passed` are the script's arguments."""
+    words = tuple(item for word in program for item in (passed if word == "$@" else [word]))
+    nodes = chosen.get("nodes_per_replica", 1)
+    if nodes and "image" not in chosen and all(shlex.quote(word) == word for word in words):
+        check_titan(ReplicaSpec(words, nodes, ranks), chosen.get("replicas") or 1)
 
 
 def _own_run(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:
@@ -356,6 +364,7 @@ def _without_settings_for_slurm(options: dict[str, Any]) -> None:
 def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     check_program(spec.replica, sys.executable)
     check_launcher(spec.replica)
+    check_titan(spec.replica, spec.replicas)
     if options["tail"]:
         raise UsageError("--tail writes into the log of a job, and here is none", "`slurm-ft logs 0/0 -f` shows it")
     announce(spec, Path(options["runs"]), options["run_dir"])
@@ -368,6 +377,7 @@ def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
 
 def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     check_image(spec.replica.image)
+    check_titan(spec.replica, spec.replicas)
     if options["chain"] > 1:  # the next link goes on, not the same job
         spec = replace(spec, policy=replace(spec.policy, requeue=False))
 

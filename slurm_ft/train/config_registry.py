@@ -11,11 +11,13 @@ import os
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.train import titan_cpu, titan_ft, titan_parts, titan_state
+from slurm_ft.train import titan_config, titan_cpu, titan_ft, titan_parts, titan_state
 
 # ruff: isort: split
 from torchtitan.experiments.torchft.llama3.config_registry import llama3_torchft_debugmodel
+from torchtitan.models import llama3
 from torchtitan.models.common.attention import ScaledDotProductAttention
+from torchtitan.models.llama3 import config_registry as stock
 
 ASSETS = Path(__file__).resolve().parent / "assets"
 SEED = 42
@@ -38,6 +40,8 @@ def llama3_debugmodel() -> titan_ft.Trainer.Config:
     config.hf_assets_path = str(ASSETS)
     config.dataloader = titan_parts.TextLoader.Config(dataset_path=str(ASSETS), seed=SEED)
     config.training.seq_len, config.training.local_batch_size = 64, 2
+    config.training.steps = 60
+    config.debug.enable_structured_logging = False
     config.training.disable_cuda_graphs = True
     config.debug.seed = SEED
     config.profiler.enable_profiling = False
@@ -46,4 +50,20 @@ def llama3_debugmodel() -> titan_ft.Trainer.Config:
     config.comm.train_timeout_seconds = 60
     if not titan_cpu.has_accelerator():
         config = for_cpu(config)
-    return titan_ft.fault_tolerant(config, titan_state.TrainerPlace.of(os.environ))
+        config.fault_tolerance.process_group = "gloo"
+    return titan_config.fault_tolerant(config, titan_state.TrainerPlace.of(os.environ))
+
+
+def llama3_8b_tiny() -> Any:
+    """torchtitan's llama3_8b, scaled down for a CPU, with SDPA attention and local files in place of C4."""
+    config = stock.llama3_8b()
+    config.model_spec = llama3.model_registry("debugmodel")
+    model = config.model_spec.model
+    model.layers = model.layers[:2]
+    config.loss.loss_fn.global_vocab_size = model.vocab_size
+    config.training.seq_len = 32
+    config.validator.steps = 8
+    for layer in model.layers:
+        layer.attention.inner_attention = ScaledDotProductAttention.Config()
+    config.hf_assets_path = config.dataloader.dataset_path = config.validator.dataloader.dataset_path = str(ASSETS)
+    return config

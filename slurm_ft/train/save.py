@@ -258,10 +258,6 @@ class Saver:
             if final or not write.done():
                 pending.finish(folder)
 
-    def take(self, id: str) -> None:
-        """This rank is to answer this request now."""
-        self._current = self.begin(0, id)
-
     def answer(self, step: int, path: str, wrote: bool, error: str, final: bool = False) -> None:
         """Ends the request being answered, or reports a checkpoint of the script's own."""
         pending, self._current = self._current, None

@@ -10,12 +10,11 @@ and mistakes answer at once.
 from __future__ import annotations
 
 import atexit
-import importlib
 import logging
 import os
 import sys
 import warnings
-from collections.abc import Callable
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
@@ -23,18 +22,20 @@ from typing import Any, NoReturn
 import click
 
 from slurm_ft.errors import EXIT_USAGE, SlurmFTError, UsageError
-
-MODES = {"diloco": "diloco", "local-sgd": "local_sgd", "per-step": None}
+from slurm_ft.train.titan_options import MODES, UnavailableHere, check_schedule
 
 # What a process may import ahead that is to be forked into ranks of this command. The rest, in this order, asks
 # for a GPU while it is imported, which must not happen before a fork: it is for hosts without one.
 PRELOAD = ("torch", "torch._dynamo", "torchft.local_sgd", "slurm_ft.train.kept", "datasets", "tokenizers")
 PRELOAD_WITHOUT_GPU = (*PRELOAD, "slurm_ft.train.titan_cpu", "slurm_ft.train.config_registry")
 
+DEFAULT_CONFIG = "llama3_debugmodel"
+HELP_HINT = "python -m slurm_ft.train.titan -h lists the options"
 EPILOG = """
 \b
 Examples:
   titan --steps 200 --sync-steps 20
+  titan --config llama3_8b --sync-steps 20 -- --checkpoint.last_save_in_hf
   titan --steps 60 --mode per-step -- --training.max_norm 0.5 --optimizer.implementation foreach
 """
 
@@ -42,99 +43,21 @@ Examples:
 def prepare_environment() -> None:
     """What must be set before torch, torchft and datasets are imported. What the user set is left alone."""
     run = os.environ.get("SLURM_FT_RUN")
-    if run:
+    if run and "HF_HOME" not in os.environ:
         # Each replica has its own cache: four that build one cache at once destroy each other's files.
-        cache = Path(run) / "titan" / "hf" / os.environ.get("REPLICA_GROUP_ID", "0")
-        os.environ.setdefault("HF_HOME", str(cache))
-        datasets = sys.modules.get("datasets")
-        if datasets is not None:  # imported before this process was forked: it has read HF_HOME already
-            datasets.config.HF_DATASETS_CACHE = Path(os.environ["HF_HOME"]) / "datasets"
-    os.environ.setdefault("HF_HUB_OFFLINE", "1")
-    os.environ.setdefault("HF_DATASETS_OFFLINE", "1")
+        cache = Path(run) / "titan" / "hf" / os.environ.get("REPLICA_GROUP_ID", "0") / "datasets"
+        os.environ.setdefault("HF_DATASETS_CACHE", str(cache))
+    # Otherwise datasets contacts the hub for local files too, and compute nodes are often offline.
+    os.environ.setdefault("HF_UPDATE_DOWNLOAD_COUNTS", "0")
+    if datasets := sys.modules.get("datasets"):  # imported before this process was forked
+        datasets.config.HF_DATASETS_CACHE = Path(os.environ.get("HF_DATASETS_CACHE", datasets.config.HF_DATASETS_CACHE))
+        datasets.config.HF_UPDATE_DOWNLOAD_COUNTS &= os.environ["HF_UPDATE_DOWNLOAD_COUNTS"] != "0"
     os.environ.setdefault("RUST_LOG", "warn")  # torchft's servers write several lines a step otherwise
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # as torchrun does: ranks share the cores of a host
     alone = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     if "RANK" not in os.environ and "WORLD_SIZE" not in os.environ:
         for name, value in alone.items():
             os.environ.setdefault(name, value)
-
-
-def find_config(name: str) -> Callable[[], Any]:
-    """The config function NAME of our registry, or `module:function`. Raises UsageError."""
-    module_name, colon, function_name = name.partition(":")
-    if not colon:
-        module_name, function_name = "slurm_ft.train.config_registry", name
-    try:
-        module = importlib.import_module(module_name)
-    except ModuleNotFoundError as failure:
-        hint = "is it installed, and is the virtual environment the one of the training?"
-        raise UsageError(f"--config {name}: cannot import {failure.name}", hint) from failure
-    function = getattr(module, function_name, None)
-    if not callable(function):
-        known = sorted(name for name in vars(module) if name.startswith(("llama", "qwen", "deepseek", "gpt")))
-        hint = f"it has {', '.join(known)}" if known else "give it as module:function"
-        raise UsageError(f"--config {name}: {module_name} has no function {function_name}", hint)
-    return function  # type: ignore[no-any-return]
-
-
-def check_schedule(steps: int, sync_steps: int, fragments: int, mode: str) -> None:
-    """Raises UsageError for a schedule that would leave its last steps uncommitted, or cannot be kept."""
-    if mode == "per-step":
-        return
-    if mode == "diloco" and sync_steps % fragments:
-        raise UsageError(
-            f"--sync-steps {sync_steps} is not a multiple of --fragments {fragments}",
-            f"use --sync-steps {(sync_steps // fragments + 1) * fragments}",
-        )
-    interval = sync_steps // fragments if mode == "diloco" else sync_steps
-    if steps % interval:
-        raise UsageError(
-            f"--steps {steps} does not end at a synchronisation: there is one every {interval} steps",
-            f"use --steps {(steps // interval + 1) * interval}",
-        )
-
-
-def build_config(options: dict[str, Any], rest: tuple[str, ...]) -> Any:
-    """The torchtitan config for these options; `rest` is torchtitan's own command line and wins."""
-    from torchtitan.config import ConfigManager
-
-    from slurm_ft.train import titan_ft, titan_state
-
-    place = titan_state.TrainerPlace.of(os.environ)
-    config = find_config(options["config"])()
-    if not isinstance(config, titan_ft.Trainer.Config):
-        config = titan_ft.fault_tolerant(config, place)
-    _apply(config, options)
-
-    class Given(ConfigManager):  # type: ignore[misc]
-        """torchtitan's parser, with a config that is already there."""
-
-        def _load_config(self, args: list[str]) -> tuple[object, list[str]]:
-            return config, args
-
-    return Given().parse_args(list(rest))
-
-
-def _apply(config: Any, options: dict[str, Any]) -> None:
-    training, tolerance = config.training, config.fault_tolerance
-    training.steps = options["steps"]
-    tolerance.semi_sync_method = MODES[options["mode"]]
-    tolerance.sync_steps, tolerance.num_fragments = options["sync_steps"], options["fragments"]
-    given = {name: value for name, value in options.items() if value is not None}
-    training.seq_len = given.get("seq_len", training.seq_len)
-    training.local_batch_size = given.get("batch_size", training.local_batch_size)
-    tolerance.min_replica_size = given.get("min_replicas", tolerance.min_replica_size)
-    tolerance.quorum_timeout_s = given.get("quorum_timeout", tolerance.quorum_timeout_s)
-    config.hf_assets_path = given.get("tokenizer_path", config.hf_assets_path)
-    config.dataloader.dataset_path = given.get("dataset_path", config.dataloader.dataset_path)
-    config.debug.seed = given.get("seed", config.debug.seed)
-    if hasattr(config.dataloader, "seed") and config.debug.seed is not None:
-        config.dataloader.seed = config.debug.seed
-    # Equal seeds make equal weights. Without one, all replicas take the weights of the first.
-    tolerance.init_sync = config.debug.seed is None
-    if "lr" in given:
-        for group in config.optimizer.param_groups:
-            group.optimizer_kwargs["lr"] = given["lr"]
 
 
 class _ShortLog(logging.Filter):
@@ -156,15 +79,36 @@ class _ShortLog(logging.Filter):
         return not any(noise in text for noise in self.NOISE)
 
 
+def _check_options(options: dict[str, Any]) -> None:
+    if options["mode"] in (None, "diloco") and options["sync_steps"] and options["fragments"]:
+        check_schedule(options["sync_steps"], options["fragments"])
+
+
+def needs_check(arguments: Sequence[str]) -> bool:
+    """Returns whether only `--check`, which imports torch, can judge these arguments. Raises UsageError for the
+    mistakes that need no config."""
+    try:
+        options = command.make_context("titan", list(arguments)).params
+    except click.UsageError as failure:
+        if isinstance(failure, click.BadParameter) and failure.param and isinstance(failure.param.type, click.Path):
+            return False  # the path may exist on the compute nodes only
+        raise UsageError(f"titan: {failure.format_message()}", HELP_HINT) from None
+    _check_options(options)
+    return options["config"] != DEFAULT_CONFIG or any(options[name] for name in ("module", "rest", "fragments"))
+
+
 def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
     """Train as this process's rank, to the end."""
-    check_schedule(options["steps"], options["sync_steps"], options["fragments"], options["mode"])
+    _check_options(options)
     prepare_environment()
     from torch import distributed
     from torchtitan.tools.logging import init_logger, logger
 
-    from slurm_ft.train import titan_ft, titan_state
+    from slurm_ft.train import titan_config, titan_ft, titan_state
     from slurm_ft.train.progress import report_phase
+
+    # ruff: isort: split
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
     warnings.filterwarnings("ignore", message="DTensor random operators may not have complete support")
     init_logger()
@@ -172,7 +116,12 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
         handler.addFilter(_ShortLog())
     report_phase("imported")
     place = titan_state.TrainerPlace.of(os.environ)
-    config = build_config(options, rest)
+    config = titan_config.build(options, rest, place)
+    if options["check"]:
+        return
+    if isinstance(config.tokenizer, HuggingFaceTokenizer.Config) and not os.path.isdir(config.hf_assets_path):
+        hint = "download the model's tokenizer files, and pass their folder as --tokenizer-path"
+        raise UsageError(f"the config's hf_assets_path {config.hf_assets_path} does not exist", hint)
     # Ranks of one replica must agree on it, and do so when they have met: Trainer.train.
     if place.ranks == 1 and titan_state.is_over(place, config.training.steps):
         logger.info("another replica has finished the run; nothing is left to do")
@@ -190,28 +139,33 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
 
 
 @click.command(context_settings={"ignore_unknown_options": True, "help_option_names": ["-h", "--help"]}, epilog=EPILOG)
-@click.option("--steps", type=click.IntRange(1), default=60, show_default=True, help="Train this many steps.")
 @click.option(
-    "--mode", type=click.Choice(list(MODES)), default="diloco", show_default=True,
-    help="How replicas share what they learn: outer steps, averaged weights, or every gradient.",
+    "--config", default=DEFAULT_CONFIG, show_default=True,
+    help="A config of torchtitan or slurm-ft, such as llama3_8b, or your own as module:function.",
+)  # fmt: skip
+@click.option("--module", help="Where to look for --config, as in torchtitan: llama3, or a module of yours.")
+@click.option("--check", is_flag=True, help="Check the config and exit without training.")
+@click.option("--steps", type=click.IntRange(1), help="Train this many steps. [default: the config's, 60]")
+@click.option(
+    "--mode", type=click.Choice(list(MODES)),
+    help="What replicas average: outer steps, weights, or every gradient. [default: the config's, or diloco]",
 )  # fmt: skip
 @click.option(
-    "--sync-steps", type=click.IntRange(1), default=10, show_default=True,
-    help="Steps between synchronisations of the whole model. Not for per-step.",
+    "--sync-steps", type=click.IntRange(1),
+    help="Training steps between synchronizations of the whole model. Not for per-step. [default: the config's, or 10]",
 )  # fmt: skip
 @click.option(
-    "--fragments", type=click.IntRange(1), default=1, show_default=True,
-    help="DiLoCo: synchronise the model in this many parts, in turn.",
+    "--fragments", type=click.IntRange(1),
+    help="DiLoCo: synchronize the model in this many parts, in turn. [default: the config's, or 1]",
 )  # fmt: skip
 @click.option(
     "--min-replicas", type=click.IntRange(1), help="Commit only with this many. [default: the run's policy, or 1]"
 )
-@click.option("--config", default="llama3_debugmodel", show_default=True, help="Config, or module:function.")
 @click.option("--seed", type=click.IntRange(0), help="Seed of weights and data. [default: the config's, 42]")
 @click.option("--seq-len", type=click.IntRange(2), help="Tokens in a sequence. [default: the config's, 64]")
 @click.option("--batch-size", type=click.IntRange(1), help="Sequences a step and rank. [default: the config's, 2]")
 @click.option("--lr", type=click.FloatRange(0, min_open=True), help="Learning rate. [default: the config's]")
-@click.option("--dataset-path", type=click.Path(exists=True), help="Text to train on. [default: our own]")
+@click.option("--dataset-path", type=click.Path(exists=True), help="Text to train on. [default: the config's]")
 @click.option("--tokenizer-path", type=click.Path(exists=True, file_okay=False), help="Folder of tokenizer.json.")
 @click.option(
     "--quorum-timeout", type=click.FloatRange(0, min_open=True),
@@ -224,7 +178,12 @@ def command(rest: tuple[str, ...], **options: Any) -> None:
     Options that are not listed here go to torchtitan unchanged. Without TORCHFT_LIGHTHOUSE and
     REPLICA_GROUP_ID it trains alone.
     """
-    run(options, rest)
+    try:
+        run(options, rest)
+    except UnavailableHere as failure:
+        if options["check"]:  # undecided, and not refused: see submit/titan_check.py
+            raise SlurmFTError(failure.message, failure.hint) from None
+        raise
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -235,7 +194,7 @@ def main(arguments: list[str] | None = None) -> int:
         failure.show()
         return failure.exit_code
     except click.ClickException as failure:
-        UsageError(failure.format_message(), "titan -h lists the options").show()
+        UsageError(failure.format_message(), HELP_HINT).show()
         return EXIT_USAGE
     return 0
 

@@ -2,12 +2,13 @@
 
 torchtitan asks `torch.cuda` for its device when it finds no accelerator, and other modules of its copy that
 answer while they are imported. So this module must be imported before anything else of torchtitan. Where an
-accelerator exists only `torch.distributed.set_timeout` is filled in, which torchtitan calls after its first step.
+accelerator exists, only what torch 2.13 lacks is added: `torch.distributed.set_timeout` and `accept_microbatches`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 from datetime import timedelta
 from types import SimpleNamespace
@@ -62,6 +63,20 @@ def _set_timeout(timeout: timedelta, group: Any = None) -> None:
     # A mesh dimension of size 1 has a stand-in group that knows no time-out.
     with contextlib.suppress(Exception):
         distributed_c10d._set_pg_timeout(timeout, group)
+
+
+def accept_microbatches(schedule: Any) -> None:
+    """Let a pipeline schedule take inputs that are already split into microbatches, as torchtitan passes them."""
+    if "arg_mbs" in inspect.signature(schedule.step).parameters:
+        return
+
+    def step(*, arg_mbs: Any, kwarg_mbs: Any, target_mbs: Any, losses: Any, loss_kwargs: Any = None, **_: Any) -> None:
+        for stage in getattr(schedule, "_stages", None) or [schedule._stage]:
+            stage.has_backward = schedule._has_backward
+            stage.clear_runtime_states()
+        schedule._step_microbatches(arg_mbs, kwarg_mbs, target_mbs, losses, False, loss_kwargs=loss_kwargs)
+
+    schedule.step = step
 
 
 def install() -> None:

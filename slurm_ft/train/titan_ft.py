@@ -1,58 +1,77 @@
-"""torchtitan 0.3.0's fault-tolerant trainer, mended by subclasses that a config chooses.
+"""torchtitan 0.3.0's trainer as one replica of a torchft training.
 
-A torchtitan config names the classes of its components; `fault_tolerant(config, place)` puts ours in: `Trainer`, and
-those of titan_parts.py, which say what each mends.
+It extends the stock trainer, because the one in torchtitan's torchft experiment ignores parts of the config, such as
+the chunked loss and the overrides. titan_config.py prepares its config.
 
-Words: an *interval* is what lies between two synchronisations: `sync_steps / num_fragments` steps for DiLoCo,
+An *interval* is what lies between two synchronisations: `sync_steps / num_fragments` steps for DiLoCo,
 `sync_steps` for local SGD, one step in per-step mode.
 """
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import logging
 import os
 import time
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from pathlib import Path
+from datetime import timedelta
 from typing import Any
 
 import slurm_ft.train.titan_cpu as titan_cpu  # before anything else of torchtitan
 
 # ruff: isort: split
+import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
 from torchtitan.components.dataloader import DataloaderExhaustedError
-from torchtitan.components.loss import ChunkedLossWrapper
-from torchtitan.components.metrics import MetricsProcessor
-from torchtitan.components.optimizer import OptimizersContainer
+from torchtitan.config import Configurable
 from torchtitan.distributed import utils as dist_utils
-from torchtitan.experiments.torchft.config.job_config import FaultTolerantModelSpec
-from torchtitan.experiments.torchft.diloco import fragment_llm
-from torchtitan.experiments.torchft.manager import maybe_semi_sync_training
-from torchtitan.experiments.torchft.optimizer import TorchFTOptimizersContainer
-from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
+from torchtitan.trainer import Trainer as StockTrainer
 
 from slurm_ft.errors import UsageError
-from slurm_ft.train import ft, save, titan_state
+from slurm_ft.train import ft, titan_state, titan_sync
 from slurm_ft.train.kept.state import fragments
-from slurm_ft.train.local_sgd import synchronise_again
 from slurm_ft.train.progress import report, report_again, report_phase
-from slurm_ft.train.titan_parts import Checkpointer, FTManager, Metrics, Optimizers, TextLoader
-from slurm_ft.train.titan_state import TrainerPlace, is_over, mark_end, model_state
+from slurm_ft.train.titan_data import ReplicaLoader
+from slurm_ft.train.titan_parts import FTManager
+from slurm_ft.train.titan_state import TrainerPlace, is_over, model_state
+from slurm_ft.train.titan_storage import ResumePoint, Storage
 
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.05
 SYNC_PAUSE = 1.0
 """Seconds between two rounds of tries to synchronise where there is nothing else to do."""
+STORAGE_TIMEOUT = timedelta(hours=2)
+"""How long the ranks of a replica wait for the slowest one to read or write a checkpoint."""
 
 
-class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
-    """torchtitan's fault-tolerant trainer with an own loop.
+@dataclass(kw_only=True, slots=True)
+class _ReplicaData(Configurable.Config):  # type: ignore[misc]
+    """Stands in for the loader's config while the stock trainer is built, and shards the data over the replicas."""
+
+    loader: Any
+    replica: int
+    replicas: int
+
+    def to_dict(self) -> Any:
+        return self.loader.to_dict()
+
+    def build(self, *, dp_rank: int, dp_world_size: int, **arguments: Any) -> ReplicaLoader:
+        arguments["snapshot_every_n_steps"] = 1  # any step can be a sync step
+
+        def shard(index: int, shards: int) -> Any:
+            rank, ranks = index * dp_world_size + dp_rank, shards * dp_world_size
+            return self.loader.build(dp_rank=rank, dp_world_size=ranks, **arguments)
+
+        name = f"{self.loader._owner.__name__}({self.loader.dataset})"
+        return ReplicaLoader(shard, name, self.replica, self.replicas)
+
+
+class Trainer(StockTrainer):  # type: ignore[misc]
+    """torchtitan's trainer with a loop for replicas.
 
     It synchronises again, with whoever is left, when a synchronisation failed (local_sgd.py); when that fails too, the
     interval is trained again. So the steps of a run that ends well are all committed, and a run without enough
@@ -61,10 +80,12 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(FaultTolerantTrainer.Config):  # type: ignore[misc]
+    class Config(StockTrainer.Config):  # type: ignore[misc]
         fault_tolerance: FTManager.Config = field(default_factory=FTManager.Config)
 
     step: int
+    replicas: int
+    dataloader: ReplicaLoader
 
     def __init__(self, config: Config) -> None:
         self.place = TrainerPlace.of(os.environ)
@@ -73,7 +94,8 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
         self._logged: float | None = None
         self._late = False
         """It came into a running training, and has committed nothing yet."""
-        super().__init__(config)
+        self._data_ended = self._warm = False
+        self._build(config)
         self._committed_step = 0
         self._first_step = 0
         self._heals_before_sync = 0
@@ -82,21 +104,54 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
         self._quorum_told = -1
         self._sync: Any = None
         self._keeping: titan_state.Keeping
-        self._saver = save.saver()
+        self._storage = Storage(self)
         self._show = self.metrics_processor.log
         self.metrics_processor.log = self._log_and_remember
 
+    def _build(self, config: Config) -> None:
+        """Build the stock trainer with this replica's share of the data and of the global batch."""
+        tolerance, training = config.fault_tolerance, config.training
+        replica, self.replicas = (tolerance.replica_id, tolerance.group_size) if tolerance.enable else (0, 1)
+        data = config.dataloader = _ReplicaData(loader=config.dataloader, replica=replica, replicas=self.replicas)
+        global_batch = training.global_batch_size
+        if global_batch > 0:
+            training.global_batch_size //= self.replicas
+            logger.info("each replica trains %d of the global batch of %d", training.global_batch_size, global_batch)
+        super().__init__(config)
+        config.dataloader, training.global_batch_size = data.loader, global_batch
+        if self.parallel_dims.pp_enabled:
+            titan_cpu.accept_microbatches(self.pp_schedule)
+        if not titan_cpu.has_accelerator():
+            for module in self._fsdp_modules():
+                module.set_force_sum_reduction_for_comms(True)  # gloo cannot scale within a reduction
+        for optimizer in self.optimizers:
+            titan_state.create_optimizer_state(optimizer)
+        self.peer_state = titan_state.PeerState(self.model_parts, self.optimizers, self.lr_schedulers, self)
+        if self.manager is not None:
+            self.manager.register_state_dict_fn("titan", self.peer_state.load, self.peer_state.give)
+            self.manager.attach(self)
+
     def init_distributed(self) -> Any:
         dimensions = super().init_distributed()
-        dist_utils.set_spmd_backend(self.config.parallelism.spmd_backend)
+        self.ft_manager = self.config.fault_tolerance.build()
+        self._ranks = dist.new_group(timeout=STORAGE_TIMEOUT) if self.place.ranks > 1 else None
         report_phase("joined")
         return dimensions
 
+    def _fsdp_modules(self) -> list[FSDPModule]:
+        return [module for part in self.model_parts for module in part.modules() if isinstance(module, FSDPModule)]
+
     def _log_and_remember(self, step: int, global_avg_loss: float, *rest: Any, **named: Any) -> None:
+        loss = float(global_avg_loss)
+        if self.parallel_dims.pp_enabled:  # rank 0 reports for the replica, and only the last stage has the loss
+            own = torch.tensor(loss * self.pp_has_last_stage, device=self.device)
+            loss = float(dist_utils.dist_sum(own, self.parallel_dims.get_mesh("pp")))
         if self._heals() > self._heals_seen:
             logger.info("healed from a peer at step %d", step)
             return  # the step that ended in healing had the loss of weights that are gone
-        self._logged = float(global_avg_loss)
+        self._logged = loss
+        extra = named["extra_metrics"]
+        extra["lr"] = next(value for name, value in extra.items() if name.startswith("lr/"))
         if not self._late:  # its step may still turn out to be another one, and curves would begin again
             self._show(step, global_avg_loss, *rest, **named)
 
@@ -104,13 +159,48 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
         return self.manager.heals if self.manager else 0
 
     @property
-    def loader_follows_step(self) -> bool:
-        """Does the loader need no state of its own?"""
-        return isinstance(self.dataloader, TextLoader)
+    def manager(self) -> titan_sync.Manager | None:
+        return self.ft_manager.manager if self.ft_manager.enabled else None
 
     @property
-    def manager(self) -> ft.Manager | None:
-        return self.ft_manager.manager if self.ft_manager.enabled else None
+    def batches_per_step(self) -> int:
+        return int(self.gradient_accumulation_steps * self.num_pipeline_parallel_microbatches)
+
+    @property
+    def data_parallel(self) -> tuple[int, int]:
+        """The data-parallel rank and degree inside the replica."""
+        if not self.parallel_dims.dp_enabled:
+            return 0, 1
+        mesh = self.parallel_dims.get_mesh("batch")
+        return mesh.get_local_rank(), mesh.size()
+
+    # -- agreement between the ranks of the replica
+
+    def of_rank_0(self, find_out: Callable[[], Any]) -> str:
+        """Returns rank 0's result of `find_out`, as text, on all ranks."""
+        result = str(find_out()).encode() if self.place.rank == 0 else b""
+        if self._ranks is None or not (size := self._maximum([len(result)])[0]):
+            return result.decode()
+        return bytes(self._maximum(list(result) or [0] * size)).decode()
+
+    def on_any_rank(self, condition: bool) -> bool:
+        return bool(self._maximum([int(condition)])[0])
+
+    def meet_ranks(self) -> None:
+        self._maximum([0])
+
+    def _maximum(self, values: list[int]) -> list[int]:
+        if self._ranks is None:
+            return values
+        tensor = torch.tensor(values, device=self.device)
+        dist.all_reduce(tensor, dist.ReduceOp.MAX, self._ranks)
+        return list(tensor.tolist())
+
+    def has_data(self) -> bool:
+        """Returns whether all ranks have the batches of another step."""
+        if getattr(self.config.dataloader, "infinite", False):
+            return True
+        return not self.on_any_rank(not self.dataloader.has(self.batches_per_step))
 
     # -- start
 
@@ -119,18 +209,9 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
         is `over`. Rank 0 of the replica finds out; the others follow it."""
         if self.manager is None:
             return "together"
-        start, _, step = self.of_rank_0("start", self._look_around).partition(" ")
+        start, _, step = self.of_rank_0(self._look_around).partition(" ")
         self._peers_were_at = int(step or 0)
         return start
-
-    def of_rank_0(self, key: str, find_out: Callable[[], Any]) -> str:
-        """What rank 0 of the replica finds out, in each of its ranks; without torchft each finds out by itself."""
-        manager = self.manager
-        if manager is None or self.place.ranks == 1:
-            return str(find_out())
-        if self.place.rank == 0:
-            manager._store.set(f"slurm_ft/{key}", str(find_out()))
-        return str(manager._store.get(f"slurm_ft/{key}").decode())
 
     def _look_around(self) -> str:
         began = time.monotonic()
@@ -161,22 +242,7 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
             view = ft.view_lighthouse(ft.lighthouse_url())
             return view is not None and any(view.members[name] > manager.current_step() for name in view.training)
 
-        return self.of_rank_0("passed", behind) == "True"
-
-    def _semi_sync(self) -> Any:
-        """torchft's context for DiLoCo or local SGD; None in per-step mode or without torchft."""
-        spec = self.config.model_spec
-        sync = maybe_semi_sync_training(
-            self.config.fault_tolerance,
-            ft_manager=self.ft_manager,
-            model=self.model_parts[0],
-            n_layers=len(getattr(self.model_config, "layers", ())),
-            optimizer=self.optimizers,
-            fragment_fn=getattr(spec, "fragment_fn", None),
-        )
-        if hasattr(sync, "_step_post_hook"):
-            synchronise_again(sync)
-        return sync
+        return self.of_rank_0(behind) == "True"
 
     @property
     def interval(self) -> int:
@@ -197,7 +263,7 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
         """Have the synchronisation go on from this step. It is a boundary, but for a late joiner that found nobody; one
         that is where its reduction should have begun already (a long `fragment_sync_delay`) does the interval's steps
         again, or it would have reduced nothing at the boundary."""
-        if self._sync is None:
+        if self._sync is None or self.step >= self.config.training.steps:
             return
         delay = int(getattr(self._sync, "_fragment_sync_delay", 0))
         if self.step % self.interval >= self.interval - delay:
@@ -220,10 +286,16 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
             logger.info("another replica has finished the run; nothing is left to do")
             return
         with contextlib.ExitStack() as stack:
-            self._sync = stack.enter_context(self._semi_sync())
+            self._sync = stack.enter_context(titan_sync.connect(self))
             self._keeping = titan_state.Keeping(self)
-            if self._keeping.restore() and start == "late" and not self._passed():
+            newest = self._storage.newest()
+            restored = self._keeping.restore(newest.step)
+            if restored and start == "late" and not self._passed():
                 start = "together"  # it takes up its own work where it was
+            # A late replica heals from a peer, except in the first sync step: there it needs the initial weights.
+            if not restored and (start == "together" or newest.step <= 0):
+                self._load(newest)
+            self.dataloader.has(1)  # opens the dataset before peers wait for this replica
             logger.info("training starts at step %d, %s", self.step + 1, start)
             leaf = f"replica_{self.place.replica}" if self.place.fault_tolerant else ""
             profiler = stack.enter_context(
@@ -231,68 +303,37 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
             )
             if start == "late":
                 self._join_at_next_sync()
-            else:
-                self._resume()
-            self._loop(start, profiler)
-        if self.step >= self.config.training.steps:
-            mark_end(self.place, self.config.training.steps)
-            self._keeping.kept.close()
-        self._meet_ranks()
+            finished = self._loop(start, profiler)
+        if finished:
+            self._finish()
+        self._storage.wait()
+        self.meet_ranks()  # rank 0 serves the replica's store, and must not leave first
 
-    def _resume(self) -> bool:
-        """Go on from the run's last complete save, if it is newer than what there is. Is it?"""
-        manager = self.manager
-        if manager is None:
-            return False
-        folder = self.of_rank_0(f"resume{manager.syncs}", self._newer_save)
-        if not folder:
-            return False
-        state = titan_state.read(Path(folder), self.place.rank, self.place.ranks)
+    def _load(self, point: ResumePoint) -> None:
         self._keeping.kept.begin()
         self._keeping.pending = False
-        for key, load in manager._load_state_dict_fns.items():
-            load(state["user"][key])
-        manager.load_state_dict(state["torchft"])
+        if not self._storage.load(point) or not self.step:
+            return
         logger.info("resumed from the save of step %d", self.step)
+        report_phase("healed", source="disk", step=self.step)
         self._enter_interval()
         self._set_schedules(self.step)
         self._committed_step = self.step
-        self._first_step = self._boundary - manager.current_step() * self.interval
+        self._first_step = self._boundary - (self.manager.current_step() if self.manager else 0) * self.interval
+
+    def _resume(self) -> bool:
+        """Load the newest checkpoint, after no peer had a state to heal from. Returns whether there was one."""
+        newest = self._storage.newest()
+        if newest.step < max(self.step, 1):
+            return False
+        self._load(newest)
         return True
 
-    def _newer_save(self) -> str:
-        """The folder of the newest complete save, if that is of a later step than ours."""
-        last = save.last_save(self.place.run)
-        return last.path if last is not None and last.path and last.step > self.step else ""
+    def should_continue_training(self) -> bool:
+        return bool(super().should_continue_training()) and not self._data_ended
 
-    def _save_if_asked(self) -> None:
-        """After a committed synchronisation: save, if the run was asked to. The replicas are equal, so one writes."""
-        manager, saver = self.manager, self._saver
-        if manager is None or saver is None:
-            return
-        id = saver.waiting
-        if self.place.ranks > 1:
-            id = self.of_rank_0(f"save{manager.syncs}", lambda: saver.waiting)
-        if not id:
-            return
-        saver.take(id)
-        if manager.participating_rank() != 0:
-            saver.answer(self.step, "", False, "")
-            return
-        folder = (self.place.folder / "saves" / f"step-{self.step}").absolute()
-        user = {key: state() for key, state in manager._user_state_dicts.items()}
-        try:
-            titan_state.write(
-                folder, self.place.rank, self.place.ranks, {"user": user, "torchft": manager.state_dict()}
-            )
-        except OSError as failure:
-            saver.answer(self.step, "", False, str(failure))
-            return
-        saver.answer(self.step, str(folder), True, "")
-        if self.place.rank == 0 and self.place.run is not None:
-            titan_state.remove_old(self.place.run / "saved.json", folder)
-
-    def _loop(self, start: str, profiler: Any) -> None:
+    def _loop(self, start: str, profiler: Any) -> bool:
+        """Returns whether this replica holds the final model."""
         batches = self.batch_generator(self.dataloader)
         self._late = start == "late"
         while self.should_continue_training():
@@ -304,17 +345,18 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
                 else:
                     self.train_step(batches)
             except DataloaderExhaustedError:
-                logger.warning("the data ended before step %d", self.step)
-                return
+                hint = "give it more data, or set dataloader.infinite"
+                raise UsageError(f"the dataset has no batch for step {self.step}", hint) from None
             if self._settle():
                 if self._left_behind():
                     logger.info("another replica has finished the run; this one stops at step %d", self.step)
-                    return
+                    return False
                 if self.manager is not None and self.manager.committed:
                     self._late = False  # before that nobody knows whether there is somebody to heal from
             self._keeping.settled()
             self.step -= self._keeping.pending  # the loop counts it again
             profiler.step()
+        return True
 
     def _not_committed(self) -> None:
         """Go back over what was not committed, or where nothing can be gone back over ask again."""
@@ -323,6 +365,8 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
                 self._committed_step = self._boundary_before  # what was healed is now where its donor goes back to
             logger.warning("step %d was not committed; back to step %d", self.step, self._committed_step)
             self.step = self._committed_step
+            if len(fragments(self._sync)) <= 1:  # otherwise the other fragments keep what they learned from this data
+                self.dataloader.rewind()
             self._enter_interval()
             return
         # Local SGD goes back to nothing. The same synchronisation is tried again, and nothing trained on top of it.
@@ -340,42 +384,52 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
         if manager.committed and not self._found_nobody:
             return False
         steps = self.config.training.steps
-        return self.of_rank_0(f"over{manager.syncs}", lambda: str(is_over(self.place, steps))) == "True"
+        return self.of_rank_0(lambda: str(is_over(self.place, steps))) == "True"
 
     def train_step(self, data_iterator: Any) -> None:
         """One step, its synchronisation included; reports it."""
-        if self.loader_follows_step:
-            self.dataloader.seek((self.step - 1) * self.gradient_accumulation_steps)
         self._logged = None
         report(self.step)  # a commit that comes in this step is of this step
         super().train_step(data_iterator)
+        self._sync_if_last()
         heals = self._heals()
         healed, self._heals_seen = heals > self._heals_seen, heals
         # After healing the step is the donor's, and the loss was still that of our own weights.
         report(self.step, None if healed else self._logged, self._tokens(), "train")
 
+    def _sync_if_last(self) -> None:
+        """Cut the interval short when the steps or the data end inside it."""
+        manager = self.manager
+        if manager is None or manager.syncs > self._syncs_seen:
+            return
+        if self.step >= self.config.training.steps or not self.has_data():
+            while manager.syncs == self._syncs_seen:
+                self._sync._step_post_hook(self.optimizers, (), {})
+
     def _tokens(self) -> int:
         """Tokens trained by this replica, all its data-parallel ranks together."""
-        dimensions = self.parallel_dims
-        ranks = dimensions.get_mesh("batch").size() if dimensions.dp_enabled else 1
-        return int(self.ntokens_seen * ranks)
+        return int(self.ntokens_seen * self.data_parallel[1])
 
     def _settle(self) -> bool:
         """After a step: keep what was committed, go back over what was not. True after a synchronisation."""
         manager = self.manager
         if manager is None:
-            self._keep()
+            self.dataloader.commit({0: self.dataloader.position()})
+            self._after_commit(not self.has_data())
             return False
         if manager.syncs == self._syncs_seen:
             return False
         self._syncs_seen = manager.syncs
+        resumed = False
         if manager.committed:
-            nobody = self._late and self.of_rank_0(f"unhealed{manager.syncs}", lambda: not self._heals()) == "True"
+            nobody = self._late and self.of_rank_0(lambda: not self._heals()) == "True"
             self._found_nobody = nobody
-            if not (nobody and self._resume()):
+            resumed = nobody and self._resume()
+            if not resumed and not manager.data_ended:
                 # Peers that were ahead and had nothing to give have begun again too, and trained as little. Those of
                 # which no second quorum was seen may have been in their first interval, and count as if they were.
                 self._align(nobody and self._peers_were_at >= manager.current_step())
+                self.step = min(self.step, self.config.training.steps)
                 self._enter_interval()
             self._heals_before_sync = self._heals()
             self._committed_step = self.step
@@ -385,8 +439,8 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
         self._set_schedules(self.step)
         if manager.committed:
             self._tell_checksum()
-            self._keep()
-            self._save_if_asked()
+            if not resumed:
+                self._after_commit(manager.data_ended)
         return True
 
     def _align(self, begun_again: bool) -> None:
@@ -418,12 +472,26 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
         text = "quorum %d: step %d committed, learning rate %.6g, sum of weights %.9f"
         logger.info(text, self._quorum_told, self.step, rate, total)
 
-    def _keep(self) -> None:
-        last = self.step == self.config.training.steps
-        self.checkpointer.save(self.step, last_step=last)
-        if self.config.validator.enable and self.validator.should_validate(self.step):
+    @property
+    def _last_interval(self) -> range:
+        """The steps of the last commit. What the config schedules for one of them happens when replicas are equal."""
+        return range(self._boundary_before + 1, self.step + 1)
+
+    def _after_commit(self, data_ended: bool) -> None:
+        if not self._warm:  # compilation is over
+            self._warm = True
+            dist_utils.set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
+        self._data_ended = data_ended
+        if self.should_continue_training():
+            self._storage.save_if_due(self._last_interval)
+            self._validate_if_due()
+
+    def _validate_if_due(self) -> None:
+        if self.config.validator.enable and any(map(self.validator.should_validate, self._last_interval)):
             report_phase("eval")
             self.validator.validate(self.model_parts, self.step)
+            for module in self._fsdp_modules():
+                module.reshard()  # without a backward pass some stay gathered, and peers and checkpoints need shards
             report_phase("train")
 
     def _set_schedules(self, step: int) -> None:
@@ -436,78 +504,17 @@ class Trainer(FaultTolerantTrainer):  # type: ignore[misc]
 
     # -- end
 
-    def _meet_ranks(self) -> None:
-        """Rank 0 serves the replica's store and votes: it must not leave before the others are done."""
-        if self.place.ranks > 1:
-            dist.barrier()
+    def _finish(self) -> None:
+        if self.step < self.config.training.steps:
+            logger.warning("the dataset ended at step %d of %d", self.step, self.config.training.steps)
+        self._keeping.kept.begin()
+        for fragment in fragments(self._sync):
+            fragment.restore_parameters()  # with several fragments, only the shared weights are equal on all replicas
+        self._validate_if_due()
+        self._storage.finish()
+        self._keeping.kept.close()
 
     def close(self) -> None:
         super().close()
         if self.manager is not None:
             self.manager.shutdown(wait=False)
-
-
-def _as(kind: Any, config: Any, **changes: Any) -> Any:
-    """A config of class `kind` with the values of `config` that it knows."""
-    known = {item.name for item in dataclasses.fields(kind) if item.init}
-    values = {item.name: getattr(config, item.name) for item in dataclasses.fields(config) if item.name in known}
-    return kind(**{**values, **changes})
-
-
-def _sum_reductions(spec: Any) -> Any:
-    """FSDP over gloo cannot scale within a reduction; tell each FSDP module to sum and scale after."""
-    inner = spec.parallelize_fn
-
-    def parallelize(model: Any, **named: Any) -> Any:
-        model = inner(model, **named)
-        for module in model.modules():
-            if isinstance(module, FSDPModule):
-                module.set_force_sum_reduction_for_comms(True)
-        return model
-
-    return dataclasses.replace(spec, parallelize_fn=parallelize)
-
-
-def fault_tolerant(config: Any, place: TrainerPlace) -> Trainer.Config:
-    """The same training with the mended components, as one replica of the run that `place` speaks of.
-
-    `config` is what a function of a torchtitan config registry returns. Raises UsageError when it has an
-    optimizer of its own, which this adapter would have to replace.
-    """
-    optimizer = config.optimizer
-    if type(optimizer) not in (OptimizersContainer.Config, TorchFTOptimizersContainer.Config, Optimizers.Config):
-        kind = type(optimizer).__qualname__
-        raise UsageError(f"the config has its own optimizer class, {kind}", "use torchtitan's OptimizersContainer")
-    spec = config.model_spec
-    if not isinstance(spec, FaultTolerantModelSpec):
-        spec = _as(FaultTolerantModelSpec, spec, fragment_fn=fragment_llm)
-    accelerator = titan_cpu.has_accelerator()
-    if not accelerator:
-        spec = _sum_reductions(spec)
-    loss = config.loss.loss_fn if isinstance(config.loss, ChunkedLossWrapper.Config) else config.loss
-    given = getattr(config, "fault_tolerance", None) or FTManager.Config()
-    metrics = config.metrics
-    new: Trainer.Config = _as(
-        Trainer.Config,
-        config,
-        model_spec=spec,
-        loss=loss,
-        optimizer=_as(Optimizers.Config, optimizer),
-        checkpoint=_as(Checkpointer.Config, config.checkpoint, enable_ft_dataloader_checkpoints=False),
-        metrics=_as(Metrics.Config, metrics) if type(metrics) is MetricsProcessor.Config else metrics,
-        fault_tolerance=_as(
-            FTManager.Config,
-            given,
-            enable=place.fault_tolerant,
-            process_group="nccl" if accelerator else "gloo",
-            replica_id=place.replica,
-            group_size=place.replicas,
-            min_replica_size=place.min_replicas,
-        ),
-    )
-    new.dump_folder = str(place.folder)
-    new.comm.save_traces_folder = f"comm_traces/replica_{place.replica}"
-    new.debug.enable_structured_logging = False  # its files would be those of all replicas at once
-    if place.ranks > 1 and new.parallelism.spmd_backend == "spmd_types":
-        new.parallelism.spmd_backend = "partial_dtensor"  # the other one wants a newer torch than 2.13
-    return new

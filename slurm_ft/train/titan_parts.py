@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import functools
 import json
 import logging
 import math
@@ -15,33 +17,43 @@ from typing import Any, ClassVar
 import slurm_ft.train.titan_cpu  # noqa: F401 - before anything else of torchtitan
 
 # ruff: isort: split
+import datasets
 import torch
 import torch.distributed as dist
 import torchft
-import torchft.process_group
 from torch.utils.tensorboard import SummaryWriter
 from torchtitan.components import metrics
-from torchtitan.components.checkpoint import CheckpointManager
 from torchtitan.components.dataloader import BaseDataLoader
-from torchtitan.components.optimizer import OptimizersContainer
-from torchtitan.experiments.torchft.checkpoint import TorchFTCheckpointManager
 from torchtitan.experiments.torchft.config.job_config import FaultTolerance
 from torchtitan.experiments.torchft.manager import TorchFTManager
-from torchtitan.experiments.torchft.optimizer import TorchFTOptimizersContainer
 
 from slurm_ft import paths
 from slurm_ft.errors import UsageError
-from slurm_ft.train import ft, survivors
+from slurm_ft.train import ft, survivors, titan_sync
 from slurm_ft.train.kept.state import State
-from slurm_ft.train.progress import report_phase
-from slurm_ft.train.titan_state import PeerState
+from slurm_ft.train.titan_state import TrainerPlace
 
 logger = logging.getLogger(__name__)
 
 
+def patch_streaming_state() -> None:
+    """Have a streaming dataset return the state that it has loaded. Until its next read, datasets 4.7 returns its
+    start, so a rarely sampled source of an interleaved loader would repeat its data after a second restart."""
+    original = datasets.IterableDataset.load_state_dict
+
+    @functools.wraps(original)
+    def load_state_dict(self: Any, state_dict: State) -> None:
+        original(self, state_dict)
+        self._state_dict = copy.deepcopy(state_dict)
+
+    datasets.IterableDataset.load_state_dict = load_state_dict
+
+
+patch_streaming_state()
+
+
 class TextLoader(BaseDataLoader):  # type: ignore[misc]
-    """Batches from a small text corpus, each a function of (seed, batch number, rank): a healed replica takes its
-    peers' step and with it its place in the data.
+    """Batches from a small text corpus, each a function of (seed, batch number, rank).
 
     `dataset_path` is a file or a folder of .jsonl, .json (a line an object with `text`) or .txt files; all of
     it is read and tokenised in every rank, about 1 s a 10 MB. The tokens are cut into windows of `seq_len`;
@@ -51,6 +63,7 @@ class TextLoader(BaseDataLoader):  # type: ignore[misc]
     @dataclass(kw_only=True, slots=True)
     class Config(BaseDataLoader.Config):  # type: ignore[misc]
         seed: int = 42
+        infinite: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -76,10 +89,6 @@ class TextLoader(BaseDataLoader):  # type: ignore[misc]
         self._number = 0
         self._epoch, self._order = -1, torch.empty(0, dtype=torch.long)
 
-    def seek(self, number: int) -> None:
-        """The next batch is the one of this number, counted from 0 over the whole run."""
-        self._number = number
-
     def _window(self, sample: int) -> int:
         epoch, place = divmod(sample, len(self._inputs))
         if epoch != self._epoch:
@@ -94,15 +103,14 @@ class TextLoader(BaseDataLoader):  # type: ignore[misc]
 
     def __iter__(self) -> Iterator[tuple[dict[str, torch.Tensor], torch.Tensor]]:
         while True:
-            number = self._number
-            self._number += 1  # before the yield: what comes after it runs only after the next seek
-            yield self.batch(number)
+            self._number += 1
+            yield self.batch(self._number - 1)
 
     def state_dict(self) -> State:
-        return {"number": self._number}
+        return {"sequences": self._number * self._batch_size}  # the batch size may change between jobs
 
     def load_state_dict(self, state_dict: State) -> None:
-        self._number = int(state_dict.get("number", 0))
+        self._number = math.ceil(state_dict["sequences"] / self._batch_size)
 
 
 def _texts(path: Path) -> Iterator[str]:
@@ -115,6 +123,7 @@ def _texts(path: Path) -> Iterator[str]:
             yield from (json.loads(line)["text"] for line in paths.read(file).split("\n") if line.strip())
 
 
+@functools.lru_cache(maxsize=1)  # a healed replica builds its loader again
 def read_tokens(path: Path, tokenizer: Any) -> torch.Tensor:
     """All texts under `path`, tokenised, in one row. Raises UsageError when there is no text to read."""
     try:
@@ -148,10 +157,9 @@ class FTManager(TorchFTManager):  # type: ignore[misc]
     _GROUPS: ClassVar[dict[str, Any]] = {"gloo": torchft.ProcessGroupGloo, "nccl": torchft.ProcessGroupNCCL}
 
     def __init__(self, config: Config) -> None:
-        self._manager: ft.Manager | None = None
+        self._manager: titan_sync.Manager | None = None
         self.group_size, self.replica_id = config.group_size, config.replica_id
         per_step = config.semi_sync_method is None
-        self.use_async_quorum = per_step  # torchtitan's word for "per-step mode"
         if not config.enable:
             return
         if config.process_group not in self._GROUPS:
@@ -161,7 +169,7 @@ class FTManager(TorchFTManager):  # type: ignore[misc]
         group_limit = timedelta(milliseconds=config.process_group_timeout_ms)
         connect = min(survivors.defaults().get("connect_timeout", 10.0), 0.8 * group_limit.total_seconds())
         address = ft.own_address(os.environ)
-        self._manager = ft.Manager(
+        self._manager = titan_sync.Manager(
             pg=self._GROUPS[config.process_group](timeout=group_limit),
             min_replica_size=config.min_replica_size,
             load_state_dict=None,
@@ -177,95 +185,6 @@ class FTManager(TorchFTManager):  # type: ignore[misc]
             replica_id=f"replica_{config.replica_id}",
         )
         self._manager.receive_in_place()
-        if per_step:
-            self.replicate_pg = torchft.process_group.ManagedProcessGroup(self._manager)
-            self.replicate_pg.register("dp_replicate")
-
-    @property
-    def loss_sync_pg(self) -> None:
-        """None: a replica reports its own loss. torchtitan would add up the losses of all replicas, in a
-        collective outside the step that the Manager guards."""
-        return None
-
-
-class Optimizers(TorchFTOptimizersContainer):  # type: ignore[misc]
-    """torchtitan's optimizers for torchft, of use without torchft too, and never with a cached state: that holds the
-    learning rate of the run's start, and a replica healed with it has other weights than its peers for good."""
-
-    @dataclass(kw_only=True, slots=True)
-    class Config(TorchFTOptimizersContainer.Config):  # type: ignore[misc]
-        pass
-
-    def __init__(self, config: Config, *, model_parts: list[torch.nn.Module], ft_manager: FTManager) -> None:
-        if ft_manager.enabled:
-            super().__init__(config, model_parts=model_parts, ft_manager=ft_manager)
-            return
-        OptimizersContainer.__init__(self, config, model_parts=model_parts)
-        self.cache_state_dict: State = {}
-        self._use_ft_optimizer = False
-
-    def state_dict(self) -> State:
-        self.init_cache_state_dict()
-        return self.cache_state_dict
-
-
-class Checkpointer(TorchFTCheckpointManager):  # type: ignore[misc]
-    """Peers heal from memory, whether or not checkpoints go to disk. Each rank sends its own shards, in no collective,
-    so ranks of one replica may heal from different donors.
-
-    With `enable`, the first participating replica writes the full checkpoint; the trainer calls it right
-    after a committed synchronisation only, when the replicas are equal.
-    """
-
-    @dataclass(kw_only=True, slots=True)
-    class Config(TorchFTCheckpointManager.Config):  # type: ignore[misc]
-        # torchtitan writes the loader's place to a new folder at every step and removes none. TextLoader
-        # needs no such file; with another loader, turn it on and keep an eye on the folder.
-        enable_ft_dataloader_checkpoints: bool = False
-
-    pg: Any
-
-    def __init__(
-        self,
-        config: Config,
-        *,
-        model_parts: list[torch.nn.Module],
-        optimizers: OptimizersContainer,
-        lr_schedulers: Any,
-        states: State,
-        ft_manager: FTManager | None = None,
-        **rest: Any,
-    ) -> None:
-        parts = {"model_parts": model_parts, "optimizers": optimizers, "lr_schedulers": lr_schedulers}
-        # The parent is kept from registering its own state with the Manager; it is given the Manager after.
-        super().__init__(config, states=states, ft_manager=None, **parts, **rest)
-        self.ft_manager = ft_manager.manager if ft_manager and ft_manager.enabled else None
-        if self.ft_manager is not None:
-            state = PeerState(model_parts, optimizers, lr_schedulers, states["train_state"])
-            self.ft_manager.register_state_dict_fn("titan", state.load, state.give)
-            if self.enable and config.enable_ft_dataloader_checkpoints:
-                self._keep_loader_states(ft_manager, rest["dataloader"])
-
-    def _keep_loader_states(self, ft_manager: Any, dataloader: BaseDataLoader) -> None:
-        self.enable_ft_dataloader_checkpoints = True
-        self.enable_staging = True
-        self.ft_replica_id = ft_manager.replica_id
-        self.ft_states = {"dataloader": dataloader}
-        if self.pg is None:
-            self.pg = dist.new_group(backend="gloo")
-
-    @torch.no_grad()  # type: ignore[untyped-decorator]
-    def _save(self, curr_step: int, last_step: bool = False) -> bool:
-        if self.enable_ft_dataloader_checkpoints:
-            self._ft_save(curr_step)
-        if self.ft_manager is not None and self.ft_manager.participating_rank() != 0:
-            return False
-        if not self._should_save(curr_step, last_step):
-            return False
-        report_phase("checkpoint")
-        saved = bool(CheckpointManager._save(self, curr_step, last_step))
-        report_phase("train")
-        return saved
 
 
 class Metrics(metrics.MetricsProcessor):  # type: ignore[misc]
@@ -283,16 +202,16 @@ class Metrics(metrics.MetricsProcessor):  # type: ignore[misc]
         parallel_dims: Any,
         dump_folder: str,
         pp_schedule: str,
-        ft_enable: bool = False,
-        ft_replica_id: int = 0,
         config_dict: State | None = None,
         tag: str | None = None,
+        **_: Any,
     ) -> Any:
+        place = TrainerPlace.of(os.environ)
         rank, one = dist.get_rank(), metrics._get_metrics_rank(parallel_dims=parallel_dims, pp_schedule=pp_schedule)
         loggers = metrics.LoggerContainer()
         if rank != one and not config.save_for_all_ranks:
             return loggers
-        folder = Path(dump_folder, config.save_tb_folder, f"replica_{ft_replica_id}" if ft_enable else "")
+        folder = Path(dump_folder, config.save_tb_folder, f"replica_{place.replica}" if place.fault_tolerant else "")
         folder = folder / f"rank_{rank}" if config.save_for_all_ranks else folder
         if config.enable_wandb:
             try:

@@ -1,20 +1,12 @@
-"""The state of a rank of `titan`: where it stands in its run, and what of a trainer is sent, saved and kept.
+"""The state of a rank of `titan`: where it stands in its run, and what of a trainer is sent to peers and kept.
 
-Peers are sent this rank's own shards, with no collective, no hook and no copy. A save on request is the same, on disk:
-
-    <run>/titan/saves/step-<n>/rank-<r>.pt      the shards of one rank, with what torchft counts
-
-Only the replica that comes first in the quorum writes, right after a committed synchronisation, when replicas
-are equal; all replicas load it. A folder is whole when the run's `saved.json` names it, after every rank has answered.
+Peers are sent this rank's own shards, with no collective, no hook and no copy.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 import logging
-import os
-import shutil
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,7 +24,6 @@ from slurm_ft.train import ft
 from slurm_ft.train.kept import after, keep
 from slurm_ft.train.kept import state as kept_state
 from slurm_ft.train.kept.state import State, fragments, in_flight, own_shard
-from slurm_ft.train.progress import report_phase
 
 if TYPE_CHECKING:
     from slurm_ft.train.titan_ft import Trainer
@@ -131,6 +122,16 @@ def load_model_state(parts: list[torch.nn.Module], state: list[State]) -> None:
         kept_state.load_model_state(part, sent)
 
 
+def create_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
+    """Allocate the state before training, so that a peer's can be received in place."""
+    if optimizer.state:
+        return
+    init_optim_state(optimizer)
+    for state in optimizer.state.values():
+        if "step" in state:  # that took a step with zero gradients, which would shift Adam's bias correction
+            state["step"] *= 0
+
+
 def optimizer_state(optimizer: torch.optim.Optimizer) -> State:
     """This rank's shards of an optimizer's state, and its groups' settings as they are now."""
     init_optim_state(optimizer)
@@ -183,52 +184,6 @@ class PeerState:
         self._trainer.load_state_dict(state["train"])
 
 
-KEPT = 2
-
-
-def write(folder: Path, rank: int, ranks: int, state: State) -> None:
-    """Write this rank's part so that it is whole or not there. Raises OSError."""
-    folder.mkdir(parents=True, exist_ok=True)
-    fresh = folder / f"rank-{rank}.tmp"
-    try:
-        with open(fresh, "wb") as file:
-            torch.save({"ranks": ranks, **state}, file)
-            file.flush()
-            os.fsync(file.fileno())
-        fresh.replace(folder / f"rank-{rank}.pt")
-    except (OSError, RuntimeError) as failure:
-        with contextlib.suppress(OSError):
-            fresh.unlink()  # it may be what fills the disk
-        # torch closes its archive when a write has failed, which fails in words of its own
-        cause = failure if isinstance(failure, OSError) else failure.__context__
-        if isinstance(cause, OSError):
-            raise cause from None
-        raise
-
-
-def read(folder: Path, rank: int, ranks: int) -> State:
-    """This rank's part. Raises UsageError for a save of another layout."""
-    try:
-        state: State = torch.load(folder / f"rank-{rank}.pt", map_location="cpu", weights_only=True)
-    except OSError as failure:
-        raise UsageError(f"the save in {folder} cannot be read: {failure.strerror}", "see saved.json") from None
-    if state.pop("ranks") != ranks:
-        hint = "go on with as many ranks a replica as it was saved with, or remove saved.json to begin anew"
-        raise UsageError(f"the save in {folder} is of another number of ranks than {ranks}", hint)
-    return state
-
-
-def remove_old(marker: Path, present: Path) -> None:
-    """Remove the folders beside `present` that are not among the newest complete saves."""
-    kept = {present.name}
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        saves = json.loads(marker.read_text(encoding="utf-8"))["saves"]
-        kept |= {Path(item["path"]).name for item in saves[-KEPT:]}
-        for folder in present.parent.iterdir():
-            if folder.name not in kept:
-                shutil.rmtree(folder, ignore_errors=True)
-
-
 class Keeping:
     """The kept state of one trainer. Made after its synchronisation context and before its first step.
 
@@ -251,38 +206,17 @@ class Keeping:
             sync=trainer._sync,
         )
 
-    def restore(self) -> bool:
-        """Go on from kept state if it is newer than what is on disk; else load what is there. True for the first."""
+    def restore(self, saved_step: int) -> bool:
+        """Resume from memory unless the checkpoint of `saved_step` is newer. Returns whether it did."""
         trainer = self._trainer
-        disk = int(trainer.of_rank_0("disk", self._newest_on_disk))
-        found = self.kept.restore(newer_than=disk)
-        if found.source == "none":
-            self._load_from_disk(disk)
-        else:
+        found = self.kept.restore(newer_than=max(saved_step - 1, -1))
+        if found.source != "none":
             trainer._set_schedules(trainer.step)
             self.pending = found.pending
             trainer.step -= found.pending  # the loop counts it again
         if self.kept.active:
             self._watch()
         return found.source != "none"
-
-    def _newest_on_disk(self) -> int:
-        """The step of the checkpoint that would be loaded; -1 when there is none."""
-        checkpointer, step = self._trainer.checkpointer, int(self._trainer.config.checkpoint.load_step)
-        if not checkpointer.enable:
-            return -1
-        return step if step >= 0 else int(checkpointer._find_load_step())
-
-    def _load_from_disk(self, step: int) -> None:
-        """The checkpoint of this step, or with -1 what a training without one begins with."""
-        trainer = self._trainer
-        if trainer.checkpointer.load(step=step):  # of step 0 too: weights to begin with
-            for fragment in fragments(trainer._sync):
-                fragment.save_parameters()
-        if trainer.step:
-            report_phase("healed", source="disk", step=trainer.step)
-        trainer._enter_interval()
-        trainer._committed_step, trainer._first_step = trainer.step, trainer._boundary
 
     def _watch(self) -> None:
         trainer, kept = self._trainer, self.kept
@@ -338,12 +272,13 @@ class _TrainerPart:
             "tokens": trainer.ntokens_seen,
             "committed": trainer._committed_step,
             "first": trainer._first_step,
-            "loader": None if trainer.loader_follows_step else trainer.dataloader.state_dict(),
+            "loader": trainer.dataloader.state_dict(),
+            "batches": trainer.dataloader.count,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         trainer = self._trainer
         trainer.step, trainer.ntokens_seen = state["step"], state["tokens"]
         trainer._committed_step, trainer._first_step = state["committed"], state["first"]
-        if state["loader"] is not None:
-            trainer.dataloader.load_state_dict(state["loader"])
+        trainer.dataloader.load_state_dict(state["loader"])
+        trainer.dataloader.count = state["batches"]

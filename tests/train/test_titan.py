@@ -120,9 +120,8 @@ def test_diloco_killed_in_mid_synchronisation_loses_no_work(start_run):
     assert_equal_replicas(run, after=SYNC)
 
 
-@pytest.mark.parametrize("kind", ["stock", "mended"])
-def test_a_healed_replica_keeps_the_weights_of_its_peers(start_run, kind):
-    work = workers.titan_stock_state if kind == "stock" else workers.titan
+def test_a_healed_replica_keeps_the_weights_of_its_peers(start_run):
+    work = workers.titan
     options = ("--mode", "per-step", "--steps", "16", "--seq-len", "16", "--batch-size", "1")
     run = start_run(2, min_replicas=2)  # the others wait for the victim's return
     [kept] = run.start(work, *options, replica=0)
@@ -138,11 +137,7 @@ def test_a_healed_replica_keeps_the_weights_of_its_peers(start_run, kind):
     after = {step: len(values) for (_, step), values in digests(run).items() if step >= report_after(run, heal)["step"]}
     both = [event["step"] for event in run.agent.events if event["type"] == "digest" and event["attempt"] == 3]
     assert both[0] == report_after(run, heal)["step"] and len(both) > 2
-    if kind == "stock":
-        # Without the mend: the donor's state holds the learning rate of its start.
-        assert {after[step] for step in both} == {2}
-    else:
-        assert set(after.values()) == {1}
+    assert set(after.values()) == {1}
 
 
 def test_below_the_minimum_no_step_is_lost_or_counted(start_run):
@@ -228,9 +223,9 @@ def test_checkpoints_on_disk_are_written_by_one_and_taken_up(start_run):
         run.start(workers.titan, *options(2), replica=replica)
     assert run.join() == [0, 0], run.log(0) + run.log(1)
     assert [path.name for path in (Path(run.folder) / "titan" / "checkpoint").iterdir()] == ["step-2"]
-    phases = [(event["attempt"], event["phase"]) for event in run.agent.events if event.get("phase")]
-    (writer,) = {attempt for attempt, phase in phases if phase == "checkpoint"}
-    assert [phase for attempt, phase in phases if attempt == writer][-2:] == ["checkpoint", "train"]
+    (writer,) = {e["attempt"] for e in run.agent.events if e["type"] == "checkpoint" and e.get("wrote")}
+    phases = [event["phase"] for event in run.agent.events if event.get("phase") and event["attempt"] == writer]
+    assert phases[-2:] == ["checkpoint", "train"]
     later = [run.start(workers.titan, *options(4), replica=replica)[0] for replica in range(2)]
     assert run.join(later) == [0, 0], run.log(0) + run.log(1)
     steps = {event["step"] for event in run.agent.events if event["attempt"] > 2 and is_report(event)}

@@ -9,11 +9,7 @@ from pathlib import Path
 import pytest
 import train_workers as workers
 
-from slurm_ft.train import titan
-
-
-def test_optimizers_never_serve_a_stale_learning_rate(in_fork):
-    in_fork(workers.optimizer_states)
+from slurm_ft.train import titan, titan_options
 
 
 def test_state_goes_from_peer_to_peer_in_place(in_fork):
@@ -30,10 +26,6 @@ def test_the_cpu_stands_in_for_a_gpu(in_fork):
     in_fork(workers.devices)
 
 
-def test_torchtitans_own_configs_are_taken_over(in_fork):
-    in_fork(workers.foreign_config)
-
-
 def test_replicas_that_begin_again_at_once_count_the_steps_that_they_train(in_fork):
     in_fork(workers.steps_are_counted)
 
@@ -44,10 +36,6 @@ def test_they_synchronise_however_long_a_reduction_may_take(in_fork):
 
 def test_a_training_goes_on_from_a_checkpoint_that_is_within_an_interval_of_now(in_fork):
     in_fork(workers.disk_steps)
-
-
-def test_diloco_begins_with_the_weights_that_were_loaded_to_begin_with(in_fork):
-    in_fork(workers.disk_weights)
 
 
 def test_one_that_was_healed_goes_back_to_where_its_donor_does_when_that_was_not_committed(in_fork):
@@ -77,7 +65,6 @@ def test_a_training_that_is_finished_does_not_fail_because_that_cannot_be_writte
 @pytest.mark.parametrize(
     ("words", "message", "hint"),
     [
-        (["--steps", "25"], "--steps 25 does not end at a synchronisation", "use --steps 30"),
         (["--sync-steps", "5", "--fragments", "2"], "not a multiple of --fragments 2", "use --sync-steps 6"),
         (["--steps", "0"], "'--steps'", "titan -h"),
         (["--mode", "psychic"], "'--mode'", "titan -h"),
@@ -92,13 +79,13 @@ def test_mistakes_are_named_with_a_hint(words, message, hint, capsys):
 
 
 def test_per_step_has_no_interval():
-    titan.check_schedule(7, 10, 3, "per-step")
+    assert titan.needs_check(["--sync-steps", "10", "--fragments", "3", "--mode", "per-step"])
 
 
-@pytest.mark.parametrize("name", ["no_such_module:f", "json:nothing", "os:sep"])
+@pytest.mark.parametrize("name", ["no_such_module:f", "json:nothing", "os:sep", "llama3_9b"])
 def test_a_config_that_is_not_there(name):
     with pytest.raises(titan.UsageError) as refusal:
-        titan.find_config(name)
+        titan_options.find_config(name)
     assert refusal.value.hint and name in str(refusal.value)
 
 

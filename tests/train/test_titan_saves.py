@@ -124,11 +124,11 @@ def test_a_full_disk_is_an_error_of_the_disk_and_is_not_filled_further(tmp_path:
 import resource, signal
 import torch
 from pathlib import Path
-from slurm_ft.train import titan_state
+from slurm_ft.train import titan_saves
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))
 try:
-    titan_state.write(Path({str(tmp_path)!r}), 0, 1, {{"weights": torch.zeros(1_000_000)}})
+    titan_saves.write(Path({str(tmp_path)!r}), 0, 1, {{"weights": torch.zeros(1_000_000)}})
 except OSError as error:
     print(error.strerror)
 """

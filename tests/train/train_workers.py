@@ -372,54 +372,7 @@ def view() -> None:
     manager.shutdown(wait=False)
 
 
-# -- torchtitan, put back to its stock classes
-
-
-def titan_stock_state(*arguments: str) -> None:
-    """`titan` whose peers heal from torchtitan's own optimizers and checkpoint manager."""
-    from torchtitan.experiments.torchft.checkpoint import TorchFTCheckpointManager
-    from torchtitan.experiments.torchft.optimizer import TorchFTOptimizersContainer
-
-    from slurm_ft.train import titan as command
-    from slurm_ft.train import titan_ft
-
-    build = command.build_config
-
-    def build_stock(options: Any, rest: Any) -> Any:
-        config = build(options, rest)
-        config.optimizer = titan_ft._as(TorchFTOptimizersContainer.Config, config.optimizer)
-        config.checkpoint = TorchFTCheckpointManager.Config(enable=True, interval=1000, last_save_model_only=False)
-        config.dump_folder = os.path.join(config.dump_folder, os.environ["SLURM_FT_ATTEMPT"])
-        return config
-
-    command.build_config = build_stock
-    titan(*arguments)
-
-
 # -- checks that need torch but no peers
-
-
-def optimizer_states() -> None:
-    """torchtitan's optimizers serve the learning rate of the start, ours the one of now."""
-    import torch
-    from torchtitan.components.optimizer import default_adamw
-    from torchtitan.experiments.torchft.optimizer import TorchFTOptimizersContainer
-
-    from slurm_ft.train import titan_ft, titan_parts
-
-    class Holder:
-        enabled, manager, use_async_quorum = True, None, False
-
-    rates = {}
-    for kind in (TorchFTOptimizersContainer, titan_parts.Optimizers):
-        config = titan_ft._as(kind.Config, default_adamw(lr=1.0), implementation="for-loop")
-        optimizers = kind(config, model_parts=[torch.nn.Linear(2, 2)], ft_manager=Holder())
-        optimizers.init_cache_state_dict()
-        for optimizer in optimizers:
-            for group in optimizer.param_groups:
-                group["lr"] = 0.5
-        rates[kind.__name__] = optimizers.state_dict()["param_groups.weight.lr"]
-    assert rates == {"TorchFTOptimizersContainer": 1.0, "Optimizers": 0.5}, rates
 
 
 def peer_states() -> None:
@@ -481,11 +434,8 @@ def loader(folder: str) -> None:
 
     one, again, other, reseeded = made(0), made(0), made(1), made(0, seed=2)
     first = [next(iter_) for iter_ in [iter(one)] for _ in range(5)]
-    again.seek(3)
-    batches = iter(again)
-    inputs, labels = next(batches)
-    again.seek(1)  # in the middle of an iteration too the next batch is the one of that number
-    assert torch.equal(next(batches)[0]["input"], first[1][0]["input"])
+    again.load_state_dict({"sequences": 6})
+    inputs, labels = next(iter(again))
     assert torch.equal(inputs["input"], first[3][0]["input"]) and torch.equal(labels, first[3][1])
     assert torch.equal(inputs["input"][:, 1:], labels[:, :-1])
     assert not torch.equal(next(iter(reseeded))[0]["input"], first[0][0]["input"])
@@ -524,40 +474,6 @@ def devices() -> None:
     titan_cpu.install()
     assert utils.device_type == "cuda" and utils.device_module is None
     utils.device_module = before
-
-
-def foreign_config() -> None:
-    """A config of torchtitan's own is taken over; one with an optimizer class of its own is refused."""
-    import dataclasses
-
-    from torchtitan.components.optimizer import OptimizersContainer
-    from torchtitan.models.llama3.config_registry import llama3_debugmodel
-
-    from slurm_ft.errors import UsageError
-    from slurm_ft.train import titan_ft, titan_state
-
-    place = titan_state.TrainerPlace(fault_tolerant=True, replica=1, replicas=3, min_replicas=2, ranks=2)
-    config = titan_ft.fault_tolerant(llama3_debugmodel(), place)
-    assert isinstance(config, titan_ft.Trainer.Config)
-    tolerance = config.fault_tolerance
-    assert (tolerance.enable, tolerance.replica_id, tolerance.group_size) == (True, 1, 3)
-    assert tolerance.min_replica_size == 2 and tolerance.process_group == "gloo"
-    assert config.parallelism.spmd_backend == "partial_dtensor"
-    assert config.model_spec.fragment_fn is not None
-    assert not hasattr(config.loss, "loss_fn")
-
-    class Own(OptimizersContainer):
-        @dataclasses.dataclass(kw_only=True, slots=True)
-        class Config(OptimizersContainer.Config):
-            pass
-
-    config.optimizer = Own.Config()
-    try:
-        titan_ft.fault_tolerant(config, place)
-    except UsageError as refusal:
-        assert "Own" in str(refusal)
-    else:
-        raise AssertionError("a foreign optimizer was taken")
 
 
 def run_ends(folder: str) -> None:
@@ -636,7 +552,7 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
     from slurm_ft.train.titan_state import TrainerPlace
 
     class Scripted(Trainer):
-        manager: Any = None
+        manager = _ranks = None
 
         def __init__(self) -> None:
             self.votes, self.trained, self.told, self.rate, self.resumed = list(votes), [], [], 0, 0
@@ -650,7 +566,9 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             self._sync = sync if kind == "diloco" else None
             self._keeping = SimpleNamespace(pending=False, settled=lambda: None)
             self.gc_handler = SimpleNamespace(run=lambda step: None)
-            self.place, self.dataloader, self.batch_generator = TrainerPlace(), None, lambda _: None
+            self.place, self.batch_generator = TrainerPlace(), lambda _: None
+            self.dataloader, self.manager.data_ended = SimpleNamespace(rewind=lambda: None), False
+            self.config = SimpleNamespace(training=SimpleNamespace(steps=1000))
             self.step = self._committed_step = self._first_step = self._heals_before_sync = self._syncs_seen = 0
             self._peers_were_at, self._found_nobody = 9, False
 
@@ -704,8 +622,7 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             return False
 
         def _tell_checksum(self) -> None: ...
-        def _keep(self) -> None: ...
-        def _save_if_asked(self) -> None: ...
+        def _after_commit(self, data_ended: bool) -> None: ...
 
     return Scripted()
 
@@ -756,24 +673,9 @@ def begun_again_with_a_delay() -> None:
             assert trainer.trained[delay + 1] == first + 1
 
 
-def disk_weights() -> None:
-    """DiLoCo goes back to what was loaded to begin with at its first synchronisation, and not to the random start."""
-    from types import SimpleNamespace
-
-    from slurm_ft.train.titan_state import Keeping
-
-    for loaded in (True, False):
-        trainer = scripted([])
-        trainer.checkpointer = SimpleNamespace(load=lambda step, loaded=loaded: loaded)
-        Keeping._load_from_disk(SimpleNamespace(_trainer=trainer), -1)
-        assert trainer.trained == (["saved"] if loaded else [])
-
-
 def disk_steps() -> None:
     """A checkpoint of a step that is no boundary any more, since the interval or the delay was changed."""
     from types import SimpleNamespace
-
-    from slurm_ft.train.titan_state import Keeping
 
     for loaded, ends in ((12, 8), (10, 10), (16, 16)):
         trainer = scripted([Vote(True)], interval=8, delay=4)
@@ -782,8 +684,8 @@ def disk_steps() -> None:
             trainer.step = step
             return True
 
-        trainer.checkpointer = SimpleNamespace(load=load)
-        Keeping._load_from_disk(SimpleNamespace(_trainer=trainer), loaded)
+        trainer._storage, trainer._keeping.kept = SimpleNamespace(load=load), SimpleNamespace(begin=lambda: None)
+        trainer._load(loaded)
         assert (trainer.step, trainer._committed_step, trainer._first_step) == (ends, ends, ends // 8 * 8)
         trainer.run("together")
 

@@ -55,26 +55,26 @@ def _leave_digest(trainer: Any) -> None:
     )
 
 
-_meet_ranks = titan_ft.Trainer._meet_ranks
+_close = titan_ft.Trainer.close
 
 
-def _meet_and_tell(trainer: Any) -> None:
+def _digest_and_close(trainer: Any) -> None:
     _leave_digest(trainer)
-    _meet_ranks(trainer)
+    _close(trainer)
 
 
-titan_ft.Trainer._meet_ranks = _meet_and_tell  # type: ignore[method-assign]
+titan_ft.Trainer.close = _digest_and_close  # type: ignore[method-assign]
 
 
 _loop, _forward = titan_ft.Trainer._loop, titan_ft.Trainer.forward_backward_step
 _start_quorum, _should_commit = ft.Manager.start_quorum, ft.Manager.should_commit
 
 
-def _loop_with_kills(trainer: Any, *arguments: Any) -> None:
+def _loop_with_kills(trainer: Any, *arguments: Any) -> bool:
     _trainer.append(trainer)
     for optimizer in trainer.optimizers:
         optimizer.register_step_post_hook(lambda *_: _maybe_die("optimizer"))
-    _loop(trainer, *arguments)
+    return _loop(trainer, *arguments)
 
 
 def _forward_or_die(trainer: Any, **named: Any) -> Any:

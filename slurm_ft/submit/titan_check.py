@@ -1,0 +1,45 @@
+"""Checks a `titan` command before its job is queued."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from slurm_ft import env
+from slurm_ft.agent.command import expand_titan
+from slurm_ft.core.spec import ReplicaSpec
+from slurm_ft.errors import EXIT_USAGE, UsageError
+from slurm_ft.train import titan
+
+TIMEOUT = 120.0
+"""Seconds. Importing torch from a shared file system can be slow."""
+
+
+def check_titan(replica: ReplicaSpec, replicas: int) -> None:
+    """Raises UsageError if `titan` would refuse its options or its config on these replicas.
+
+    A config that cannot be built here only causes a warning: it may need the job's environment or a GPU.
+    """
+    if replica.command[:1] != ("titan",) or not titan.needs_check(replica.command[1:]) or replica.image:
+        return
+    rank = {
+        "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(replica.ranks), "TORCHFT_LIGHTHOUSE": "unused",
+        env.REPLICA_GROUP_ID: "0", env.NUM_REPLICA_GROUPS: str(replicas), env.REPLICA: "0", env.ATTEMPT: "1",
+    }  # fmt: skip
+    try:
+        done = subprocess.run(
+            expand_titan(("titan", "--check", *replica.command[1:]), sys.executable),
+            env={**os.environ, **rank, **replica.environment},
+            stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=TIMEOUT,
+        )  # fmt: skip
+    except subprocess.TimeoutExpired:
+        print(f"warning: the titan config is unchecked: no result after {TIMEOUT:.0f} s", file=sys.stderr)
+        return
+    _, found, error = f"\n{done.stderr}".rpartition("\nerror: ")
+    message, _, hint = error.strip().partition("\nhint: ")
+    if done.returncode == EXIT_USAGE:
+        raise UsageError(message if found else f"torchtitan rejects the options:\n{message}", hint)
+    if done.returncode:
+        cause = message.rpartition("\n")[2] or f"exit code {done.returncode}"
+        print(f"warning: the titan config is unchecked, because it fails on this host: {cause}", file=sys.stderr)

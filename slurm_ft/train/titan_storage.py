@@ -1,0 +1,262 @@
+"""When a `titan` replica writes checkpoints and the final model, and which checkpoint it resumes from.
+
+Replicas are equal after a committed sync step, so the first one in the quorum writes for all. The formats are in
+titan_saves.py (ours) and titan_dcp.py (torchtitan's).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from torch.distributed.checkpoint import CheckpointException
+
+from slurm_ft.errors import RunFailed
+from slurm_ft.train import ft, save, survivors, titan_export, titan_saves
+from slurm_ft.train.finite import all_finite
+from slurm_ft.train.kept.state import State, fragments, own_shard
+from slurm_ft.train.progress import report_phase
+from slurm_ft.train.save import NOT_FINITE, describe
+from slurm_ft.train.titan_dcp import Checkpointer
+from slurm_ft.train.titan_state import is_over, mark_end
+
+if TYPE_CHECKING:
+    from slurm_ft.train.titan_ft import Trainer
+
+logger = logging.getLogger(__name__)
+
+KEEP_SAVES = 2
+POLL_SECONDS = 0.2
+WRITER_TIMEOUT = 10.0
+"""Seconds without a heartbeat after which the next replica writes the final model, unless an agent reports it first."""
+
+
+class ResumePoint(NamedTuple):
+    """A checkpoint. Without a path torchtitan locates it; step -1 then means the initial weights, if any."""
+
+    step: int
+    path: str = ""
+
+
+class Storage:
+    """The checkpoints of one rank. All ranks of a replica call each method together."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer, self._config, self._place = trainer, trainer.config.checkpoint, trainer.place
+        self._saver = save.saver()
+        self._writer: threading.Thread | None = None
+
+    # -- resume
+
+    def newest(self) -> ResumePoint:
+        return ResumePoint(*json.loads(self._trainer.of_rank_0(lambda: json.dumps(self._find_newest()))))
+
+    def _find_newest(self) -> ResumePoint:
+        last = save.last_save(self._place.run)
+        recorded = ResumePoint(last.step, last.path) if last and last.path else ResumePoint(-1)
+        if not self._config.enable:
+            return recorded
+        if self._config.load_step >= 0:
+            return recorded if self._continues_rollback(recorded) else ResumePoint(self._config.load_step)
+        found = ResumePoint(self._trainer.checkpointer._find_load_step())
+        return max(recorded, found)
+
+    def _continues_rollback(self, recorded: ResumePoint) -> bool:
+        """Returns whether `recorded` was saved since the run first loaded `checkpoint.load_step`. That option stays on
+        the command line through restarts and requeues, which must not roll back again."""
+        marker = self._place.folder / f"loaded-step-{self._config.load_step}"
+        if not marker.exists():
+            marker.parent.mkdir(parents=True, exist_ok=True)
+            marker.touch()
+        return bool(recorded.path) and os.stat(recorded.path).st_mtime > marker.stat().st_mtime
+
+    def load(self, point: ResumePoint) -> bool:
+        """Returns False if there was nothing to load. The optimizer's hyperparameters remain those of the config."""
+        trainer, folder = self._trainer, Path(point.path)
+        if not point.path and not self._config.enable:
+            return False
+        configured = [dict(group) for optimizer in trainer.optimizers for group in optimizer.param_groups]
+        for fragment in fragments(trainer._sync):
+            for entry in fragment._outer_optimizer.state.values():
+                own_shard(entry["momentum_buffer"]).zero_()
+        if point.path and not (folder / ".metadata").exists():
+            titan_saves.restore(trainer, titan_saves.read(folder, self._place.rank, self._place.ranks), folder)
+        else:
+            if point.path:
+                (trainer.checkpointer if self._config.enable else self._checkpointer()).load_from(point.path)
+            elif not trainer.checkpointer.load(step=point.step):
+                return False
+            if trainer.manager is not None and trainer.step:  # so that a replica without this state heals
+                syncs = max(trainer.step // trainer.interval, 1)
+                trainer.manager.load_state_dict({"step": syncs, "batches_committed": syncs * trainer.replicas})
+        groups = [group for optimizer in trainer.optimizers for group in optimizer.param_groups]
+        for group, settings in zip(groups, configured, strict=True):
+            group.update(settings)
+        return True
+
+    def _checkpointer(self, **changes: Any) -> Checkpointer:
+        """Returns an enabled checkpointer, for a config that has its own turned off."""
+        trainer, adapter = self._trainer, self._trainer.config.model_spec.state_dict_adapter
+        return Checkpointer(
+            dataclasses.replace(self._config, enable=True, keep_latest_k=0, async_mode="disabled", **changes),
+            dataloader=trainer.dataloader,
+            model_parts=trainer.model_parts,
+            optimizers=trainer.optimizers,
+            lr_schedulers=trainer.lr_schedulers,
+            states={"train_state": trainer},
+            sd_adapter=adapter(trainer.model_config, trainer.config.hf_assets_path) if adapter else None,
+            base_folder=trainer.config.dump_folder,
+        )
+
+    # -- periodic and requested checkpoints
+
+    def save_if_due(self, steps: range) -> None:
+        """Save if the controller has asked for it, or if an interval ended in the `steps` that were just committed."""
+        trainer, config, saver = self._trainer, self._config, self._saver
+        request, every = self._request(), save.interval_steps()
+        if trainer.manager is not None and trainer.manager.participating_rank() != 0:
+            if request:
+                self._begin(request)(wrote=False)
+            return
+        ours = saver is not None and bool(request or (every and any(step % every == 0 for step in steps)))
+        first = config.enable_first_step_checkpoint and 1 in steps
+        theirs = self._enabled and (first or any(step % config.interval == 0 for step in steps))
+        if not ours and not theirs:
+            return
+        report_phase("checkpoint")
+        self.wait()
+        finish, state = self._begin(request), titan_saves.capture(trainer)
+        if trainer.on_any_rank(not all_finite(state)):
+            logger.error("step %d is not saved: %s", trainer.step, NOT_FINITE)
+            finish(wrote=False, error=NOT_FINITE)
+        else:
+            writes = [self._start_dcp()] if theirs else []
+            writes += [self._start_own(titan_saves.stage(state))] if ours else []
+            self._writer = threading.Thread(target=_complete, args=(writes, finish), name="checkpoint-writer")
+            self._writer.start()
+        report_phase("train")
+
+    @property
+    def _enabled(self) -> bool:
+        return bool(self._config.enable and not self._config.load_only)
+
+    def _request(self) -> str:
+        saver = self._saver
+        return self._trainer.of_rank_0(lambda: saver.waiting) if saver else ""
+
+    def _begin(self, request: str, final: bool = False) -> Callable[..., None]:
+        """Tell the controller about a checkpoint. Returns the function that reports its result."""
+        if self._saver is None:
+            return lambda *args, **kwargs: None
+        return self._saver.begin(self._trainer.step, request=request, final=final).finish
+
+    def _start_own(self, state: State) -> Callable[[], str]:
+        place = self._place
+        folder = (place.folder / "saves" / f"step-{self._trainer.step}").absolute()
+
+        def write() -> str:
+            titan_saves.write(folder, place.rank, place.ranks, state)
+            last = save.last_save(place.run)
+            titan_saves.prune(folder, place.ranks, save.keep_saves() or KEEP_SAVES, last.path if last else "")
+            return str(folder)
+
+        return write
+
+    def _start_dcp(self) -> Callable[[], str]:
+        """Start torchtitan's checkpoint. The returned function waits for it, and returns its path or raises."""
+        checkpointer, step = self._trainer.checkpointer, self._trainer.step
+        error: BaseException | None = None
+        try:
+            checkpointer.save(step)
+        except (OSError, CheckpointException) as failure:
+            error = failure
+        future, checkpointer.save_future = checkpointer.save_future, None
+
+        def result() -> str:
+            if error is not None:
+                raise error
+            if future is not None:
+                future.result()
+            return _absolute(checkpointer._create_checkpoint_id(step))
+
+        return result
+
+    def wait(self) -> None:
+        """Wait for the checkpoint that is being written."""
+        if self._writer is not None:
+            self._writer.join()
+
+    # -- final model
+
+    def finish(self) -> None:
+        """Returns when the final model is on disk. The replicas that do not write it stay to replace a dead writer."""
+        trainer = self._trainer
+        report_phase("checkpoint")
+        self.wait()
+        if trainer.manager is not None and not trainer.manager.committed:  # it resumed at the last step
+            trainer.manager.start_quorum(allow_heal=False)
+        while (turn := trainer.of_rank_0(self._final_turn)) == "wait":
+            time.sleep(POLL_SECONDS)
+        if turn == "write":
+            self._write_final()
+            mark_end(self._place, trainer.config.training.steps)
+        report_phase("train")
+
+    def _final_turn(self) -> str:
+        manager = self._trainer.manager
+        ahead = manager._client.quorum.replica_ids[: manager.participating_rank()] if manager else []
+        ahead = [name for name in ahead if name not in survivors.gone]
+        view = ft.view_lighthouse(ft.lighthouse_url()) if ahead else None
+        if view is not None:
+            ahead = [name for name in ahead if view.heartbeats.get(name, 0.0) < WRITER_TIMEOUT]
+        if is_over(self._place, self._trainer.config.training.steps):  # checked last: a writer exits when it is done
+            return "done"
+        return "wait" if ahead else "write"
+
+    def _write_final(self) -> None:
+        trainer = self._trainer
+        finish, state = self._begin(self._request(), final=True), titan_saves.capture(trainer)
+        if trainer.on_any_rank(not all_finite(state)):
+            finish(wrote=False, error=NOT_FINITE)
+            raise RunFailed(f"no final model: {NOT_FINITE} at step {trainer.step}", "resume with a lower --lr")
+        try:
+            path = self._start_own(state)() if self._saver else ""
+            trainer.meet_ranks()
+            model = self._export()
+        except (Exception, CheckpointException) as failure:
+            finish(wrote=False, error=describe(failure))
+            raise
+        finish(path, model=model)
+        logger.info("the final model is in %s", model)
+
+    def _export(self) -> str:
+        trainer = self._trainer
+        checkpointer = trainer.checkpointer if self._enabled else self._checkpointer(folder="final")
+        checkpointer.save(trainer.step, last_step=True)
+        path = _absolute(checkpointer._create_checkpoint_id(trainer.step))
+        trainer.meet_ranks()
+        if self._config.last_save_in_hf and self._place.rank == 0:
+            titan_export.complete(Path(path), trainer.config, trainer.tokenizer)
+        return path
+
+
+def _absolute(path: str) -> str:
+    return path if "://" in path else os.path.abspath(path)
+
+
+def _complete(writes: list[Callable[[], str]], finish: Callable[..., None]) -> None:
+    """Run all writes, and report the result of the last one."""
+    for write in writes:
+        try:
+            path, error = write(), ""
+        except (Exception, CheckpointException) as failure:  # a failed checkpoint does not end the training
+            path, error = "", describe(failure)
+            logger.error("the checkpoint failed: %s", error)
+    finish(path, wrote=not error, error=error)

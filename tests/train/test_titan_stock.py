@@ -1,0 +1,172 @@
+"""Stock torchtitan configs with replicas, judged by their weights and data."""
+
+import pytest
+import titan_workers as workers
+
+SECONDS = 240
+PER_STEP, DILOCO = ("--mode", "per-step"), ("--sync-steps", "2")
+PIPELINE = ("--parallelism.pipeline_parallel_degree", "2", "--validator.enable")
+INTERLEAVED = (*PIPELINE, "--parallelism.pipeline_parallel_schedule", "Interleaved1F1B")
+TENSOR = ("--parallelism.tensor_parallel_degree", "2")
+CHECKPOINTS = ("--checkpoint.enable", "--checkpoint.interval", "3")
+
+
+def train(run, *arguments, ranks=1, kill_at=None):
+    """Train all replicas to the end. The last one is killed at a step and restarted."""
+    *others, last = range(run.replicas)
+    started = [run.start(workers.titan, None, *arguments, replica=replica, ranks=ranks) for replica in others]
+    if kill_at:
+        victims = run.start(workers.titan, kill_at, *arguments, replica=last, ranks=ranks)
+        assert -9 in run.join(victims, SECONDS), run.log(last)
+    started.append(run.start(workers.titan, None, *arguments, replica=last, ranks=ranks))
+    for processes in reversed(started):
+        assert run.join(processes, SECONDS) == [0] * ranks, run.log(0) + run.log(last)
+
+
+def plain(start_run, *arguments):
+    run = start_run(1)
+    assert run.join(run.start(workers.plain, *arguments, replica=0, ranks=2), SECONDS) == [0, 0], run.log(0)
+    return run
+
+
+def batches(run, replica, rank=0, attempt=None):
+    events = [e for e in run.agent.events if e["type"] == "batch" and (e["replica"], e["rank"]) == (replica, rank)]
+    return [event["labels"] for event in events if attempt in (None, event["attempt"])]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("config", ["llama", "moe"])
+def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_fork, config):
+    accumulate = ("--training.global_batch_size", "8", "--training.steps", "4")
+    reference = plain(start_run, config, *accumulate)
+    run = start_run(2, min_replicas=2)
+    train(run, config, *PER_STEP, *accumulate, *CHECKPOINTS, kill_at=3)
+    assert batches(run, 1) == batches(reference, 0, rank=1)
+    in_fork(workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
+    in_fork(workers.assert_same_weights, run.folder / "weights.0.0", reference.folder / "weights.plain.0", 1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ranks", "arguments"),
+    [
+        pytest.param(2, ("llama", *DILOCO, *TENSOR), id="tp"),
+        pytest.param(2, ("llama", *PER_STEP, *PIPELINE), id="pp-per-step"),
+        pytest.param(2, ("llama", "--sync-steps", "4", "--fragments", "2", *INTERLEAVED), id="interleaved-fragments"),
+        pytest.param(1, ("moe", *DILOCO), id="moe"),
+        pytest.param(2, ("moe", *PER_STEP, "--parallelism.expert_parallel_degree", "2"), id="ep-per-step"),
+    ],
+)
+def test_replicas_end_equal_after_a_kill_and_repeat_no_data(start_run, in_fork, ranks, arguments):
+    run = start_run(2, min_replicas=2)
+    train(run, *arguments, "--steps", "5", ranks=ranks, kill_at=3)
+    for rank in range(ranks):
+        in_fork(workers.assert_same_weights, run.folder / f"weights.0.{rank}", run.folder / f"weights.1.{rank}")
+    # The step that a restarted DiLoCo replica takes before it heals is discarded.
+    later = [e["labels"] for e in run.agent.events if e["type"] == "batch" and e["attempt"] == 3 and e["step"] > 1]
+    assert later and not any(batch in later for batch in batches(run, 0) + batches(run, 1, attempt=2))
+
+
+@pytest.mark.slow
+def test_torchtitan_checkpoints_resume_diloco_exactly(start_run, in_fork):
+    """With one replica, because a checkpoint holds the inner optimizer of its writer only."""
+    arguments = ("llama", *DILOCO, *CHECKPOINTS, "--checkpoint.async_mode", "async")
+    run = start_run(1)
+    train(run, *arguments)
+    folder = run.folder / "titan" / "checkpoint"
+    assert sorted(path.name for path in folder.iterdir()) == ["step-4", "step-6"]
+    (run.folder / "weights.0.0").rename(run.folder / "undisturbed")
+    (run.folder / "titan" / "finished.json").unlink()
+    train(run, *arguments)  # step-6 holds the model only
+    assert batches(run, 0, attempt=2) == batches(run, 0, attempt=1)[4:]
+    in_fork(workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "undisturbed")
+
+
+@pytest.mark.slow
+def test_a_healed_replica_does_not_count_its_donors_work_again(start_run, in_fork):
+    """It ends as if it had stayed away. Three replicas, because the mean of two equal updates hides the duplicate."""
+    arguments = ("llama", *DILOCO, "--steps", "4")
+    healed, absent = start_run(3, min_replicas=3), start_run(3, min_replicas=2, join_timeout_ms=60_000)
+    train(healed, *arguments, kill_at=3)
+    for replica, kill_at in enumerate([None, None, 3]):
+        absent.start(workers.titan, kill_at, *arguments, "--fault_tolerance.gather_s", "120", replica=replica)
+    assert absent.join(seconds=SECONDS) == [0, 0, -9], absent.log(0)
+    in_fork(workers.assert_same_weights, healed.folder / "weights.2.0", absent.folder / "weights.0.0", 1e-6)
+
+
+@pytest.mark.slow
+def test_replicas_continue_a_checkpoint_of_plain_torchtitan(start_run, in_fork):
+    reference = plain(start_run, "llama", *CHECKPOINTS)
+    run = start_run(2, min_replicas=2)
+    initial = ("--checkpoint.initial_load_path", str(reference.folder / "checkpoint" / "step-3"))
+    train(run, "llama", *PER_STEP, *CHECKPOINTS, *initial, "--checkpoint.no-initial-load-model-only")
+    assert batches(run, 1) == batches(reference, 0, rank=1)[3:]
+    in_fork(workers.assert_same_weights, run.folder / "weights.1.0", reference.folder / "weights.plain.0", 1e-6)
+
+
+@pytest.mark.slow
+def test_diloco_starts_from_an_exported_model(start_run, in_fork):
+    first, second = start_run(1), start_run(2, min_replicas=2)
+    train(first, "llama", "--steps", "2", "--checkpoint.last_save_in_hf")
+    initial = ("--checkpoint.initial_load_path", str(first.folder / "titan" / "final" / "step-2"))
+    options = ("--steps", "4", "--seed", "2", "--lr", "1e-12", *DILOCO, *CHECKPOINTS, "--checkpoint.initial_load_in_hf")
+    train(second, "llama", *options, *initial, kill_at=1)
+    in_fork(workers.assert_same_weights, second.folder / "weights.1.0", first.folder / "weights.0.0", 1e-8)
+
+
+@pytest.mark.slow
+def test_another_replica_writes_the_final_model_when_the_writer_dies(start_run, in_fork):
+    run = start_run(2, min_replicas=2)
+    run.start(workers.titan_killed_while_exporting, "llama", "--steps", "3", replica=0)
+    run.start(workers.titan, None, "llama", "--steps", "3", replica=1)
+    assert run.join(seconds=SECONDS) == [-9, 0], run.log(0) + run.log(1)
+    in_fork(workers.assert_final_model, run.folder / "titan" / "final" / "step-3", run.folder / "weights.1.0")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", [PER_STEP, ("--sync-steps", "50")], ids=["per-step", "diloco"])
+def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
+    run = start_run(2, min_replicas=2)
+    finite = ("--dataloader.dataset", "c4_validation", "--dataloader.no-infinite", "--batch-size", "16")
+    train(run, "llama", *mode, *finite, "--steps", "100")
+    [final] = (run.folder / "titan" / "final").iterdir()
+    assert final.name == f"step-{len(batches(run, 0))}"
+    assert "the dataset ended" in run.log(0) and "the dataset ended" in run.log(1)
+    in_fork(workers.assert_final_model, final, run.folder / "weights.1.0")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", ["4", "6"], ids=["final", "periodic"])
+def test_a_state_with_nan_on_one_rank_is_not_saved(start_run, steps):
+    run = start_run(1)
+    options = ("llama", *DILOCO, "--steps", steps, "--checkpoint.enable", "--checkpoint.interval", "2")
+    run.start(workers.titan_with_nan, 4, *options, replica=0, ranks=2)
+    assert run.join(seconds=SECONDS) == [1, 1], run.log(0)
+    assert [path.name for path in run.folder.glob("titan/*/step-*")] == ["step-2"]
+
+
+@pytest.mark.parametrize("kind", ["map", "streaming", "workers", "interleaved"])
+def test_stock_loaders_resume_at_the_next_batch(in_fork, tmp_path, kind):
+    in_fork(workers.loaders_resume, tmp_path, kind)
+
+
+def test_every_changed_field_of_a_stock_config_is_logged(in_fork):
+    in_fork(workers.stock_fields_hold)
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--parallelism.tensor_parallel_degree 4", r"tensor_parallel_degree=4\) does not fit 2 ranks"),
+        ("--training.global_batch_size 8", "8 is not a multiple of 6"),
+        ("--parallelism.pipeline_parallel_degree 2 --parallelism.pipeline_parallel_schedule Fast", "Fast"),
+        (f"{' '.join(PIPELINE)} --parallelism.pipeline_parallel_schedule DualPipeV", "cannot validate"),
+        ("--fragments 3", "--sync-steps 10 is not a multiple of --fragments 3"),
+    ],
+)
+def test_configs_that_cannot_run_are_refused(in_fork, words, message):
+    in_fork(workers.refused, words, message)
+
+
+def test_retention_keeps_the_resume_point_and_foreign_files(in_fork, tmp_path):
+    in_fork(workers.prunes, tmp_path)

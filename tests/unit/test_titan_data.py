@@ -1,0 +1,87 @@
+"""The data position through discarded work, heals and changes of the replica count."""
+
+import itertools
+import random
+from collections import Counter
+
+import pytest
+
+from slurm_ft.train.titan_data import REPLAY_BATCHES, ReplicaLoader
+
+
+class Numbers:
+    def __init__(self, shard, shards):
+        self.shard, self.index = shard, 0
+
+    def __iter__(self):
+        while True:
+            self.index += 1
+            yield {}, (self.shard, self.index - 1)
+
+    def state_dict(self):
+        return self.index
+
+    def load_state_dict(self, state):
+        self.index = state
+
+
+def start(replica, replicas, state=None, name="numbers"):
+    loader = ReplicaLoader(Numbers, name, replica, replicas)
+    if state:
+        loader.load_state_dict(state)
+    return loader
+
+
+def take(loader, count):
+    return [labels for _, labels in itertools.islice(loader, count)]
+
+
+def commit(loaders):
+    positions = {replica: loader.position() for replica, loader in loaders.items()}
+    for loader in loaders.values():
+        loader.commit(positions)
+    return loader.state_dict()
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_no_batch_is_trained_twice_and_a_constant_replica_count_skips_none(seed):
+    dice, trained, state = random.Random(seed), [], None
+    counts = [3] * 4 if seed % 2 else [dice.randint(1, 6) for _ in range(4)]
+    for replicas in counts:
+        loaders = {}
+        for _ in range(10):
+            alive = dice.sample(range(replicas), dice.randint(1, replicas))
+            loaders = {replica: loaders.get(replica) or start(replica, replicas, state) for replica in alive}
+            for loader in loaders.values():
+                take(loader, dice.choice([0, 2, REPLAY_BATCHES + 1]))
+                loader.rewind()
+                trained += take(loader, dice.randint(1, 4))
+                loader.has(dice.randint(0, 2))
+            state = commit(loaders)
+    assert len(trained) == len(set(trained))
+    if seed % 2:
+        assert all(index == 0 or (shard, index - 1) in trained for shard, index in trained)
+
+
+@pytest.mark.parametrize("replicas", [1, 3, 5, 8])
+def test_another_replica_count_reads_all_shards_evenly(replicas):
+    before = {replica: start(replica, 4) for replica in range(4)}
+    trained = [batch for loader in before.values() for batch in take(loader, 5)]
+    state = commit(before)
+    trained += [batch for replica in range(replicas) for batch in take(start(replica, replicas, state), 8)]
+    assert Counter(trained) == Counter(itertools.product(range(4), range(5 + 2 * replicas)))
+
+
+def test_a_restart_loads_the_state_and_does_not_read_up_to_it(monkeypatch):
+    loader, loaded = start(0, 1), []
+    take(loader, 7)
+    monkeypatch.setattr(Numbers, "load_state_dict", lambda _, state: loaded.append(state))
+    take(start(0, 1, commit({0: loader})), 1)
+    assert loaded == [7]
+
+
+def test_another_dataset_starts_at_its_beginning(caplog):
+    loader = start(0, 1)
+    take(loader, 7)
+    assert take(start(0, 1, commit({0: loader}), name="other"), 1) == [(0, 0)]
+    assert "the dataset changed from numbers to other" in caplog.text

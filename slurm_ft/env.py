@@ -19,6 +19,7 @@ JOB_NAME = "SLURM_FT_JOB_NAME"
 BOOTSTRAP = "SLURM_FT_BOOTSTRAP"
 STEP = "SLURM_FT_STEP"
 MIN_REPLICAS = "SLURM_FT_MIN_REPLICAS"
+MAJORITY = "SLURM_FT_MAJORITY"
 KEEPER = "SLURM_FT_KEEPER"
 KEEPER_MODE = "SLURM_FT_KEEPER_MODE"
 SAVES = "SLURM_FT_SAVES"
@@ -106,6 +107,7 @@ VARIABLES = (
     Variable(MESH, "mesh", "tells a process of a Python mesh where it belongs; gone before your code runs"),
     Variable(MIN_REPLICAS, "agent", "the fewest replicas that may train, from the run's policy"),
     Variable(SAVES, "agent", "the run's `--save-every` and `--keep-saves`, for slurm_ft.train (JSON)"),
+    Variable(MAJORITY, "agent", "the smallest quorum that commits without the controller's confirmation"),
     Variable(KEEPER, "agent", "the socket of the host's keeper, where the run has one; slurm_ft.train.keep asks there"),
     Variable(
         KEEPER_MODE, "agent", "what the host's keeper keeps: live, snapshot, both or off; also for its health check"

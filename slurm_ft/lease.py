@@ -269,6 +269,8 @@ class LeaseHolder:
         self._lease, self._clock = lease, clock
         self._looked = self._asked = clock()
         self._looking = False
+        self.renewed_at = float("-inf")
+        """When the last successful renewal began, by time.monotonic()."""
         self.over = 0
         """The epoch that has deposed us, or 0."""
 
@@ -312,11 +314,13 @@ class LeaseHolder:
         import asyncio  # here, for commands that only look who holds the lease begin sooner without it
 
         while not self.over:
-            self._looking = True
+            self._looking, began, looked = True, time.monotonic(), self._looked
             await asyncio.to_thread(self._look)
             if self._lease is not None and not self.over and able():
                 try:
                     await asyncio.to_thread(self._lease.renew)
+                    if self._looked != looked:  # or a higher epoch may have gone unseen
+                        self.renewed_at = began
                 except OSError as error:
                     log.warning("the lease cannot be renewed: %s", error)
             self._looking = False

@@ -257,6 +257,8 @@ class Agent:
     def _packet(self, rank: int, packet: dict[str, Any]) -> None:
         if packet.get("type") == "checkpoint":
             self._writes.packet(rank, packet)
+        elif packet.get("type") == "confirm":
+            self._client.send({"type": "confirm", "id": packet["id"], "received": packet["received"]})
         elif not self._saves.packet(rank, packet, self._attempt):
             self._observed.packet(rank, packet)
         if packet.get("type") in ("waits", "can_save"):
@@ -366,10 +368,19 @@ class Agent:
                 self._saves.ask(str(message["id"]), self._attempt, self._ranks.numbers)
         elif kind == "periodic_save":
             self._saves.ask_periodic(str(message["id"]), self._ranks.numbers, bool(message["signal"]))
+        elif kind == "ping":
+            self._client.send({"type": "pong", "round": message["round"]})
+        elif kind == "confirmed":
+            self._do(self._confirm(message))
         elif kind == "who":  # asks a controller that was started again, or has missed something
             self._hello()
             self._outbox.again()
             self._writes.repeat()
+
+    async def _confirm(self, message: Message) -> None:
+        """A controller vouches for its own Lighthouse only, not for a quorum that a deposed head has formed."""
+        granted = await self._forwarder.is_current(message["received"])
+        self._socket.broadcast({"type": "confirmed", "id": message["id"], "granted": granted})
 
     def _start(self, message: Message) -> None:
         attempt = int(message["attempt"])
@@ -392,7 +403,8 @@ class Agent:
         self._writes = HostWrites(attempt, ranks, self._saves.able, send)
         self._begun.clear()
         self._meet = str(message["first_host"]), int(message["port"])
-        self._do(self._begin(attempt, self._planner.plans(attempt, *self._meet, bool(message.get("kept", True)))))
+        kept, fencing = bool(message.get("kept", True)), bool(message.get("fencing"))
+        self._do(self._begin(attempt, self._planner.plans(attempt, *self._meet, kept, fencing)))
 
     async def _begin(self, attempt: int, plans: list[RankPlan]) -> None:
         """Start the ranks once their logs can be opened, however long that takes: who waits for the file system

@@ -7,7 +7,8 @@ import contextlib
 import ipaddress
 import os
 import socket
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -66,6 +67,8 @@ LOOK = 0.05
 """Seconds between two looks at the address of a Lighthouse that is being started again."""
 REACH = 5.0
 """Seconds within which a Lighthouse that is there answers a connection."""
+DELIVERY = 0.25
+"""Seconds that a rank may take to read a reply that was forwarded to it."""
 
 
 class Forwarder:
@@ -86,6 +89,7 @@ class Forwarder:
         self._last = ""
         self._tasks: dict[asyncio.Task[None], str] = {}
         """What carries bytes, and the address it leads to, '' as long as there is none."""
+        self._replied: dict[str, float] = {}  # when each Lighthouse last sent data
         self.fenced = False
 
     async def start(self) -> str:
@@ -101,10 +105,15 @@ class Forwarder:
         assert task is not None
         self._tasks[task] = ""
         ends = [writer]
+
+        def replied() -> None:
+            self._replied[address] = time.monotonic()
+
         try:
             far_reader, far_writer = await self._connect()
             ends.append(far_writer)
-            await asyncio.gather(_pump(reader, far_writer), _pump(far_reader, writer))
+            address = self._tasks[task]
+            await asyncio.gather(_pump(reader, far_writer), _pump(far_reader, writer, replied))
         except (OSError, ValueError, asyncio.CancelledError):
             pass  # the rank sees a closed connection and dials again
         finally:
@@ -113,7 +122,7 @@ class Forwarder:
                 end.close()
 
     async def _address(self) -> str:
-        with contextlib.suppress(TimeoutError):
+        with contextlib.suppress(OSError):  # including TimeoutError
             if self._files.busy_for < ADDRESS_WITHIN:
                 self._last = await asyncio.wait_for(self._files.do(self._address_file.read_text), ADDRESS_WITHIN)
         return self._last.strip()
@@ -144,6 +153,11 @@ class Forwarder:
         except (OSError, ValueError):
             return False
 
+    async def is_current(self, received: float) -> bool:
+        """Returns whether a reply that a rank got at `received` can only have come from the current Lighthouse."""
+        address = await self._address()
+        return not address or all(at + DELIVERY < received for other, at in self._replied.items() if other != address)
+
     def fence(self) -> None:
         """Carry nothing any more: what is on its way is dropped, and new connections are closed."""
         self.fenced = True
@@ -166,9 +180,12 @@ class Forwarder:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _pump(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, on_data: Callable[[], None] = lambda: None
+) -> None:
     try:
         while block := await reader.read(65536):
+            on_data()
             writer.write(block)
             await writer.drain()
         with contextlib.suppress(OSError):

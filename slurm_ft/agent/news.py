@@ -12,6 +12,7 @@ Commits that wait for the next sign of life, or the next other news, are told as
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import json
 import os
@@ -109,6 +110,12 @@ class RankSocket:
         except OSError:
             return False
         return True
+
+    def broadcast(self, packet: dict[str, Any]) -> None:
+        """Send a packet to every connected process, including those that a rank has started."""
+        for connection in itertools.chain(*self._connections.values()):
+            with contextlib.suppress(OSError):
+                connection.send(json.dumps(packet).encode())
 
     def close(self) -> None:
         loop = asyncio.get_running_loop()

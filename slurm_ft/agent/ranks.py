@@ -86,7 +86,9 @@ class Planner:
         name = f"slurm-ft-{hashlib.sha256(whose.encode()).hexdigest()[:12]}"
         return container_of(self.spec, self.paths, host, name, self.platform)
 
-    def plans(self, attempt: int, first_host: str, port: int, kept: bool = True) -> list[RankPlan]:
+    def plans(
+        self, attempt: int, first_host: str, port: int, kept: bool = True, fencing: bool = False
+    ) -> list[RankPlan]:
         """One for each rank of this host. The ranks of all hosts meet at `port` of `first_host`. Without `kept` they do
         not go on from what the keeper holds."""
         replica = self.spec.replica
@@ -103,6 +105,9 @@ class Planner:
             environment = self._environment(attempt, local, first_host, port)
             if not kept:
                 environment |= {env.KEEPER: "", env.KEEPER_MODE: "off"}
+            # The user's own Lighthouse may also serve replicas that are not ours.
+            if fencing and self.lighthouse and environment.get(env.LIGHTHOUSE) == self.lighthouse:
+                environment[env.MAJORITY] = str(self.spec.replicas // 2 + 1)
             plans.append(RankPlan(rank, local, argv, environment, log, cpus[local]))
         return plans
 

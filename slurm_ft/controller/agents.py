@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, KeysView, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any
@@ -81,6 +81,10 @@ class Peers:
             quiet_until = now - max(0.0, silent_since) if host == doubtful else now + self._slack
             self.add(name, Peer(replica.id, replica.step, index, host, quiet_until))
             self._expected.add(name)
+
+    @property
+    def names(self) -> KeysView[bytes]:
+        return self._peers.keys()
 
     @property
     def called(self) -> int:

@@ -34,6 +34,7 @@ from slurm_ft.controller.agents import (
     gone,
 )
 from slurm_ft.controller.checkpoints import Collector, Schedule
+from slurm_ft.controller.confirmations import Confirmations
 from slurm_ft.controller.event_writer import NO_ANSWER, SETTLE_WITHIN, EventWriter, Trouble
 from slurm_ft.controller.loop import OF_ONE_ALONE, History, Supervisor
 from slurm_ft.controller.notify import JobComment, StillWatch, Teller, summary
@@ -136,6 +137,9 @@ class Controller:
         self._peers = Peers(server, self._every)
         self._hosts = HostWatch(lambda work: self._do(work))
         self._save_requests = SaveRequests(self._peers)
+        # One machine cannot be partitioned.
+        majority = 0 if spec.cluster == "local" else spec.replicas * spec.replica.hosts // 2 + 1
+        self._confirmations = Confirmations(self._peers, self._lease, majority)
         self._work: set[asyncio.Task[None]] = set()
         self._standbys = Standbys(paths, spec, launcher, self._peers.send, self._do)
         self._steps = Steps(paths, launcher, self._peers, self._standbys, self._do, self._step_exited)
@@ -313,6 +317,7 @@ class Controller:
             # Replicas that the last session did not have keep their counters too, so that no log is overwritten.
             attempts=self._started_before.get("attempts", {}) | {str(r.id): r.attempt for r in before},
             steps=self._started_before.get("steps", {}) | {str(r.id): r.step for r in before},
+            fencing=True,
         )
         if words := lighthouse.lack(spec.replica.command, spec.replicas, {**os.environ, **spec.replica.environment}):
             self._note(words)
@@ -434,6 +439,10 @@ class Controller:
                 self._steps.left(peer.replica, peer.step)
         elif kind == "progress":
             self._progress(peer, message)
+        elif kind == "confirm":
+            self._confirmations.request(name, message, now)
+        elif kind == "pong":
+            self._confirmations.pong(name, message, now)
         elif kind in NEWS:
             verdict = self._deliveries.take(peer.who, message["n"])
             if verdict is Verdict.NEXT:
@@ -634,6 +643,7 @@ class Controller:
             self._note_adoption()
             self._miss_silent_agents(now)
             self._save_requests.remind(self.supervisor.state, now)
+            self._confirmations.advance(now)
             self._record_commits()
             if now - looked >= self._every / 2:
                 self._look_around(looked := now)
@@ -768,6 +778,7 @@ class Controller:
         self._hangs.started(replica.id)
         self._slow.started(replica)
         order = {"type": "start", "attempt": replica.attempt, "every": self._every, "checkpoints": True}
+        order["fencing"] = self._facts.get("fencing", False)  # not in a job begun by an older release
         meet = {"first_host": replica.addresses[0], "port": replica.agents[0]}
         kept = replica.failure is None or not replica.failure.parted
         self._peers.tell(replica, {**order, **meet, "kept": kept})

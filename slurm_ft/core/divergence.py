@@ -21,10 +21,9 @@ from slurm_ft.core.state import FINAL, RANKS_RUN, Divergence, Place, Replica, Ru
 from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.paths import RunPaths
 
-TOLERANCE = 1e-3
-"""Of the weights' norm. Two trainings of one model on different data are further apart after a few steps."""
-ROUNDINGS = 4.0
-"""Times the relative rounding error of the coarsest type among the weights, which is allowed on top."""
+TOLERANCE = 1e-6
+"""Relative to the weights' norm. Replicas apply identical updates whatever their dtype, so this only has to cover the
+rounding of our own float32 sums. One update is larger: 5e-5 for Adam at a learning rate of 1e-6 and weights of 0.02."""
 WAIT = 10.0
 """Seconds after the first rank's numbers for which those of the others are waited for, beyond those between two signs
 of life."""
@@ -36,14 +35,13 @@ class Look:
 
     size: int
     whole: bool
-    eps: float
     norm: float
     sums: tuple[float, ...]
 
     @staticmethod
     def of(told: Mapping[str, Any]) -> Look:
         sums = tuple(map(float, told["sums"]))
-        return Look(int(told["size"]), bool(told["whole"]), float(told["eps"]), float(told["norm"]), sums)
+        return Look(int(told["size"]), bool(told["whole"]), float(told["norm"]), sums)
 
 
 def same(a: Look, b: Look) -> bool:
@@ -54,7 +52,7 @@ def same(a: Look, b: Look) -> bool:
     if a.sums == b.sums:  # as nearly always, and of thousands of ranks
         return True
     apart = math.sqrt(sum((x - y) ** 2 for x, y in zip(a.sums, b.sums, strict=True)) / max(1, len(a.sums)))
-    return apart <= (TOLERANCE + ROUNDINGS * max(a.eps, b.eps)) * max(a.norm, b.norm)
+    return apart <= TOLERANCE * max(a.norm, b.norm)
 
 
 def compare(step: int, looks: Mapping[Place, Look]) -> Divergence | None:

@@ -30,7 +30,7 @@ from torch.distributed.tensor import DTensor
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.train import pace, survivors
+from slurm_ft.train import fencing, pace, survivors
 from slurm_ft.train.progress import report_phase
 from slurm_ft.train.reductions import Reductions
 from slurm_ft.train.transport import PeerTransport as PeerTransport
@@ -146,6 +146,7 @@ class Manager(torchft.Manager):  # type: ignore[misc]
 
     _logger: Any
     _client: Any
+    _fence: fencing.FencedClient | None = None
     not_without: frozenset[str] = frozenset()
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -163,11 +164,25 @@ class Manager(torchft.Manager):  # type: ignore[misc]
             super().__init__(*args, **kwargs)
         self._borrowed_failures = 1 if name_is_kept else 0
         self._commit_failures = self._borrowed_failures
+        if majority := os.environ.get(env.MAJORITY):
+            self._client = self._fence = fencing.FencedClient(self._client, int(majority))
         self._client = _Client(self._client)
         if (watched := survivors.watched(self)) is not None and survivors.is_gloo(self._pg):
             watched.reductions = Reductions(self._pg)
         name = self._logger._replica_id
         self._logger = _FirstErrorLogger(manager=self, replica_id=name, group_rank=self._group_rank)
+
+    @property
+    def lineage(self) -> int:
+        """The quorum that committed this state (see fencing.py). It is not in `state_dict()`, because quorum IDs mean
+        nothing in another job."""
+        return self._fence.lineage if self._fence else 0
+
+    def load_state_dict(self, state_dict: dict[str, int]) -> None:
+        super().load_state_dict(state_dict)
+        if self._fence:
+            from_peer = self._pending_state_dict is not None
+            self._fence.lineage = self._fence.quorum.lineage if from_peer else state_dict.get("lineage", 0)
 
     def receive_in_place(self) -> None:
         """Have our PeerTransport write a peer's state over this rank's own, where it fits. Call it once, before
@@ -260,6 +275,8 @@ class Manager(torchft.Manager):  # type: ignore[misc]
         if self.current_step() != quorum.max_step:
             here, there = self.current_step(), quorum.max_step
             raise RuntimeError(f"this rank is at step {here}, its replica was healed to {there}")
+        if self._fence and quorum.max_step and self.lineage != quorum.lineage:
+            raise RuntimeError(f"this rank missed the healing of its replica at step {quorum.max_step}")
         if not quorum.max_step and int(os.environ.get(env.ATTEMPT) or 1) > 1 and (others := self._others()):
             why = f"{', '.join(others)} may have what was trained, and is not in this quorum"
             self._logger.warn(why)
@@ -346,7 +363,8 @@ def read_status(page: str) -> LighthouseView:
     """Read the HTML of `GET /status` (torchft 0.2.0). What is not understood is left out."""
     members = re.findall(r"<b>\s*(\S+?)\s*</b>.*?Step:\s*(\d+)", page, re.DOTALL)
     heartbeats = re.findall(r"([^\s>]+): seen ([\d.]+(?:e-?\d+)?)s ago", page)
-    return LighthouseView({name: int(step) for name, step in members}, {name: float(age) for name, age in heartbeats})
+    steps = {name: fencing.step_of(int(value)) for name, value in members}
+    return LighthouseView(steps, {name: float(age) for name, age in heartbeats})
 
 
 def view_lighthouse(url: str, timeout: float = 2.0) -> LighthouseView | None:

@@ -201,7 +201,7 @@ class Watch(logging.Handler):
             "quorum_id": vote.quorum_id,
             "step": vote.step,
             "size": sum(tensor.numel() for tensor in tensors),
-            "eps": max(self._torch.finfo(tensor.dtype).eps for tensor in tensors),
+            "eps": max(self._torch.finfo(tensor.dtype).eps for tensor in tensors),  # older controllers need it
             "whole": self._is_whole(parameters),
         }
         take = functools.partial(numbers, self._torch, tensors, self._signs)

@@ -208,16 +208,19 @@ def test_a_host_that_is_cut_off_is_replaced_and_does_not_disturb_the_run_when_it
 
 
 # After a take-over a replica may be in a quorum of which it has not heard. Its peers wait for it until the time-out of
-# their group.
-@pytest.mark.parametrize("job", [("20,20,20", "0")], indirect=True)
+# their group. Replica 0, on the head host, soon asks its own Lighthouse for a quorum.
+@pytest.mark.parametrize("job", [("5,20,20", "0")], indirect=True)
 def test_a_head_that_was_cut_off_is_followed_by_another_and_harms_nothing_when_it_is_back(
-    cluster: DevCluster, job: Job
+    cluster: DevCluster, job: Job, tmp_path: Path
 ) -> None:
     for replica in range(3):
         job.until(Kind.COMMIT, replica, lambda e: e.data["committed"])
     victim = job.events(Kind.RUN_STARTED)[0].data["head_host"]
     joined = {r: job.events(Kind.AGENT_JOINED, r)[-1].data["host"] for r in range(3)}
     others = [replica for replica, host in joined.items() if host != victim]
+    assert others == [1, 2]
+    participants = tmp_path / "participants-0"
+    job.wait_until(lambda: participants.exists() and participants.read_text() == "3", 30, "all train together")
     cluster.cut(victim)
     job.until(Kind.HEAD_STARTED, None, lambda e: e.epoch == 2, 60)
     new = job.until(Kind.CONTROLLER_STARTED, None, lambda e: e.epoch == 2, 60)
@@ -230,6 +233,7 @@ def test_a_head_that_was_cut_off_is_followed_by_another_and_harms_nothing_when_i
 
     # The run folder it still reaches, and finds there that it has been followed.
     wait_until(lambda: not controllers(), 30, "the old controller leaves")
+    assert participants.read_text() == "3", "the isolated replica committed nothing alone"
     cluster.heal(victim)
     for replica in others:
         last = commits(job, replica)[-1]

@@ -83,6 +83,19 @@ def test_equal_weights_give_equal_numbers_and_others_do_not(each_step: None) -> 
     assert [same(a, b) for a, b in zip(one.looks, other.looks, strict=True)] == [True, True, True, False]
 
 
+@pytest.mark.parametrize(("dtype", "rate"), [(torch.float32, 1e-6), (torch.bfloat16, 1e-5)])
+def test_one_small_update_differs_but_summation_order_does_not(dtype, rate):
+    torch.manual_seed(0)
+    tensors = [(0.02 * torch.randn(100, 100)).to(dtype) for _ in range(300)]
+
+    def look(tensors):
+        norm, *sums = weights.numbers(torch, tensors, weights.signs(torch, "cpu")).tolist()
+        return Look(1, True, norm, tuple(sums))
+
+    assert same(look(tensors), look(reversed(tensors)))
+    assert not same(look(tensors), look([tensor + rate * torch.randn_like(tensor).sign() for tensor in tensors]))
+
+
 def test_buffers_and_the_programs_random_numbers_are_left_alone(each_step: None) -> None:
     one, other = Rank(), Rank()
     other.model[1].running_mean.fill_(3.0)

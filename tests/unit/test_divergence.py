@@ -26,7 +26,7 @@ from slurm_ft.observe.text import Narrator
 from slurm_ft.paths import RunPaths
 from slurm_ft.train.weights import SHARE, Rhythm, every
 
-A, B, C = (Look(100, True, 1e-7, 10.0, (x, -x)) for x in (1.0, 1.5, -4.0))
+A, B, C = (Look(100, True, 10.0, (x, -x)) for x in (1.0, 1.5, -4.0))
 NAN = replace(A, norm=math.nan, sums=(math.nan, math.nan))
 
 
@@ -63,15 +63,14 @@ def test_who_differs_is_named(looks: Mapping[Place, Look], odd: list[Place], cle
         among(A, A, A),
         among(A),
         {},
-        among(A, replace(A, sums=(1.0 + 1e-3, -1.0)), A),
-        among(replace(A, eps=2**-8), replace(B, sums=(1.1, -1.1), eps=2**-8)),
+        among(A, replace(A, sums=(1.0 + 1e-6, -1.0)), A),
         among(NAN, NAN),
         among(A, B, A, B, ranks=2, whole=False),
         among(A, replace(B, size=99)),
         among(*[replace(A, norm=0.0, sums=(0.0, 0.0))] * 2),
     ],
     ids=[
-        "equal", "alone", "nobody", "rounding", "the rounding of a coarse type", "lost in all", "shards of one replica",
+        "equal", "alone", "nobody", "rounding", "lost in all", "shards of one replica",
         "another part of the model", "nothing but zeros",
     ],
 )  # fmt: skip

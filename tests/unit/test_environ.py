@@ -59,6 +59,7 @@ def test_a_rank_sees_the_whole_contract() -> None:
 
 def test_what_the_agent_sets_is_what_the_contract_names() -> None:
     named = {variable.name for variable in env.VARIABLES if variable.set_by in ("agent", "srun")}
+    named.remove(env.MAJORITY)  # Planner.plans adds it on the controller's order
     extra = {"OMP_NUM_THREADS", "PYTHONUNBUFFERED", "RES_OPTIONS", "RUST_LOG", "THP_MEM_ALLOC_ENABLE", "no_proxy",
              "NO_PROXY", "PATH"}  # fmt: skip
     assert set(rank_environment({}, IN_SLURM, {})) == named | extra

@@ -81,7 +81,7 @@ def keep(
     optimizers = [optimizer] if isinstance(optimizer, torch.optim.Optimizer) else list(optimizer)
     parts = dict(extra or {})
     if manager is not None:
-        parts["torchft"] = manager
+        parts["torchft"] = state.ManagerPart(manager)
     if sync is not None:
         parts["sync"] = state.SyncPart(sync)
         optimizers += [fragment._outer_optimizer for fragment in state.fragments(sync)]

@@ -234,6 +234,19 @@ def in_flight(sync: Any) -> bool:
     return any(fragment._allreduce_work for fragment in fragments(sync))
 
 
+class ManagerPart:
+    """A Manager's counters and lineage. Without the lineage, a restored replica would heal from a peer needlessly."""
+
+    def __init__(self, manager: Any) -> None:
+        self._manager = manager
+
+    def state_dict(self) -> dict[str, int]:
+        return {**self._manager.state_dict(), "lineage": getattr(self._manager, "lineage", 0)}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self._manager.load_state_dict(state)
+
+
 class SyncPart:
     """How far a DiLoCo or LocalSGD is within its interval."""
 

@@ -57,6 +57,9 @@ while manager.current_step() < STEPS:
             time.sleep(0.1)
     for parameter in model.parameters():
         manager.allreduce(parameter.grad).wait()
+    before = manager.current_step()
     optimizer.step()
+    if manager.current_step() > before:
+        (FOLDER / f"participants-{replica}").write_text(str(manager.num_participants()))
     time.sleep(0.1)  # a step of a larger model takes this long
 manager.shutdown(wait=False)

@@ -1,0 +1,61 @@
+"""Confirms minority quorums (train/fencing.py), once this controller has shown that it is not isolated.
+
+Only evidence from after the request counts, so no timeout races with the Lighthouse's. It is either a reply to a ping
+from a majority of the run's nodes, or from half of the remaining agents together with a renewal of the lease.
+"""
+
+from __future__ import annotations
+
+import math
+
+from slurm_ft.channel import Message
+from slurm_ft.controller.agents import Peers
+from slurm_ft.lease import LeaseHolder
+
+PING_INTERVAL = 1.0
+
+
+class Confirmations:
+    """Answers requests in rounds; one that arrives during a round waits for the next. `majority` is the number of
+    agents that suffices without the lease. Times are from time.monotonic()."""
+
+    def __init__(self, peers: Peers, lease: LeaseHolder, majority: int) -> None:
+        self._peers, self._lease, self._majority = peers, lease, majority
+        self._current: dict[tuple[bytes, str], Message] = {}
+        self._queued: dict[tuple[bytes, str], Message] = {}
+        self._replied: set[bytes] = set()
+        self._began = self._pinged = -math.inf
+
+    def request(self, name: bytes, message: Message, now: float) -> None:
+        if (key := (name, message["id"])) not in self._current:
+            self._queued[key] = {"type": "confirmed", "id": message["id"], "received": message["received"]}
+        self.advance(now)
+
+    def pong(self, name: bytes, message: Message, now: float) -> None:
+        if message["round"] == self._began:
+            self._replied.add(name)
+            self.advance(now)
+
+    def advance(self, now: float) -> None:
+        """Finish the current round if possible, and start the next."""
+        while self._current or self._queued:
+            if not self._current:
+                self._current, self._queued, self._replied = self._queued, {}, set()
+                self._began, self._pinged = now, -math.inf
+            if not self._proven():
+                self._ping(now)
+                return
+            for (name, _), reply in self._current.items():
+                self._peers.send(name, reply)
+            self._current = {}
+
+    def _proven(self) -> bool:
+        replies = len(self._replied)
+        renewed = self._lease.renewed_at > self._began
+        return replies >= self._majority or (renewed and 2 * replies >= len(self._peers.names))
+
+    def _ping(self, now: float) -> None:
+        if now - self._pinged >= PING_INTERVAL:
+            self._pinged = now
+            for name in self._peers.names - self._replied:
+                self._peers.send(name, {"type": "ping", "round": self._began})

@@ -1,0 +1,107 @@
+"""Gives each step one result across network partitions, from inside a rank.
+
+Lineage. torchft heals a replica only if its step is behind, so two different results of one step would both survive.
+Ranks therefore send the Lighthouse a version instead of the step: the step, then the ID of the quorum that committed
+it. torchft's own comparison now heals every replica whose state differs from the newest, without extra messages.
+
+Confirmation. A Lighthouse on an isolated head node still forms quorums from the replicas it can reach. A quorum without
+a majority of the run's replicas commits only after the controller has confirmed it (controller/confirmations.py).
+"""
+
+from __future__ import annotations
+
+import queue
+import time
+import uuid
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any
+
+from slurm_ft.train import progress
+
+BASE = 10**9
+"""Decimal, so that the step stays readable on the Lighthouse's status page."""
+RESEND_INTERVAL = 0.5
+
+_replies: dict[str, queue.SimpleQueue[bool]] = {}
+
+
+def version(step: int, lineage: int) -> int:
+    """Step 0 stays 0, by which torchft recognizes the start of training."""
+    return step * BASE + lineage % BASE if step else 0
+
+
+def step_of(value: int) -> int:
+    """Returns the step of a version. A plain step is returned unchanged."""
+    return value // BASE or value
+
+
+class Quorum:
+    """torchft's QuorumResult, with the newest version split into `max_step` and `lineage`."""
+
+    def __init__(self, result: Any) -> None:
+        self._result = result
+        self.max_step, self.lineage = divmod(result.max_step, BASE)
+        self.received = time.monotonic()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._result, name)
+
+
+class FencedClient:
+    """Wraps torchft's ManagerClient. Quorums of fewer than `majority` replicas need confirmation."""
+
+    def __init__(self, client: Any, majority: int) -> None:
+        self._client, self._majority = client, majority
+        self._confirmed: int | None = None
+        self.lineage = 0
+        """The quorum that committed this rank's state; 0 if unknown, as for a checkpoint."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+    def _quorum(self, *, step: int, **options: Any) -> Quorum:
+        self.quorum = Quorum(self._client._quorum(step=version(step, self.lineage), **options))
+        return self.quorum
+
+    @property
+    def _needs_confirmation(self) -> bool:
+        return bool(self.quorum.replica_world_size < self._majority and self._confirmed != self.quorum.quorum_id)
+
+    def should_commit(self, rank: int, step: int, vote: bool, timeout: timedelta) -> bool:
+        # Any rank can veto, so one asks for the whole replica. It must vote before the others time out.
+        if vote and rank == 0 and self._needs_confirmation:
+            vote = confirm(self.quorum.received, timeout.total_seconds() / 2)
+            if vote:
+                self._confirmed = self.quorum.quorum_id
+            else:
+                print(f"slurm-ft: step {step} is not committed: the controller did not confirm its quorum", flush=True)
+        committed = bool(self._client.should_commit(rank, step, vote, timeout=timeout))
+        if committed:
+            self.lineage = self.quorum.quorum_id % BASE
+        return committed
+
+
+def confirm(received: float, timeout: float) -> bool:
+    """Returns whether the quorum that arrived at `received` (time.monotonic()) is confirmed in time."""
+    channel = progress.channel()
+    if channel is None:  # a process forked from the rank has no agent to ask
+        return True
+    progress.COMMANDS["confirmed"] = _on_reply
+    request, deadline = uuid.uuid4().hex, time.monotonic() + timeout
+    replies = _replies[request] = queue.SimpleQueue()
+    try:
+        while time.monotonic() < deadline:
+            channel.send("confirm", id=request, received=received)
+            try:
+                return replies.get(timeout=RESEND_INTERVAL)
+            except queue.Empty:
+                continue
+        return False
+    finally:
+        del _replies[request]
+
+
+def _on_reply(packet: Mapping[str, Any]) -> None:
+    if replies := _replies.get(packet["id"]):
+        replies.put(packet["granted"])

@@ -1,0 +1,36 @@
+"""When a controller confirms a minority quorum."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.confirmations import Confirmations
+
+
+def confirmed(nodes, replies, renewed_at, lost=0, round=10.0):
+    sent = []
+    peers = Peers(SimpleNamespace(send=lambda name, message: sent.append(message)))
+    for number in range(nodes - lost):
+        peers.add(b"%d" % number, Peer(number, 1, 0, f"node{number}", 0.0))
+    confirmations = Confirmations(peers, SimpleNamespace(renewed_at=renewed_at), nodes // 2 + 1)
+    confirmations.request(b"0", {"id": "first", "received": 0.0}, 10.0)
+    confirmations.request(b"0", {"id": "later", "received": 0.0}, 10.1)
+    for number in range(replies):
+        confirmations.pong(b"%d" % number, {"round": round}, 10.2)
+    confirmations.advance(1000.0)
+    return [message["id"] for message in sent if message["type"] == "confirmed"]
+
+
+@pytest.mark.parametrize(("nodes", "replies", "renewed_at", "lost"), [(3, 2, 0, 0), (2, 1, 11, 0), (5, 1, 11, 4)])
+def test_a_majority_or_half_with_the_lease_confirms(nodes, replies, renewed_at, lost):
+    assert confirmed(nodes, replies, renewed_at, lost) == ["first"]
+
+
+@pytest.mark.parametrize(("nodes", "replies", "renewed_at", "lost"), [(3, 1, 11, 0), (2, 1, 9, 0), (5, 1, 9, 4)])
+def test_an_isolated_controller_never_confirms(nodes, replies, renewed_at, lost):
+    assert confirmed(nodes, replies, renewed_at, lost) == []
+
+
+def test_replies_from_before_the_request_do_not_count():
+    assert confirmed(3, 3, 11, round=9.0) == []

@@ -257,6 +257,8 @@ class Agent:
     def _packet(self, rank: int, packet: dict[str, Any]) -> None:
         if packet.get("type") == "checkpoint":
             self._writes.packet(rank, packet)
+        elif packet.get("type") == "crashed":
+            self._ranks.crashed(rank, packet["code"], packet["m"])
         elif packet.get("type") == "confirm":
             self._client.send({"type": "confirm", "id": packet["id"], "received": packet["received"]})
         elif not self._saves.packet(rank, packet, self._attempt):

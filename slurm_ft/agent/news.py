@@ -78,8 +78,15 @@ class RankSocket:
         elif hello:
             who["rank"] = packet["rank"]
             self._connections.setdefault(who["rank"], []).append(connection)
+        elif packet.get("type") == "crashed":
+            asyncio.get_running_loop().call_later(packet["grace"], self._if_connected, connection, who["rank"], packet)
         else:
             self._on_packet(who["rank"], packet)
+
+    def _if_connected(self, connection: socket.socket, rank: int, packet: dict[str, Any]) -> None:
+        """Once the process has exited, its exit code counts, or that of the script which started it."""
+        if connection.fileno() >= 0:
+            self._on_packet(rank, packet)
 
     def drain(self, rank: int) -> None:
         """Reads the last packets of a rank that has exited, so that they are reported before its exit."""

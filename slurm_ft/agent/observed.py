@@ -9,11 +9,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from statistics import median
 from typing import Any
 
 from slurm_ft.channel import Message
 from slurm_ft.core.commits import TOLD_ONE_BY_ONE, Commits
-from slurm_ft.core.hangs import STANDING_PHASES
+from slurm_ft.core.hangs import STANDING_PHASES, Pace
 from slurm_ft.core.state import CHECKPOINT, TRAIN
 
 Send = Callable[[dict[str, Any]], None]
@@ -33,6 +34,14 @@ class _RankNews:
     steps_voted_on: int = 0
     votes: int = 0
     again: bool = False
+    optimizer_steps: int = 0
+    pace: Pace | None = None
+
+    def moved(self, now: float) -> None:
+        if self.pace is None:
+            self.pace = Pace(now)
+        else:
+            self.pace.moved(now)
 
 
 HANDED_ON = {
@@ -99,6 +108,8 @@ class Observed:
             self.send({"type": kind, **common, **_only(packet, *HANDED_ON[kind])})
         elif kind == "weights":
             self._weights(packet, common)
+        elif kind == "optimizer_steps":
+            news.optimizer_steps += int(packet["count"])
         elif kind == "again":
             news.again = True
         elif kind == "pace":
@@ -106,7 +117,14 @@ class Observed:
 
     def sign(self) -> Message:
         """What a sign of life says of the ranks."""
-        return {"waits": len(self.waiting), "pace": self._pace()}
+        ranks = self._ranks.values()
+        usual = next((news.pace.usual for news in ranks if news.pace), None)
+        return {
+            "waits": len(self.waiting),
+            "pace": self._pace(),
+            "optimizer_steps": max((news.optimizer_steps for news in ranks), default=0),
+            "report_seconds": round(median(usual), 3) if usual else 0.0,
+        }
 
     def _pace(self) -> Message:
         """The newest words of all ranks here as one: of the host's slowest, and of each of its links."""
@@ -148,7 +166,9 @@ class Observed:
                 self.send({"type": "phase", "phase": self._phase, **common, "rank": self.first})
         step = packet.get("step")
         if isinstance(step, int):
-            news.steps_since_commit += step != news.step
+            if step != news.step:
+                news.steps_since_commit += 1
+                news.moved(time.monotonic() - common["age"])
             news.step, news.at = step, time.monotonic() - common["age"]
             news.reported = False
         for name in ("loss", "tokens"):
@@ -169,6 +189,8 @@ class Observed:
         again, lost = news.again, news.steps_voted_on
         news.steps_since_commit, news.again = 0, False
         news.votes += 1
+        if news.step is None:
+            news.moved(time.monotonic() - common["age"])
         self._votes = max(self._votes, news.votes)
         self._first_vote = self._first_vote or time.monotonic()
         if news.phase == CHECKPOINT and packet.get("committed") is True:

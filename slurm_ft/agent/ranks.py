@@ -188,6 +188,8 @@ class _Rank:
         self.plan = plan
         self.process = process
         self.pid = 0
+        self.started = time.monotonic()
+        self.reported = False
         self.handle: ProcessHandle | None = None
         if process is not None:
             self.born(process.pid)
@@ -305,7 +307,16 @@ class Ranks:
         del self._ranks[rank.plan.rank]
         if not self._ranks:
             self._empty.set()
-        if not self._clearing:
+        self._report(rank, code, at)
+
+    def crashed(self, number: int, code: int, at: float) -> None:
+        """Report a rank whose main thread failed at time `at` as ended. Its process is cleared with the others."""
+        if (rank := self._ranks.get(number)) and rank.started < at:
+            self._report(rank, code, at)
+
+    def _report(self, rank: _Rank, code: int, at: float) -> None:
+        if not self._clearing and not rank.reported:
+            rank.reported = True
             self.on_exit(Exit(rank.plan.rank, code, at))
 
     def _forked(self, number: int, pid: int) -> None:

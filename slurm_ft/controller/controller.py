@@ -33,11 +33,12 @@ from slurm_ft.controller.agents import (
     Verdict,
     gone,
 )
+from slurm_ft.controller.alerts import Alerts
 from slurm_ft.controller.checkpoints import Collector, Schedule
 from slurm_ft.controller.confirmations import Confirmations
 from slurm_ft.controller.event_writer import NO_ANSWER, SETTLE_WITHIN, EventWriter, Trouble
 from slurm_ft.controller.loop import OF_ONE_ALONE, History, Supervisor
-from slurm_ft.controller.notify import JobComment, StillWatch, Teller, summary
+from slurm_ft.controller.notify import JobComment, Teller, summary
 from slurm_ft.controller.requests import Injector
 from slurm_ft.controller.resume import Resume
 from slurm_ft.controller.retention import Catalog
@@ -143,8 +144,10 @@ class Controller:
         self._work: set[asyncio.Task[None]] = set()
         self._standbys = Standbys(paths, spec, launcher, self._peers.send, self._do)
         self._steps = Steps(paths, launcher, self._peers, self._standbys, self._do, self._step_exited)
-        self._hangs = HangWatch(spec.policy.hang_after, spec.policy.min_replicas)
-        self._still = StillWatch(spec.policy.hang_after)
+        self._hangs = HangWatch(spec.policy.hang_after, spec.policy.min_replicas, spec.policy.restarts_unreported)
+        self._alerts = Alerts(
+            spec.policy.hang_after, lambda *who, **data: self.supervisor.take(Kind.NOTE, *who, **data)
+        )
         self._teller = Teller(spec.on_event, paths, spec.name)
         self._comment = JobComment(launcher.allocation)
         self._asks_hosts, launcher.note = launcher.asks_hosts, self._note
@@ -189,6 +192,8 @@ class Controller:
             self._observe_checkpoint(event)
         if event.kind is Kind.RUN_STARTED:
             self._facts = {**event.data, "started": event.t}
+        if event.kind is Kind.NOTE:
+            self._training.replay(event)
         self._teller.hear(event, self.supervisor.state, str(self._facts.get("job_id", "")))
         if event.kind not in NOTHING_TO_DO:
             self._changed.set()
@@ -290,7 +295,6 @@ class Controller:
         self.supervisor.state = history.state
         self._facts = {**history.started.data, "started": history.started.t, "head_host": self._host}
         self._training, self._deliveries = history.training, history.deliveries
-        self._still.told = history.still
         self._keepers.replay(history.keepers)
         self.supervisor.unsure = {r.id for r in history.state.replicas if r.state is State.PENDING}
         if (begun_with := self._facts.get("version", __version__)) != __version__:
@@ -341,7 +345,7 @@ class Controller:
             if replica.state not in STEP_EXISTS or replica.pid is None:
                 continue
             self._steps.adopt(replica, replica.pid)
-            if replica.state is State.TRAINING:
+            if replica.state is State.TRAINING and self._training.of(replica.id).reports:
                 self._hangs.adopted(replica.id)
             self._peers.expect(replica, self._lost_host(), self._spec.policy.agent_timeout - CALLS_WITHIN)
             if replica.state is State.ENDING:
@@ -463,6 +467,10 @@ class Controller:
             first = self.supervisor.commits.first_news(peer.replica) if peer.index == 0 else None
             self._on_disk[peer.who] = got if first is None else first - 1
         replica = self.supervisor.state.replicas[peer.replica]
+        if message.get("attempt") == replica.attempt and replica.state is State.TRAINING:
+            self._hangs.restore_pace(replica.id, message.get("report_seconds", 0.0))
+            if self._training.optimizer_stepped(replica.id, peer.index, message.get("optimizer_steps", 0)):
+                self._hangs.optimizer_stepped(replica.id)
         if _missed(replica, message, got):
             self._peers.ask_who(name)
         else:
@@ -637,7 +645,7 @@ class Controller:
                 # We were stopped, or a write of ours hung: that agents were not heard is our own doing.
                 self._peers.hear_all(now)
                 self._hangs.excuse_all(now)
-                self._still.excuse(now)
+                self._alerts.excuse(now)
                 self._missing.excuse_all()
             last = now
             self._note_adoption()
@@ -658,8 +666,7 @@ class Controller:
         self._divergence.look()
         self._slow.look()
         self._schedule.tick(self.supervisor.state, self._checkpoints.defaults, self._clock())
-        if words := self._still.look(self.supervisor.state, self._training, now):
-            self._note(words, still=True)
+        self._alerts.check(self.supervisor.state, self._training, now)
 
     def _tell_trouble(self) -> None:
         """Say that events wait, and note it among them when they wait no longer."""

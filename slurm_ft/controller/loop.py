@@ -185,7 +185,6 @@ class History:
     state: RunState = field(default_factory=RunState)
     training: RunProgress = field(default_factory=RunProgress)
     keepers: list[Event] = field(default_factory=list)
-    still: bool = False
     deliveries: Deliveries = field(default_factory=lambda: Deliveries(1))
     trained: bool = False
     """Whether any session has made progress."""
@@ -209,7 +208,6 @@ class History:
         if event.kind is Kind.RUN_STARTED:
             self.earlier_step = self.step_reached
             self.started, self.state, self.training, self.keepers = event, RunState(), RunProgress(), []
-            self.still = False
             self.deliveries = Deliveries(int(event.data["ranks_per_host"]))
         if self.started is None:
             return
@@ -218,7 +216,3 @@ class History:
         self.deliveries.replay(event)
         if event.kind is Kind.KEEPER:
             self.keepers.append(event)
-        elif event.kind is Kind.NOTE:
-            self.still = self.still or bool(event.data.get("still"))
-        elif event.kind in (Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS):
-            self.still = False

@@ -20,7 +20,6 @@ from datetime import UTC, datetime
 
 from slurm_ft import env
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.hangs import ALONE, STANDING_PHASES, Pace, patience
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RunState, State
 from slurm_ft.errors import UsageError
@@ -56,6 +55,8 @@ def notice(event: Event, before: RunState) -> tuple[str, str] | None:
             return "weights_part", str(data["what"])
         case Kind.NOTE if data.get("still"):
             return "stands_still", str(data["text"])
+        case Kind.NOTE if data.get("bad_loss"):
+            return "loss_not_finite", str(data["text"])
         case Kind.RUN_ENDED:
             return "ended", f"the run has ended with exit code {data['code']}: {data['why']}"
     return None
@@ -156,43 +157,6 @@ async def _last_line(stream: asyncio.StreamReader) -> str:
         await asyncio.sleep(PAUSE)
     words = said.decode(errors="replace").strip().splitlines()
     return "".join(letter if letter.isprintable() else "?" for letter in words[-1]) if words else ""
-
-
-class StillWatch:
-    """Notices that a run stands still as a whole, whatever the reason: no replica that has trained gets on any more,
-    for much longer than a step takes, or than the pauses before it: those of a program that writes checkpoints, say.
-    `told`: that was said, and nothing has moved since."""
-
-    def __init__(self, hang_after: float, told: bool = False) -> None:
-        self._hang_after, self.told = hang_after, told
-        self._reached, self._longest = 0, 0.0
-        self._pace: Pace | None = None
-
-    def excuse(self, now: float) -> None:
-        """That nobody was seen to move was our own doing."""
-        if self._pace is not None:
-            self._pace.moved_at = now
-
-    def look(self, state: RunState, training: RunProgress, now: float) -> str:
-        """A sentence when it has just been too long, else ''."""
-        reached = sum((known.step or 0) + len(known.committed) for known in training.replicas.values())
-        if self._pace is None:
-            self._pace = Pace(now) if reached else None
-        elif reached != self._reached:
-            self._longest = max(self._longest, now - self._pace.moved_at)
-            self._pace.moved(now)
-            self.told = False
-        self._reached = reached
-        if self._pace is None or self.told or not self._hang_after:
-            return ""
-        if state.stop or state.ended is not None or state.first_done is not None:
-            return ""
-        standing = any(not STANDING_PHASES.isdisjoint(replica.phases.values()) for replica in state.replicas)
-        pause = math.inf if standing else 2 * self._longest
-        limit = max(patience(self._pace, (), self._hang_after), min(pause, ALONE * self._hang_after))
-        seconds = now - self._pace.moved_at
-        self.told = seconds > limit
-        return f"the run stands still: no replica has got on for {seconds:.0f} s" if self.told else ""
 
 
 MARK = "slurm-ft: "

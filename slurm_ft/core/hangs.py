@@ -9,7 +9,10 @@ on when the wait is over, and says nothing of the others until it has moved for 
 that is left alone, or whose peers have finished the training, has only its own pace, and more time. So have all that
 stand still together: after that they can only be waiting for each other, and the first that stopped is restarted.
 
-How a replica has moved is known to this process only: after a restart of the controller each has its time anew.
+A program that neither reports steps nor commits is judged by its optimizer steps. It cannot say that it is evaluating,
+so it is restarted only if the user has set `hang_after`; controller/alerts.py reports its stall in any case.
+
+A new controller restarts each replica's timer, and learns its pace from the agents.
 """
 
 from __future__ import annotations
@@ -130,9 +133,12 @@ STANDING_PHASES = frozenset({CHECKPOINT, "eval"})
 
 
 class HangWatch:
-    """`hang_after` (seconds, 0 turns it off) and `min_replicas` are the policy's."""
+    """`hang_after` (seconds, 0 turns it off), `min_replicas` and `restarts_unreported` are the policy's."""
 
-    def __init__(self, hang_after: float, min_replicas: int) -> None:
+    def __init__(self, hang_after: float, min_replicas: int, restarts_unreported: bool = False) -> None:
+        self._restarts_unreported = restarts_unreported
+        self._reporting: set[int] = set()
+        self._stepped_at: dict[int, float] = {}  # each replica's last optimizer step
         self._hang_after, self._min_replicas = hang_after, min_replicas
         self._paces: dict[int, Pace] = {}
         self._left: dict[int, tuple[int, float]] = {}  # how many ranks have ended well, and when the last did
@@ -142,10 +148,29 @@ class HangWatch:
     def started(self, replica: int) -> None:
         """A new attempt has no pace yet."""
         self._paces.pop(replica, None)
+        self._reporting.discard(replica)
+        self._stepped_at.pop(replica, None)
         self._left.pop(replica, None)
         self._waits.pop(replica, None)
 
     def moved(self, replica: int, steps: int = 1, step_seconds: float = 0.0) -> None:
+        """The replica has reported a step or a commit."""
+        if replica not in self._reporting:
+            self._reporting.add(replica)
+            self._paces.pop(replica, None)  # reports may be much rarer than optimizer steps
+        self._advance(replica, steps, step_seconds)
+
+    def optimizer_stepped(self, replica: int) -> None:
+        self._stepped_at[replica] = time.monotonic()
+        if self._restarts_unreported and replica not in self._reporting:
+            self._advance(replica)
+
+    def restore_pace(self, replica: int, seconds: float) -> None:
+        """Take an agent's median time between two reports, if this controller has measured none."""
+        if seconds and replica in self._reporting and not self._paces[replica].steps:
+            self._paces[replica].steps.extend([seconds] * 3)  # outweighs the first, partial interval
+
+    def _advance(self, replica: int, steps: int = 1, step_seconds: float = 0.0) -> None:
         now = time.monotonic()
         if replica in self._paces:
             self._paces[replica].moved(now, steps, step_seconds)
@@ -158,6 +183,7 @@ class HangWatch:
 
     def adopted(self, replica: int) -> None:
         """It trains already, and counts as one that has moved just now."""
+        self._reporting.add(replica)
         self._paces[replica] = Pace(time.monotonic())
 
     def excuse_all(self, now: float) -> None:
@@ -200,7 +226,10 @@ class HangWatch:
             found = deadlocked(self._paces, training, now, self._hang_after)
             if found:
                 self.excuse_all(now)  # they may have waited for this one
-        return found
+        return {r: seconds for r, seconds in found.items() if not self._optimizer_runs(r, now)}
+
+    def _optimizer_runs(self, replica: int, now: float) -> bool:
+        return now - self._stepped_at.get(replica, -math.inf) <= self._hang_after
 
     def _waits_as_a_whole(self, replica: Replica) -> bool:
         """A replica asks for a quorum when all its ranks do: where one hangs, its siblings only wait for that one."""
@@ -219,6 +248,8 @@ class HangWatch:
         seconds. They may be writing the last checkpoint, so they have as much time as one that trains alone."""
         for r in state.replicas:
             if not r.done_ranks or r.state not in RANKS_RUN:
+                continue
+            if self._optimizer_runs(r.id, now) or (r.id in self._stepped_at and r.id not in self._paces):
                 continue
             if self._left.get(r.id, (0, now))[0] != len(r.done_ranks):
                 self._left[r.id] = len(r.done_ranks), now

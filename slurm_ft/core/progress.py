@@ -15,10 +15,11 @@ from typing import Any
 from slurm_ft.core import divergence
 from slurm_ft.core.commits import Commits, of_record
 from slurm_ft.core.events import Event, Kind, happened, measured, number, whole
-from slurm_ft.core.state import Replica, RunState
+from slurm_ft.core.state import FINAL, Replica, RunState, State
 
 SAMPLE_INTERVAL = 5.0
 """Seconds between two recorded samples of a replica's progress, where much happens."""
+MOVES = (Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS)
 LONGEST_INTERVAL = 60.0
 WORTH_TELLING = 0.5
 """Seconds that a sample may be late: one that hangs has made its last progress long before that is recorded."""
@@ -75,6 +76,15 @@ class ReplicaProgress:
     """When its last step was reported."""
     recorded_at: float = float("-inf")
     unrecorded: bool = False
+    optimizer_steps: dict[int, int] = field(default_factory=dict)
+    """Each host's count in this attempt. From heartbeats, so only the controller knows it."""
+    optimizer_moves: int = 0
+    """How often one of these counts was seen to rise."""
+
+    @property
+    def reports(self) -> bool:
+        """Whether the program calls report() or commits through torchft."""
+        return bool(self.step or self.votes)
 
 
 @dataclass
@@ -82,6 +92,8 @@ class RunProgress:
     """What is known of each replica."""
 
     replicas: dict[int, ReplicaProgress] = field(default_factory=dict)
+    stalls: dict[int | None, Event] = field(default_factory=dict)
+    """The note on each stall that is not over, by replica; None stands for the whole run."""
 
     def of(self, replica: int) -> ReplicaProgress:
         if replica not in self.replicas:
@@ -90,6 +102,7 @@ class RunProgress:
 
     def replay(self, event: Event) -> None:
         """Take in what was recorded. Fields may be missing or odd."""
+        self._replay_stall(event)
         if event.kind is Kind.COMMITS:
             for replicas, item in of_record(event):
                 for replica in replicas:
@@ -111,9 +124,47 @@ class RunProgress:
             case Kind.SURVIVORS_TOLD:
                 known.member = None
 
+    def _replay_stall(self, event: Event) -> None:
+        if event.kind is Kind.NOTE and event.data.get("still"):
+            self.stalls[event.replica] = event
+        elif event.kind is Kind.NOTE and "still" in event.data:
+            self.stalls.pop(event.replica, None)
+        elif None in self.stalls and "age" not in self.stalls[None].data and event.kind in MOVES:
+            del self.stalls[None]  # earlier releases recorded neither the start nor the end of a stall
+
+    def optimizer_stepped(self, replica: int, index: int, count: int) -> bool:
+        """Take a host's count of optimizer steps. Returns whether it is the replica's highest so far."""
+        if not count:
+            return False
+        known = self.of(replica)
+        highest = count > max(known.optimizer_steps.values(), default=0)
+        # The first count proves nothing: a new controller may hear it from a stalled replica.
+        known.optimizer_moves += count > known.optimizer_steps.get(index, count)
+        known.optimizer_steps[index] = count
+        return highest
+
+    def stall_notes(self, state: RunState, now: float) -> tuple[str, ...]:
+        """Returns one sentence for each current stall."""
+        return tuple(
+            f"{'the run' if n is None else f'replica {n}'} is stalled: no progress for {now - happened(stall):.0f} s"
+            for n, stall in self.stalls.items()
+            if state.ended is None and (n is None or any(r.id == n and r.state not in FINAL for r in state.replicas))
+        )
+
+    def reason(self, state: RunState, replica: Replica, decided: str) -> str:
+        """Returns the REASON of `status`: the policy's, corrected by what is known of the replica's progress."""
+        if state.stop or state.save or state.ended is not None:
+            return decided
+        if replica.state is State.TRAINING and self.stalls.keys() & {None, replica.id}:
+            return "it is stalled"
+        if replica.state is State.RUNNING and not state.collective:
+            return f"{decided}: not watched for hangs"
+        return decided
+
     def started(self, replica: int, attempt: int) -> None:
         known = self.of(replica)
         known.attempt, known.unrecorded, known.member = attempt, False, None
+        known.optimizer_steps.clear()
 
     @property
     def members(self) -> dict[int, str]:
@@ -179,8 +230,6 @@ class LossCurve:
     def __init__(self) -> None:
         self.width, self.start = 0.05, 0.0
         self.bins: Bins = {}
-        self.odd_since: float | None = None
-        """Since when it has not been a number."""
 
     def see(self, event: Event) -> Event:
         """Take in what an event tells of the loss; gives the event."""
@@ -192,12 +241,8 @@ class LossCurve:
         return event
 
     def _add(self, t: float, loss: float | None, count: int) -> None:
-        if loss is None:
+        if loss is None or not math.isfinite(loss):
             return
-        if not math.isfinite(loss):
-            self.odd_since = t if self.odd_since is None else self.odd_since
-            return
-        self.odd_since = None
         self.start = self.start or t
         place = int((t - self.start) / self.width)
         known = self.bins.get(place, (0.0, 0.0, 0.0))
@@ -244,7 +289,8 @@ def snapshot(
         "ended": state.ended,
         "stop": state.stop,
         "notes": list(divergence.notes(state)),
-        "replicas": [_row(replica, training, reasons.get(replica.id, "")) for replica in state.replicas],
+        "stalls": list(training.stall_notes(state, now)),
+        "replicas": [_row(r, training, training.reason(state, r, reasons.get(r.id, ""))) for r in state.replicas],
     }
 
 

@@ -147,7 +147,7 @@ class Policy:
     none of them can mend; but a shared file system may be away for minutes, and with it whoever writes there, while
     the ranks train on.
     A replica that trained hangs when it has stood still for `hang_after` at least (see core/hangs.py);
-    0 turns that off.
+    0 turns that off. `hang_after_given` says that the user chose that value, even if it is the default.
     A host that is slower than its peers for `slow_after` seconds is named (see core/slow.py); 0 turns that off. With
     `replace_slow` a spare takes its place.
     When replicas have different weights that must be equal, `on_divergence` says what follows: a `note`; `heal`, where
@@ -184,6 +184,13 @@ class Policy:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
+
+    hang_after_given: bool = field(default=False, compare=False)
+
+    @property
+    def restarts_unreported(self) -> bool:
+        """Whether a stall ends the ranks of a program that shows its progress by optimizer steps only."""
+        return self.hang_after_given or self.hang_after != Policy.hang_after
 
     def pause(self, failures: int) -> float:
         """Seconds before a repair: none after the first failure, and more with each that follows without progress in

@@ -461,6 +461,8 @@ class Ledger:
             votes = self._commits(session, event)
         elif event.replica in range(len(self.state.replicas)):
             votes = self._note_replica(session, before, event)
+        elif event.kind is Kind.NOTE:
+            self.training.replay(event)
         self.incidents.add(before, event, self.state, happened(event), votes)
 
     def _commits(self, session: SessionLedger, event: Event) -> list[Vote]:

@@ -131,11 +131,11 @@ def _plain(samples: Iterable[Sample]) -> Iterator[tuple[str, Sample]]:
 
 def is_well(snapshot: Snapshot, alive: bool | None) -> bool:
     """Is there nothing to see to? `alive` is None as long as there are fresh news (runs.is_alive). A run that has ended
-    was well when it ended with 0."""
+    was well when it ended with 0 and a finite loss."""
     if snapshot.ended is not None:
-        return snapshot.ended == 0
+        return snapshot.ended == 0 and not snapshot.bad_loss
     replicas = all(status.colour(row.state) == "good" for row in snapshot.replicas)
-    return alive is None and snapshot.state() == "RUNNING" and replicas and not snapshot.notes
+    return alive is None and snapshot.state() == "RUNNING" and replicas and not snapshot.problems
 
 
 def _of_run(snapshot: Snapshot, alive: bool | None) -> Iterator[Sample]:

@@ -48,7 +48,7 @@ class Answer:
     level: str = ""
 
 
-def is_it_well(found: Report, alive: bool | None, now: float, odd_loss: bool = False, waits: str = "") -> Answer:
+def is_it_well(found: Report, alive: bool | None, now: float, waits: str = "") -> Answer:
     """`waits` says for what a run waits that has not started."""
 
     def answer(level: str, words: str, more: str = "") -> Answer:
@@ -60,6 +60,8 @@ def is_it_well(found: Report, alive: bool | None, now: float, odd_loss: bool = F
         return answer("warn", "It has not started", waits)
     if state == "DEAD":
         return answer("bad", "No, its controller is gone", f"nothing was heard of it since {_clock(snapshot.t)}")
+    if snapshot.bad_loss and not snapshot.ended:
+        return answer("bad", "No, its loss is not a number", snapshot.bad_loss[0])
     if snapshot.ended is not None:
         more = f"exit code {snapshot.ended}, {text.exit_meaning(snapshot.ended)}" + (f": {why}" if why else "")
         if snapshot.ended == 0:
@@ -67,8 +69,8 @@ def is_it_well(found: Report, alive: bool | None, now: float, odd_loss: bool = F
         if snapshot.ended == EXIT_TRY_AGAIN:
             return answer("warn", "It has ended and can go on", more)
         return answer("bad", "No, it has failed", more)
-    if odd_loss:
-        return answer("bad", "No, its loss is not a number", "it trains on, and what it learns is lost")
+    if snapshot.stalls:
+        return answer("bad", "No, it is stalled", snapshot.stalls[0])
     if snapshot.notes:
         return answer("bad", "No, its replicas do not train as one", snapshot.notes[0])
     if state == "STOPPING":
@@ -400,7 +402,7 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
         "about": _about(snapshot, now, alive),
         "results": results.lines(found.checkpoints),
         "answers": [
-            is_it_well(found, alive, now, ledger.loss.odd_since is not None, waits),
+            is_it_well(found, alive, now, waits),
             what_broke(found, alive),
             what_it_cost(found),
         ],

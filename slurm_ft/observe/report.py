@@ -338,7 +338,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
             "elapsed": text.rounded(snapshot.elapsed(snapshot.t or 0.0)),
             "sessions": report.sessions,
             "restarts": snapshot.restarts,
-            "notes": list(snapshot.notes),
+            "notes": list(snapshot.problems),
             "final_model": report.final_model,
             "checkpoints": results.to_json(report.checkpoints),
         },

@@ -11,6 +11,7 @@ line is cut to the terminal's width: a wrapped one would spoil the count.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import shutil
 import time
@@ -74,6 +75,19 @@ class Snapshot:
     notes: tuple[str, ...] = ()
     weights_equal_at: int | None = None
     replicas: tuple[ReplicaRow, ...] = ()
+    stalls: tuple[str, ...] = ()
+
+    @property
+    def bad_loss(self) -> tuple[str, ...]:
+        """A sentence if the last loss of a replica that is still part of the run is not finite."""
+        rows = (row for row in self.replicas if row.state not in (State.FAILED, State.PARKED))
+        bad = next((row for row in rows if not math.isfinite(row.loss or 0.0)), None)
+        return () if bad is None else (f"the loss of replica {bad.id} is {bad.loss}",)
+
+    @property
+    def problems(self) -> tuple[str, ...]:
+        """Why the run is not healthy although its ranks run. Every view of a run goes by this."""
+        return *self.stalls, *self.bad_loss, *self.notes
 
     @property
     def restarts(self) -> int:
@@ -124,6 +138,7 @@ def from_state(value: Mapping[str, Any]) -> Snapshot:
         stop=_text(value, "stop"),
         note=_text(value, "note"),
         notes=tuple(map(str, _list(value, "notes"))),
+        stalls=tuple(map(str, _list(value, "stalls"))),
         weights_equal_at=whole(value, "weights_equal_at"),
         replicas=tuple(_row(i, item) for i, item in enumerate(_list(value, "replicas"))),
     )
@@ -173,6 +188,7 @@ def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> Sna
         ended=ledger.state.ended,
         stop=ledger.state.stop,
         notes=divergence.notes(ledger.state),
+        stalls=ledger.training.stall_notes(ledger.state, now),
         replicas=tuple(_row_of(r, ledger, reasons.get(r.id, "")) for r in ledger.state.replicas),
     )
 
@@ -200,7 +216,8 @@ def explain_all(ledger: Ledger, now: float, policy: Policy) -> dict[int, str]:
     """Why each replica is where it is: the controller's own reasons, or what the end of the run left."""
     if ledger.state.ended is not None:
         return {r.id: _after_the_end(r, ledger.end_reason) for r in ledger.state.replicas}
-    return explain(now, ledger.state, decide(now, ledger.state, policy)[1])
+    reasons = explain(now, ledger.state, decide(now, ledger.state, policy)[1])
+    return {n: ledger.training.reason(ledger.state, ledger.state.replicas[n], words) for n, words in reasons.items()}
 
 
 def _after_the_end(replica: Replica, end_reason: str) -> str:
@@ -241,7 +258,7 @@ def headline(snapshot: Snapshot, now: float, alive: bool | None = None) -> str:
 
 def note_lines(snapshot: Snapshot) -> list[str]:
     """What stands below the headline."""
-    return [f"note: {text.clean(words)}" for words in snapshot.notes]
+    return [f"note: {text.clean(words)}" for words in snapshot.problems]
 
 
 def values(row: ReplicaRow, now: float | None = None) -> dict[str, str]:
@@ -300,7 +317,7 @@ def to_json(snapshot: Snapshot, now: float, alive: bool | None = None, folder: s
             "exit_code": snapshot.ended,
             "stop": snapshot.stop,
             "restarts": snapshot.restarts,
-            "notes": list(snapshot.notes),
+            "notes": list(snapshot.problems),
             "weights_equal_at": snapshot.weights_equal_at,
         },
         "replicas": [row_json(row) for row in snapshot.replicas],

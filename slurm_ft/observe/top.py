@@ -150,7 +150,7 @@ class Watch:
                 tokens_a_second=rate(self._trend.tokens),
                 losses=self._trend.losses,
                 incidents=tuple(self._ledger.incidents.all[-SHOWN_INCIDENTS:]),
-                notes=tuple(filter(None, (self._queue, late, *snapshot.notes))),
+                notes=tuple(filter(None, (self._queue, late, *snapshot.problems))),
             )
 
     def _read_on(self) -> None:

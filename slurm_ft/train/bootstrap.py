@@ -250,6 +250,20 @@ def _deaf_unnoticed() -> None:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
+CRASH_GRACE, EXIT_GRACE = 3.0, 30.0
+"""Seconds that a process has to exit after an uncaught exception, and after sys.exit() with an error."""
+
+
+def _report_crash(channel: Any, error: BaseException) -> None:
+    """Tell the agent that the main thread has failed: another thread or an exit handler may keep the process alive."""
+    code, grace = 1, CRASH_GRACE
+    if isinstance(error, SystemExit):  # Hydra, for one, turns exceptions into sys.exit(1)
+        code, grace = error.code % 256 if isinstance(error.code, int) else int(error.code is not None), EXIT_GRACE
+    if channel is not None and code:
+        channel.send("crashed", code=code, grace=grace)
+        channel.flush()
+
+
 def main() -> None:
     faulthandler.enable()
     _deaf_unnoticed()
@@ -264,7 +278,11 @@ def main() -> None:
         _serve_store()
         _mend()
     sys.excepthook = _excepthook
-    _run(sys.argv[1:])
+    try:
+        _run(sys.argv[1:])
+    except BaseException as error:
+        _report_crash(progress.channel(), error)
+        raise
 
 
 if __name__ == "__main__":

@@ -19,6 +19,8 @@ from typing import Any, Generic, TypeVar
 
 EVERY = 1.0
 """Seconds between two words at least."""
+STEPS_INTERVAL = 0.1
+"""Seconds between two counts of optimizer steps, at least."""
 SHARE = 0.001
 """Of the time may be spent on looking."""
 SMALL = 0.1
@@ -164,9 +166,15 @@ def watch(report: Callable[..., None], module: Any) -> None:
     """Have this rank tell its pace, by the steps of its optimizers. `module` is torch.optim.optimizer."""
     global meter
     meter = here = Meter(report)
+    count, sent = 0, float("-inf")
 
     def step(*_: Any) -> None:
+        nonlocal count, sent
         if not module.torch.compiler.is_compiling():  # a compiled step is none of ours to trace
             here.stepped()
+            count += 1
+            if time.monotonic() - sent >= STEPS_INTERVAL:
+                report("optimizer_steps", count=count)
+                count, sent = 0, time.monotonic()
 
     module.register_optimizer_step_pre_hook(step)

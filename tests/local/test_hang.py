@@ -63,3 +63,19 @@ def test_a_stopped_rank_is_found_and_restarted_and_its_stacks_are_kept(run: Run)
     assert failure.data["what"].endswith(f"at step {failure.data['train_step']}")  # another step is another failure
     assert 'program.py", line' in run.log(1, 1)
     assert not run.events(Kind.RANK_FAILED, 0)
+
+
+CRASHES = """
+import os, threading
+if os.environ["SLURM_FT_ATTEMPT"] == "1":
+    threading.Thread(target=threading.Event().wait).start()
+    raise ValueError("bad batch")
+"""
+
+
+def test_an_uncaught_exception_is_a_failure_although_a_thread_keeps_the_process_alive(run):
+    run.program.write_text(CRASHES)
+    run.start_with(Policy(), replicas=1)
+    assert run.finished() == 0
+    (failure,) = run.events(Kind.RANK_FAILED, 0)
+    assert failure.data["what"] == "rank 0 exited with code 1: ValueError: bad batch"

@@ -70,9 +70,12 @@ def test_a_run_is_well_while_all_its_replicas_train_one_model(tmp_path: Path, ev
     history = History(2)
     for replica in range(2):
         history.launch(0.1, replica).ranks(0.5, replica).progressed(5.0, replica)
-    history.at(29, Kind.PROGRESS, 0, attempt=1, step=3, loss=float("nan"), tokens=5)
+    history.at(29, Kind.PROGRESS, 0, attempt=1, step=3, loss=2.0, tokens=5)
     found = values(write_run(tmp_path / "r", [*history.sorted(), *([event] if event else [])]), T0 + 31)
     assert found["run_well",] == well
+    history.at(29.5, Kind.PROGRESS, 0, attempt=1, step=4, loss=float("nan"), tokens=5)
+    found = values(write_run(tmp_path / "nan", history.sorted()), T0 + 31)
+    assert found["run_well",] == 0
     assert found["training_loss",] != found["training_loss",], "a loss that is no number is not hidden"
 
 

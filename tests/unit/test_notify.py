@@ -16,7 +16,7 @@ import pytest
 from slurm_ft.controller import notify
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.loop import History
-from slurm_ft.controller.notify import JobComment, StillWatch, summary
+from slurm_ft.controller.notify import JobComment, summary
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
@@ -132,27 +132,6 @@ def test_a_controller_that_takes_over_tells_nothing_that_the_log_has(tmp_path: P
 
     run(story())
     assert [item["kind"] for item in told(tmp_path / "told")] == ["ended"]
-
-
-# --- a run that stands still -----------------------------------------------------------------------------------------
-
-
-def test_a_run_stands_still_when_none_of_its_replicas_gets_on(tmp_path: Path) -> None:
-    state, training = fold([Event(0.0, Kind.RUN_STARTED, None, STARTED)]), RunProgress()
-    watch = StillWatch(300.0)
-    assert not watch.look(state, training, 0.0) and not watch.look(state, training, 9e9), "it has not begun"
-    for second in range(10):
-        training.of(second % 2).step = 5 + second
-        assert not watch.look(state, training, 1000.0 + second)
-    assert not watch.look(state, training, 1300.0)
-    assert watch.look(state, training, 1310.0) == "the run stands still: no replica has got on for 301 s"
-    assert not watch.look(state, training, 5000.0), "once"
-    training.of(0).step = 100
-    assert not watch.look(state, training, 5001.0) and not watch.look(state, training, 5400.0), "it has paused before"
-    assert watch.look(state, training, 9000.0)
-    training.of(0).step = 101
-    for quiet in (replace(state, stop="x"), replace(state, first_done=1.0), replace(state, ended=0)):
-        assert not watch.look(quiet, training, 9001.0) and not watch.look(quiet, training, 99_000.0)
 
 
 # --- the job's comment -----------------------------------------------------------------------------------------------

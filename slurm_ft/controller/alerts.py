@@ -1,0 +1,100 @@
+"""Records what needs the owner's attention although no rank has failed: a stall, or a loss that is not finite."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from slurm_ft.core.hangs import ALONE, STANDING_PHASES, Pace, patience
+from slurm_ft.core.progress import ReplicaProgress, RunProgress
+from slurm_ft.core.state import Replica, RunState, State
+from slurm_ft.core.timeouts import HANG_AFTER
+
+LOSS_INTERVAL = 600.0
+"""Seconds between two alerts about the loss, which may flap."""
+
+
+class StallTimer:
+    """Times the pauses of a progress counter."""
+
+    def __init__(self, count: int, now: float) -> None:
+        self.pace, self._count, self._longest = Pace(now), count, 0.0
+
+    def advance(self, count: int, now: float) -> bool:
+        """Returns whether the counter has changed."""
+        if count == self._count:
+            return False
+        self._count, self._longest = count, max(self._longest, now - self.pace.moved_at)
+        self.pace.moved(now)
+        return True
+
+    def limit(self, hang_after: float, paused: bool) -> float:
+        """Returns the length of a pause that is a stall. Earlier pauses, as for checkpoints, raise it."""
+        usual = math.inf if paused else 2 * self._longest
+        return max(patience(self.pace, (), hang_after), min(usual, ALONE * hang_after))
+
+
+class Alerts:
+    """`note(replica, **data)` records an event, for the whole run if `replica` is None. Stalls are reported even where
+    a `hang_after` of 0 disables restarts."""
+
+    def __init__(self, hang_after: float, note: Callable[..., object]) -> None:
+        self._hang_after, self._note = hang_after or HANG_AFTER, note
+        self._timers: dict[int | None, StallTimer] = {}
+        self._bad_loss: bool | None = None
+        self._loss_noted = -math.inf
+
+    def excuse(self, now: float) -> None:
+        """Restart all timers, because the controller itself was paused."""
+        for timer in self._timers.values():
+            timer.pace.moved_at = now
+
+    def check(self, state: RunState, training: RunProgress, now: float) -> None:
+        if state.stop or state.ended is not None:
+            return
+        self._check_loss(training, now)
+        counts = {number: _count(known) for number, known in training.replicas.items()}
+        finishing = state.collective and state.first_done is not None
+        if not finishing and any(known.reports or known.optimizer_steps for known in training.replicas.values()):
+            paused = any(_paused(state, replica) for replica in state.replicas)
+            self._check_stall(None, sum(counts.values()), paused, training, now)
+        if state.collective or None not in self._timers:
+            return
+        # Independent replicas also stall one by one, and are not always restarted for it.
+        for replica in state.replicas:
+            if replica.state is State.TRAINING and len(state.replicas) > 1:
+                self._check_stall(replica.id, counts.get(replica.id, 0), _paused(state, replica), training, now)
+            else:
+                self._timers.pop(replica.id, None)
+
+    def _check_stall(self, replica: int | None, count: int, paused: bool, training: RunProgress, now: float) -> None:
+        if replica not in self._timers:
+            self._timers[replica] = StallTimer(count, now)
+        timer, who = self._timers[replica], "the run" if replica is None else f"replica {replica}"
+        if timer.advance(count, now) and training.stalls.pop(replica, None):
+            self._note(replica, text=f"{who} makes progress again", still=False)
+        seconds = now - timer.pace.moved_at
+        if (
+            replica in training.stalls
+            or seconds <= self._hang_after
+            or seconds <= timer.limit(self._hang_after, paused)
+        ):
+            return
+        if replica is None or now - self._timers[None].pace.moved_at < seconds / 2:  # else the run's alert covers it
+            self._note(replica, text=f"{who} stands still: no progress for {seconds:.0f} s", still=True, age=seconds)
+
+    def _check_loss(self, training: RunProgress, now: float) -> None:
+        bad = next((n for n, known in training.replicas.items() if not math.isfinite(known.loss or 0.0)), None)
+        if bad is None or self._bad_loss is None:  # what the first check finds, an earlier controller has reported
+            self._bad_loss = bad is not None
+        elif not self._bad_loss and now - self._loss_noted >= LOSS_INTERVAL:
+            self._bad_loss, self._loss_noted, known = True, now, training.of(bad)
+            self._note(bad, text=f"the loss of replica {bad} is {known.loss} at step {known.step}", bad_loss=True)
+
+
+def _count(known: ReplicaProgress) -> int:
+    return (known.step or 0) + len(known.committed) + known.optimizer_moves
+
+
+def _paused(state: RunState, replica: Replica) -> bool:
+    return state.is_writing(replica) or not STANDING_PHASES.isdisjoint(replica.phases.values())

@@ -24,6 +24,7 @@ from zmq.utils.monitor import recv_monitor_message
 
 from slurm_ft.errors import LaunchError, RunFolderError
 from slurm_ft.paths import RunPaths, write_atomic
+from slurm_ft.storage import retry
 
 PROTOCOL = 1
 HEARTBEAT = 1.0
@@ -40,7 +41,7 @@ DISCONNECTED = "disconnected"
 def make_keys(paths: RunPaths) -> None:
     """Make the run's two key pairs in its secret folder, unless they are there."""
     for name in ("controller", "agent"):
-        if not (paths.secret / f"{name}.key_secret").exists():
+        if not retry((paths.secret / f"{name}.key_secret").exists):
             previous = os.umask(0o077)
             try:
                 zmq.auth.create_certificates(paths.secret, name)
@@ -51,11 +52,16 @@ def make_keys(paths: RunPaths) -> None:
 def keys_of(folder: Path, name: str) -> tuple[bytes, bytes]:
     """A key pair (public, secret). Raises RunFolderError when it is not there or not readable."""
     try:
-        public, secret = zmq.auth.load_certificate(folder / f"{name}.key_secret")
+        public, secret = retry(zmq.auth.load_certificate, retry(_existing, folder / f"{name}.key_secret"))
     except (OSError, ValueError) as error:
         raise RunFolderError(f"the run's keys cannot be read: {error}", "only the run's owner can reach it") from None
     assert secret is not None
     return public, secret
+
+
+def _existing(path: Path) -> Path:
+    path.stat()  # ZeroMQ takes every error for a missing file
+    return path
 
 
 def _encode(message: Message) -> bytes:
@@ -134,14 +140,14 @@ class Server:
         self._socket.curve_publickey, self._socket.curve_secretkey = public, secret
         self._broken = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         self._names: dict[int, bytes] = {}  # whose connection each descriptor is
-        last = _endpoint(paths)
+        last = retry(_endpoint, paths)
         try:
             self.endpoint = self._bind(host, last)
         except LaunchError:
             self.close()
             raise
         if last != self.endpoint:
-            write_atomic(paths.endpoint, self.endpoint, 0o600)
+            retry(write_atomic, paths.endpoint, self.endpoint, 0o600)
 
     def _bind(self, host: str, last: str) -> str:
         address = f"tcp://[{host}]" if ":" in host else f"tcp://{host}"
@@ -240,7 +246,7 @@ class Client:
         self._waiting: list[bytes] = []
         self.joins = False
         """Does the controller understand messages that come as one? What is said at the same time does then."""
-        self.dial()
+        retry(self.dial)
 
     def dial(self) -> None:
         """Connect to where the run's controller is now; what was not sent yet to the last one is lost."""

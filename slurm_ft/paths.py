@@ -37,6 +37,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.errors import RunFolderError, UsageError
+from slurm_ft.storage import is_transient, protect_output
 
 
 class RunPaths:
@@ -134,7 +135,8 @@ def read_json(path: Path) -> dict[str, Any]:
     except FileNotFoundError:
         raise RunFolderError(f"there is no `{path}`", "is this the folder of a run? see `slurm-ft list`") from None
     except (OSError, ValueError) as error:
-        raise RunFolderError(f"`{path}` cannot be read: {error}", "the file is damaged") from None
+        hint = "check its file system, and try again" if is_transient(error) else "the file is damaged"
+        raise RunFolderError(f"`{path}` cannot be read: {error}", hint) from None
     if not isinstance(value, dict):
         raise RunFolderError(f"`{path}` holds no object", "the file is damaged")
     return value
@@ -196,4 +198,5 @@ class _Forgiving:
 
 def forgive() -> None:
     """For a process that has more to do than to speak: let no print of it fail from now on."""
+    protect_output()
     sys.stdout, sys.stderr = _Forgiving(sys.stdout), _Forgiving(sys.stderr)

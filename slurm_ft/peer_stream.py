@@ -25,13 +25,14 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from slurm_ft.errors import UsageError
+from slurm_ft.storage import retry
 
 SHORTEST = 32
 
 
 def derived_key(secret: Path, purpose: bytes) -> bytes:
     """32 bytes for one purpose, of the secret in this file. Raises UsageError when it cannot be read, or by others."""
-    return hmac.new(_read_own(secret), purpose, hashlib.sha256).digest()
+    return hmac.new(retry(_read_own, secret), purpose, hashlib.sha256).digest()
 
 
 def _read_own(path: Path) -> bytes:

@@ -42,6 +42,7 @@ from slurm_ft.peer_stream import address_towards
 from slurm_ft.processes import OomWatch, by_pyspy, catches, left_by, open_log
 from slurm_ft.slurm import formats
 from slurm_ft.slurm.formats import expand
+from slurm_ft.storage import retry
 from slurm_ft.train.progress import STACKS_SIGNAL
 
 PROGRESS_INTERVAL = 0.25
@@ -68,7 +69,7 @@ class Agent:
         """`ranks` are those of an agent that has stood by, none of which is there yet."""
         self._ready = ranks
         self._paths = RunPaths(run_dir)
-        self._spec = RunSpec.from_json(read_json(self._paths.spec))
+        self._spec = RunSpec.from_json(retry(read_json, self._paths.spec))
         self._replica, self._hosts, self._host = replica, hosts, host
         self._index = hosts.index(host)
         self._names = {"replica": replica, "step": step, "index": self._index, "host": host}
@@ -158,7 +159,7 @@ class Agent:
             self._last_address = address_towards(self._paths.endpoint.read_text())
         except OSError:
             if not self._last_address:
-                raise
+                self._last_address = address_towards(retry(self._paths.endpoint.read_text))
         return self._last_address
 
     def _silence(self) -> float:
@@ -490,7 +491,7 @@ async def stand_by(run_dir: str, hosts: list[str], host: str, number: str) -> Ag
     for warning in (signal.SIGUSR1, signal.SIGUSR2):  # Slurm warns all steps of a time limit
         loop.add_signal_handler(warning, lambda: None)
     paths = RunPaths(run_dir)
-    spec = RunSpec.from_json(read_json(paths.spec))
+    spec = RunSpec.from_json(retry(read_json, paths.spec))
     found = await asyncio.to_thread(all_gpus)
     platform = next((gpu.platform for gpu in found), "")
     planner = Planner(paths, spec, 0, [host], 0, socket="", lighthouse="", platform=platform, gpus=len(found))
@@ -499,7 +500,8 @@ async def stand_by(run_dir: str, hosts: list[str], host: str, number: str) -> Ag
     heard, said = time.monotonic(), float("-inf")
     while time.monotonic() - heard < spec.policy.orphan_timeout:
         if time.monotonic() - said >= READY_INTERVAL:
-            client.dial()  # there may be another controller by now
+            with contextlib.suppress(OSError):
+                client.dial()  # there may be another controller by now
             client.send({"type": "ready", "host": host, "number": number})
             said = time.monotonic()
         try:

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 from slurm_ft.io_thread import IOThread
 from slurm_ft.peer_stream import address_towards
+from slurm_ft.storage import retry
 
 PORTS = range(20_000, 32_000)
 """Below the kernel's ephemeral range, so that no outgoing connection takes a port we chose."""
@@ -94,9 +95,9 @@ class Forwarder:
 
     async def start(self) -> str:
         """Listen; gives the address for the ranks, or '' when the run has no Lighthouse."""
-        if not self._address_file.exists():
+        if not retry(self._address_file.exists):
             return ""
-        self._last = self._address_file.read_text().strip()
+        self._last = retry(self._address_file.read_text).strip()
         self._server = await asyncio.start_server(self._carry, "127.0.0.1", 0)
         return f"http://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
 

@@ -9,6 +9,7 @@ One that is deposed (lease.py) leaves its steps alone, writes nothing more and e
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import signal
@@ -60,6 +61,7 @@ from slurm_ft.io_thread import IOThread
 from slurm_ft.launch import Ended, Launcher, assign
 from slurm_ft.lease import LeaseHolder
 from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.storage import retry
 
 TICK = 0.25
 LATE = 2.0
@@ -206,8 +208,8 @@ class Controller:
         """Look after the run until it is over; gives its exit code."""
         self._host = host
         self._do(self._lease.keep(self._able, self._changed.set))
-        history, log = await asyncio.to_thread(self._read_log)
-        self._clock.not_before(await asyncio.to_thread(newest, self._paths.events))
+        history, log = await asyncio.to_thread(retry, self._read_log)
+        self._clock.not_before(await asyncio.to_thread(retry, newest, self._paths.events))
         self._open_epoch(history.epoch)
         await asyncio.to_thread(history.read_on, log)
         adopted = self._recover(history)
@@ -250,7 +252,8 @@ class Controller:
         """Read the log for the controller that follows us: it begins where the last snapshot ends."""
         while True:
             await asyncio.sleep(READ_EVERY)
-            await self._files.do(self._read_log)
+            with contextlib.suppress(OSError):
+                await self._files.do(self._read_log)
 
     def _open_epoch(self, written: int) -> None:
         """Begin our epoch in the log, unless a controller before this one has: `written` is the highest there."""

@@ -49,6 +49,7 @@ from slurm_ft.paths import RunPaths, forgive, read_json, write_atomic, write_jso
 from slurm_ft.processes import die_with_parent
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.staging import copy_of
+from slurm_ft.storage import retry
 
 LIGHTHOUSE_WITHIN = 30.0
 LIGHTHOUSE_PAUSE = 30.0
@@ -204,7 +205,7 @@ class Head:
         try:
             self._tasks += [asyncio.ensure_future(work) for work in (self._keep_office(), self._set_alarm())]
             if self._with_lighthouse:
-                self._start_lighthouse()
+                retry(self._start_lighthouse)
                 await self._address()
                 self._tasks.append(asyncio.ensure_future(self._keep_lighthouse()))
             else:
@@ -404,7 +405,7 @@ def look_after(
     Raises UsageError when somebody else looks after it, LaunchError when it cannot be started.
     """
     forgive()
-    spec = spec or RunSpec.from_json(read_json(paths.spec))
+    spec = spec or RunSpec.from_json(retry(read_json, paths.spec))
     if len(place.hosts) < spec.hosts:
         raise UsageError(
             f"the run needs {spec.hosts} hosts ({spec.replicas} replicas of {spec.replica.hosts}, "
@@ -412,15 +413,15 @@ def look_after(
             "lower --replicas or --spares, or ask Slurm for more nodes",
         )
     try:
-        lease = _acquire(paths, spec, place)
-        install_spec(paths, spec)
+        lease = retry(_acquire, paths, spec, place)
+        retry(install_spec, paths, spec)
     except OSError as error:
         raise RunFolderError(
             f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
         ) from None
     copy = copy_of(paths.root, spec.stage, os.environ)
     session = Session.read(paths) if goes_on else _begin_session(spec, place, copy)
-    session.write(paths)
+    retry(session.write, paths)
     paths.again.unlink(missing_ok=True)
     code = EXIT_FAILED
     try:

@@ -26,6 +26,7 @@ from slurm_ft.launch.srun import SrunLauncher
 from slurm_ft.lease import Lease, LeaseHolder
 from slurm_ft.paths import RunPaths, forgive, read_json
 from slurm_ft.processes import allow_files
+from slurm_ft.storage import retry
 
 LAST_LINES_WITHIN = 2.0
 log = logging.getLogger("slurm_ft.controller")
@@ -59,10 +60,10 @@ def prepare(hosts: int) -> None:
 
 async def _main(options: argparse.Namespace) -> int:
     paths = RunPaths(options.run_dir)
-    spec = RunSpec.from_json(read_json(paths.spec))
-    session = Session.read(paths)
+    spec = RunSpec.from_json(retry(read_json, paths.spec))
+    session = retry(Session.read, paths)
     prepare(spec.replicas * spec.replica.hosts + spec.spares)
-    holder = LeaseHolder(Lease.share(paths.lease, options.epoch))
+    holder = LeaseHolder(retry(Lease.share, paths.lease, options.epoch))
     allocation = dataclasses.replace(session.allocation, options=tuple(spec.host.srun_args))
     server = Server(paths, options.address, holder.epoch)
     launcher: Launcher

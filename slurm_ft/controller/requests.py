@@ -24,6 +24,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, RunState
 from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.storage import is_transient
 
 
 @dataclass(frozen=True)
@@ -52,6 +53,8 @@ def taken(paths: RunPaths, complain: Callable[[str], None]) -> Iterator[Inject]:
             try:
                 request = _understood(read_json(path))
             except (RunFolderError, UsageError, KeyError, TypeError, ValueError) as error:
+                if is_transient(error):
+                    continue
                 complain(f"the request {path.name} was not understood: {error}")
                 path.unlink(missing_ok=True)
                 continue

@@ -25,6 +25,7 @@ from slurm_ft.core.state import LONG, STOP_WORDS
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT, EXIT_TRY_AGAIN, EXIT_USAGE, RunFolderError, UsageError
 from slurm_ft.paths import RunPaths, read_json, write_json
 from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachable
+from slurm_ft.storage import retry
 
 if TYPE_CHECKING:
     from slurm_ft.launch import Session
@@ -165,7 +166,7 @@ def goes_on(following: str, job_id: str = "") -> str:
 def links(paths: RunPaths) -> tuple[str, ...]:
     """The jobs of the run's chain, in order; none when it is no chain."""
     try:
-        return tuple(str(item) for item in read_json(paths.chain)["links"])
+        return tuple(str(item) for item in retry(read_json, paths.chain)["links"])
     except (RunFolderError, KeyError, TypeError):
         return ()
 
@@ -191,7 +192,7 @@ def requeue_or_end(
     left = links_after(paths, job_id)
     if not left and code != EXIT_TRY_AGAIN:
         return RequeuePlan()
-    end = ending(read(paths.events), code)
+    end = retry(lambda: ending(read(paths.events), code))
     if idle:
         end = replace(end, idle=0)
     answer = client.job(name)

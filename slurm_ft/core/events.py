@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from slurm_ft.paths import write_atomic
+from slurm_ft.storage import LineFile
 
 T = TypeVar("T")
 
@@ -153,10 +154,7 @@ class EventLog:
     """
 
     def __init__(self, path: Path) -> None:
-        self._descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        size = os.fstat(self._descriptor).st_size
-        whole = size == 0 or os.pread(self._descriptor, 1, size - 1) == b"\n"
-        self._waiting = b"" if whole else b"\n"
+        self._file = LineFile(path)
         self.obstacle: Callable[[], None] = lambda: None
 
     def append(self, *events: Event) -> OSError | None:
@@ -164,11 +162,11 @@ class EventLog:
 
     def extend(self, lines: Iterable[str]) -> OSError | None:
         """Write these after what still waits; gives the error that kept some of it from being written."""
-        self._waiting += "".join(lines).encode()
+        self._file.pending += "".join(lines).encode()
         try:
-            while self._waiting:
+            if self._file.pending:
                 self.obstacle()
-                self._waiting = self._waiting[os.write(self._descriptor, self._waiting) :]
+                self._file.flush()
         except OSError as error:
             return error
         return None
@@ -176,11 +174,11 @@ class EventLog:
     @property
     def whole(self) -> bool:
         """Is everything written, to the end of the last line?"""
-        return not self._waiting or self._waiting == b"\n"
+        return self._file.pending in (b"", b"\n")
 
     def close(self) -> None:
         self.append()
-        os.close(self._descriptor)
+        self._file.close()
 
 
 def read(path: Path) -> Iterator[Event]:

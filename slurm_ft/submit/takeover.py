@@ -24,6 +24,7 @@ from slurm_ft.lease import Deposed, Lease
 from slurm_ft.paths import RunPaths, forgive, read_json
 from slurm_ft.processes import open_log
 from slurm_ft.slurm.client import SlurmClient, Unreachable
+from slurm_ft.storage import retry
 from slurm_ft.submit.batch_step import seconds_until_warning
 from slurm_ft.submit.slurm_job import warning_seconds
 
@@ -62,8 +63,8 @@ def main() -> None:
 
 def take_over(paths: RunPaths, epoch: int, host: str, address: str) -> int:
     """Be the head of a run whose `epoch` was claimed for us; gives the exit code."""
-    lease = Lease.resume(paths.lease, epoch)
-    spec, session = RunSpec.from_json(read_json(paths.spec)), Session.read(paths)
+    lease = retry(Lease.resume, paths.lease, epoch)
+    spec, session = RunSpec.from_json(retry(read_json, paths.spec)), retry(Session.read, paths)
     on_slurm = spec.cluster == "slurm"
     place = HeadPlace(session.job_id, session.hosts, host, address)
     try:

@@ -277,6 +277,8 @@ def main() -> None:
         _watch_optimizers(channel)
         _serve_store()
         _mend()
+        with contextlib.suppress(ImportError, SyntaxError):  # the program's Python is too old, or has an older slurm-ft
+            importlib.import_module("slurm_ft.storage").protect_output()
     sys.excepthook = _excepthook
     try:
         _run(sys.argv[1:])

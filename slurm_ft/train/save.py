@@ -29,6 +29,7 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.core import interval
 from slurm_ft.errors import UsageError
+from slurm_ft.storage import retry
 from slurm_ft.train import progress
 
 STEPS_AHEAD = 2
@@ -397,13 +398,13 @@ def last_save(run: str | os.PathLike[str] | None = None) -> LastSave | None:
     if not folder:
         return None
     try:
-        saves = json.loads((Path(folder) / "saved.json").read_text(encoding="utf-8"))["saves"]
+        saves = json.loads(retry((Path(folder) / "saved.json").read_text, "utf-8"))["saves"]
         replica = os.environ.get("SLURM_FT_REPLICA", "")
         known = [_part(item, replica) for item in saves if not replica or replica in item.get("parts", [replica])]
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
+    except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
+        return None  # not on other errors: the program would start over
     for save in reversed(known):
-        if not save.path or os.path.exists(save.path):
+        if not save.path or retry(Path(save.path).exists):
             return save
         print(f"slurm-ft: the save of step {save.step} is not there any more: {save.path}", file=sys.stderr)
     return None

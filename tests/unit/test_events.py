@@ -85,20 +85,16 @@ def test_bytes_that_are_no_text_cost_one_line(tmp_path: Path) -> None:
     assert list(read(path)) == [COMMIT, NOTE]
 
 
-def test_what_a_full_disk_refuses_is_kept_and_written_later_in_order(tmp_path: Path) -> None:
-    path, full = tmp_path / "events.jsonl", os.open("/dev/full", os.O_WRONLY)
+def test_what_a_broken_descriptor_refuses_is_kept_and_written_later_in_order(tmp_path: Path) -> None:
+    path = tmp_path / "events.jsonl"
     log = EventLog(path)
+    broken = os.open(path, os.O_RDONLY)
     assert log.append(NOTE) is None
-    good = os.dup(log._descriptor)
-    os.dup2(full, log._descriptor)
-    for event in (COMMIT, NOTE):
-        error = log.append(event)
-        assert error is not None and error.strerror == "No space left on device"
-    os.dup2(good, log._descriptor)
+    os.dup2(broken, log._file._descriptor)
+    os.close(broken)
+    assert log.append(COMMIT, NOTE) is not None
     assert log.append(COMMIT) is None
     log.close()
-    for descriptor in (good, full):
-        os.close(descriptor)
     assert list(read(path)) == [NOTE, COMMIT, NOTE, COMMIT]
 
 

@@ -1,0 +1,140 @@
+"""Recovery from the errors of shared file systems.
+
+An NFS failover or a Lustre eviction fails calls for a while, leaves open descriptors broken for good, and can discard
+data that write() had accepted. Standard library only: ranks import this in the program's Python.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+PERMANENT = frozenset({
+    errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EEXIST, errno.ELOOP, errno.ENAMETOOLONG, errno.EACCES, errno.EPERM,
+    errno.EINVAL, errno.EROFS, errno.ENOSPC, errno.EDQUOT, errno.EFBIG,
+})  # fmt: skip
+"""Errors that need the user. Any other may pass: NFS and Lustre hand on network errors of every kind."""
+TIMEOUT = 900.0
+FIRST_PAUSE, LONGEST_PAUSE = 0.1, 2.0
+TAIL_BYTES = 1 << 20
+
+
+def is_transient(error: BaseException) -> bool:
+    """Returns whether this error, or the OSError that it was raised for, may pass."""
+    cause = error if isinstance(error, OSError) else error.__context__
+    return isinstance(cause, OSError) and cause.errno is not None and cause.errno not in PERMANENT
+
+
+def retry(call: Callable[..., T], *args: Any, timeout: float = TIMEOUT) -> T:
+    """Returns `call(*args)`, which is repeated on transient errors for `timeout` seconds. Blocks meanwhile."""
+    deadline, pause = time.monotonic() + timeout, FIRST_PAUSE
+    while True:
+        try:
+            return call(*args)
+        except Exception as error:
+            if not is_transient(error) or time.monotonic() >= deadline:
+                raise
+            if pause == FIRST_PAUSE:
+                with contextlib.suppress(OSError):
+                    print(f"slurm-ft: waiting for the file system: {error}", file=sys.stderr, flush=True)
+        time.sleep(pause)
+        pause = min(2 * pause, LONGEST_PAUSE)
+
+
+def protect_output() -> None:
+    """Where stdout and stderr go to a file, have a failed write reopen it instead of raising into the program."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, AttributeError):
+            if stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+                _protect(getattr(stream.buffer, "raw", stream.buffer))
+
+
+def _protect(raw: Any) -> None:
+    """Patches the raw file, so that the streams keep their identity and type."""
+    original, link = raw.write, f"/proc/self/fd/{raw.fileno()}"
+    path = os.readlink(link)
+
+    def write(data: bytes) -> Any:
+        try:
+            return original(data)
+        except OSError:
+            if not os.readlink(link).startswith(path):  # the program has redirected it
+                raise
+        try:
+            with open(path, "ab") as file:
+                os.dup2(file.fileno(), raw.fileno())
+            return original(data)
+        except OSError:
+            return len(data)
+
+    raw.write = write
+
+
+class LineFile:
+    """Appends lines, each exactly once. After an error it reopens the file, reads what has really arrived, and writes
+    the rest of the last TAIL_BYTES again."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._descriptor: int | None = None
+        self._offset: int | None = None  # where the tail starts in the file
+        self._tail = bytearray()
+        self.pending = b""
+        """What `flush` has yet to write."""
+        retry(self._open)
+
+    def flush(self) -> None:
+        """Write what is pending. Raises OSError, and can then be called again."""
+        try:
+            descriptor = self._open() if self._descriptor is None else self._descriptor
+            assert self._offset is not None
+            if os.fstat(descriptor).st_size < self._offset + len(self._tail):  # lost without an error
+                descriptor = self._open()
+            while self.pending:
+                count = os.write(descriptor, self.pending)
+                self._tail += self.pending[:count]
+                self.pending = self.pending[count:]
+        except OSError:
+            self.close()
+            raise
+        old = self._tail.rfind(b"\n", 0, max(0, len(self._tail) - TAIL_BYTES)) + 1
+        self._offset += old
+        del self._tail[:old]
+
+    def _open(self) -> int:
+        self.close()
+        self._descriptor = descriptor = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        size = os.fstat(descriptor).st_size
+        offset = size if self._offset is None else min(size, self._offset)
+        found, wanted = os.pread(descriptor, size - offset, offset), bytes(self._tail) + self.pending
+        if offset == self._offset and wanted.startswith(found):
+            self._tail, self.pending = bytearray(found), wanted[len(found) :]
+        else:  # the first opening, a hole, or lines of another writer
+            newline = b"\n" if size and os.pread(descriptor, 1, size - 1) != b"\n" else b""
+            self._offset, self._tail, self.pending = size, bytearray(), newline + _missing(wanted, found)
+        return descriptor
+
+    def close(self) -> None:
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            with contextlib.suppress(OSError):
+                os.close(descriptor)
+
+
+def _missing(wanted: bytes, found: bytes) -> bytes:
+    counts, lines = Counter(found.splitlines()), []
+    for line in wanted.splitlines():
+        counts[line] -= 1
+        if counts[line] < 0:
+            lines.append(line + b"\n")
+    return b"".join(lines)

@@ -10,6 +10,7 @@ a majority of the run's replicas commits only after the controller has confirmed
 
 from __future__ import annotations
 
+import os
 import queue
 import time
 import uuid
@@ -17,6 +18,7 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any
 
+from slurm_ft import env
 from slurm_ft.train import progress
 
 BASE = 10**9
@@ -27,13 +29,22 @@ _replies: dict[str, queue.SimpleQueue[bool]] = {}
 
 
 def version(step: int, lineage: int) -> int:
-    """Step 0 stays 0, by which torchft recognizes the start of training."""
-    return step * BASE + lineage % BASE if step else 0
+    """Versions of step 0 are 0, by which torchft recognizes the start of training, or negative."""
+    return step * BASE + lineage % BASE if step else min(lineage, 0)
+
+
+def _initial_lineage() -> int:
+    """Returns a lineage of step 0 that no other start of a replica has.
+
+    Among equal versions, torchft's `init_sync` gives rank i the state and first gradient of replica i, so the ranks of
+    a replica differ for good. With distinct versions, all ranks take those of one replica.
+    """
+    return -(int(os.environ.get(env.ATTEMPT, 1)) * BASE + int(os.environ.get(env.REPLICA, 0)))
 
 
 def step_of(value: int) -> int:
     """Returns the step of a version. A plain step is returned unchanged."""
-    return value // BASE or value
+    return max(0, value // BASE or value)
 
 
 class Quorum:
@@ -41,7 +52,7 @@ class Quorum:
 
     def __init__(self, result: Any) -> None:
         self._result = result
-        self.max_step, self.lineage = divmod(result.max_step, BASE)
+        self.max_step, self.lineage = divmod(result.max_step, BASE) if result.max_step > 0 else (0, result.max_step)
         self.received = time.monotonic()
 
     def __getattr__(self, name: str) -> Any:
@@ -51,8 +62,8 @@ class Quorum:
 class FencedClient:
     """Wraps torchft's ManagerClient. Quorums of fewer than `majority` replicas need confirmation."""
 
-    def __init__(self, client: Any, majority: int) -> None:
-        self._client, self._majority = client, majority
+    def __init__(self, client: Any, majority: int, ranks: int) -> None:
+        self._client, self._majority, self._ranks = client, majority, ranks
         self._confirmed: int | None = None
         self.lineage = 0
         """The quorum that committed this rank's state; 0 if unknown, as for a checkpoint."""
@@ -61,6 +72,8 @@ class FencedClient:
         return getattr(self._client, name)
 
     def _quorum(self, *, step: int, **options: Any) -> Quorum:
+        if not step and not self.lineage and options["init_sync"] and self._ranks > 1:
+            self.lineage = _initial_lineage()
         self.quorum = Quorum(self._client._quorum(step=version(step, self.lineage), **options))
         return self.quorum
 

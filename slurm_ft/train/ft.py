@@ -165,7 +165,7 @@ class Manager(torchft.Manager):  # type: ignore[misc]
         self._borrowed_failures = 1 if name_is_kept else 0
         self._commit_failures = self._borrowed_failures
         if majority := os.environ.get(env.MAJORITY):
-            self._client = self._fence = fencing.FencedClient(self._client, int(majority))
+            self._client = self._fence = fencing.FencedClient(self._client, int(majority), self._group_world_size)
         self._client = _Client(self._client)
         if (watched := survivors.watched(self)) is not None and survivors.is_gloo(self._pg):
             watched.reductions = Reductions(self._pg)
@@ -275,7 +275,7 @@ class Manager(torchft.Manager):  # type: ignore[misc]
         if self.current_step() != quorum.max_step:
             here, there = self.current_step(), quorum.max_step
             raise RuntimeError(f"this rank is at step {here}, its replica was healed to {there}")
-        if self._fence and quorum.max_step and self.lineage != quorum.lineage:
+        if self._fence and quorum.lineage and self.lineage != quorum.lineage:
             raise RuntimeError(f"this rank missed the healing of its replica at step {quorum.max_step}")
         if not quorum.max_step and int(os.environ.get(env.ATTEMPT) or 1) > 1 and (others := self._others()):
             why = f"{', '.join(others)} may have what was trained, and is not in this quorum"
@@ -361,7 +361,7 @@ class LighthouseView:
 
 def read_status(page: str) -> LighthouseView:
     """Read the HTML of `GET /status` (torchft 0.2.0). What is not understood is left out."""
-    members = re.findall(r"<b>\s*(\S+?)\s*</b>.*?Step:\s*(\d+)", page, re.DOTALL)
+    members = re.findall(r"<b>\s*(\S+?)\s*</b>.*?Step:\s*(-?\d+)", page, re.DOTALL)
     heartbeats = re.findall(r"([^\s>]+): seen ([\d.]+(?:e-?\d+)?)s ago", page)
     steps = {name: fencing.step_of(int(value)) for name, value in members}
     return LighthouseView(steps, {name: float(age) for name, age in heartbeats})

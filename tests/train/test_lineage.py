@@ -12,6 +12,8 @@ from slurm_ft import env
 from slurm_ft.train import ft
 from slurm_ft.train.kept.state import ManagerPart
 
+pytestmark = pytest.mark.filterwarnings("ignore:The 'warn' method is deprecated")  # called by torchft
+
 
 class Replica:
     def __init__(self, name, lighthouse):

@@ -268,7 +268,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
         in_place=Budget(options["restarts_in_place"], _DEFAULTS.in_place.seconds),
         step=Budget(options["restarts_by_step"], _DEFAULTS.step.seconds),
         hang_after=_DEFAULTS.hang_after if options["hang_after"] is None else options["hang_after"],
-        hang_after_given=options["hang_after"] is not None,
+        hang_after_given=options["hang_after"] == _DEFAULTS.hang_after,
         slow_after=options["slow_after"],
         replace_slow=options["replace_slow"],
         on_divergence=options["on_divergence"],

@@ -147,7 +147,7 @@ class Policy:
     none of them can mend; but a shared file system may be away for minutes, and with it whoever writes there, while
     the ranks train on.
     A replica that trained hangs when it has stood still for `hang_after` at least (see core/hangs.py);
-    0 turns that off. `hang_after_given` says that the user chose that value, even if it is the default.
+    0 turns that off. `hang_after_given` says that the user asked for the default value explicitly.
     A host that is slower than its peers for `slow_after` seconds is named (see core/slow.py); 0 turns that off. With
     `replace_slow` a spare takes its place.
     When replicas have different weights that must be equal, `on_divergence` says what follows: a `note`; `heal`, where
@@ -185,7 +185,7 @@ class Policy:
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
 
-    hang_after_given: bool = field(default=False, compare=False)
+    hang_after_given: bool = False
 
     @property
     def restarts_unreported(self) -> bool:

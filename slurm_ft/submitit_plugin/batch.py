@@ -104,7 +104,7 @@ def spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -> RunS
         in_place=Budget(asked["restarts_in_place"], _POLICY.in_place.seconds),
         step=Budget(asked["restarts_by_step"], _POLICY.step.seconds),
         hang_after=asked["hang_after"],
-        hang_after_given="hang_after" in parameters,
+        hang_after_given=parameters.get("hang_after") == _POLICY.hang_after,
         kill_grace=KILL_GRACE,
         save_within=max(1.0, warned - STOP_GRACE - TO_LEAVE, warned / 2),
         stop_grace=STOP_GRACE,

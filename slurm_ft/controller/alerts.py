@@ -71,7 +71,7 @@ class Alerts:
         if replica not in self._timers:
             self._timers[replica] = StallTimer(count, now)
         timer, who = self._timers[replica], "the run" if replica is None else f"replica {replica}"
-        if timer.advance(count, now) and training.stalls.pop(replica, None):
+        if timer.advance(count, now) and replica in training.stalls:
             self._note(replica, text=f"{who} makes progress again", still=False)
         seconds = now - timer.pace.moved_at
         if (

@@ -50,6 +50,9 @@ def step_of(value: int) -> int:
 class Quorum:
     """torchft's QuorumResult, with the newest version split into `max_step` and `lineage`."""
 
+    max_step: int
+    lineage: int
+
     def __init__(self, result: Any) -> None:
         self._result = result
         self.max_step, self.lineage = divmod(result.max_step, BASE) if result.max_step > 0 else (0, result.max_step)

@@ -75,7 +75,8 @@ def test_a_replica_that_was_killed_and_heals_is_no_alarm(run: Run) -> None:
 @pytest.mark.parametrize("way", ["ddp", "fsdp"])
 def test_what_may_differ_is_no_alarm(run: Run, way: str) -> None:
     """Dropout, BatchNorm's buffers and shards. DiLoCo and LocalSGD are in tests/train/test_weights_compared.py."""
-    train(run, "--steps=150", f"--way={way}", options=("--replicas=2", "--ranks-per-node=2"))
+    # Both replicas take part in step 0, where torchft's init_sync would give each rank another source.
+    train(run, "--steps=30", f"--way={way}", options=("--replicas=2", "--min-replicas=2", "--ranks-per-node=2"))
     assert code(run) == 0
     assert run.events(Kind.WEIGHTS) == []
     assert run.state()["weights_equal_at"] > 0

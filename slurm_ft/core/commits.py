@@ -11,6 +11,7 @@ Times are in seconds on any one clock.
 from __future__ import annotations
 
 import heapq
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -64,6 +65,8 @@ class Commits:
             return None
         if (other.first, other.quorum_id) != (self.last + 1, self.quorum_id):
             return None
+        if not math.isfinite(self.loss or 0.0) and math.isfinite(other.loss or 0.0):
+            return None  # the mean would hide that the loss has recovered
         usual, pause = self.step_seconds or other.step_seconds or usual, other.began - self.ended
         waited = max(0.0, pause - WAITS * usual) if usual else 0.0
         train = (self.train or other.train or (0, 0))[0], (other.train or self.train or (0, 0))[1]

@@ -315,7 +315,7 @@ class Simulation:
                 self.after(0.0, lambda step=step: self._exited(step, Ended(None, "the step ended")))
                 return
 
-    def end(self, replica: Replica, grace: float, out_of_reach: bool) -> None:
+    def end(self, replica: Replica, grace: float, lost: Callable[[], list[bool]]) -> None:
         told = self.controller._peers.tell(replica, {"type": "shutdown", "grace": grace})
         for step in self.steps[replica.id]:
             if step.number == replica.step:
@@ -494,11 +494,20 @@ class Simulation:
         self._up(first, {"type": "progress", "attempt": attempt, "rank": 0, "step": 10 * self.alone[replica]})
         self._go_on(step, attempt, self.alone[replica] >= self.last_step)
 
+    def _member(self, replica: int) -> Step | None:
+        """Returns the step of a replica that can join a quorum."""
+        return self._whole(replica)
+
+    def _vote(self, members: dict[int, Step]) -> None:
+        """Called before each commit."""
+
     def _draw(self) -> None:
         """torchft's Lighthouse: a quorum of all who live, or of who is there after the join time-out."""
-        there = {r: step for r in self.arrived if (step := self._whole(r)) and self._runs(step, step.agents[0].attempt)}
+        there = {
+            r: step for r in self.arrived if (step := self._member(r)) and self._runs(step, step.agents[0].attempt)
+        }
         self.arrived = {r: t for r, t in self.arrived.items() if r in there}
-        living = [r for r in range(self.replicas) if (s := self._whole(r)) and all(a.rank == "runs" for a in s.agents)]
+        living = [r for r in range(self.replicas) if (s := self._member(r)) and all(a.rank == "runs" for a in s.agents)]
         waited = self.now - min(self.arrived.values(), default=self.now)
         in_time = all(r in there for r in living) or waited >= self.arrivals.patience
         if not there or not in_time or len(there) < self.policy.min_replicas or 2 * len(there) <= len(living):
@@ -507,6 +516,7 @@ class Simulation:
             if self.now - self.trouble.get(late, 0.0) > 600.0:
                 self.broken(f"replica {late} lives and is late, and the others go on without it after {waited:.0f} s")
         self.arrived.clear()
+        self._vote(there)
         self.committed += 1
         members = {replica: step.agents[0].attempt for replica, step in there.items()}
         if self.quorum[0] != members:
@@ -608,12 +618,18 @@ class Simulation:
                 self.broken(f"replica {replica.id} is {replica.state} and has no process")
 
     def _recorded(self, event: Event) -> None:
-        """No healthy replica is ended for what others did."""
+        self._note(event)
+        self._check_healthy(event)
+
+    def _note(self, event: Event) -> None:
         self.arrivals.take(event)
         if event.kind is self.crash_after:
             self.crash_after, self.crashing = None, True  # and the commands that follow from it are lost
         if event.kind not in (Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS, Kind.QUORUM, Kind.PHASE, Kind.SAVE_ASKED):
             self.tell(f"{event.kind} {'' if event.replica is None else event.replica} {_short(event)}")
+
+    def _check_healthy(self, event: Event) -> None:
+        """No healthy replica is ended for what others did."""
         ends = event.kind is Kind.CLEARING or (event.kind is Kind.STEP_ENDING and event.data["then"] != "DONE")
         if not ends or event.replica is None or self.controller is None:
             return

@@ -513,6 +513,7 @@ async def stand_by(run_dir: str, hosts: list[str], host: str, number: str) -> Ag
         heard = time.monotonic()
         if message["type"] == "take":
             client.close()
+            hosts = expand(message["hosts"]) if "hosts" in message else hosts
             return Agent(run_dir, int(message["replica"]), int(message["step"]), hosts, host, ranks)
         if message["type"] == "shutdown":
             break

@@ -149,7 +149,7 @@ class Planner:
             error_file=str(self.paths.error(self.replica, attempt, rank)),
             host=host,
             timeouts=timeouts.encode(timeouts.torchft_defaults(self.spec.policy)),
-            quorum_retries=timeouts.QUORUM_RETRIES,
+            quorum_retries=timeouts.quorum_retries(self.spec.policy),
             scratch=config.expanded(self.spec.host.scratch, os.environ),
             keeper=str(socket_path(self.paths.root, host)) if replica.keeper != "off" else "",
             keeper_mode=replica.keeper,

@@ -132,6 +132,8 @@ def _is_literal(program: tuple[str, ...]) -> bool:
     """Whether the shell's expansions cannot change which training this command runs."""
     name = program_of(program)
     return "-c" not in program and not re.search(r"[$`*\"']", name if name.endswith(".py") else " ".join(program))
+
+
 def _check_titan_in_script(program: Sequence[str], passed: Sequence[str], ranks: int, chosen: dict[str, Any]) -> None:
     """Check a script's `titan` command, unless the shell computes a part of it. `passed` are the script's arguments."""
     words = tuple(item for word in program for item in (passed if word == "$@" else [word]))

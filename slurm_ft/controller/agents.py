@@ -302,6 +302,8 @@ class MissingRanks:
         for replica in replicas:
             for index in range(len(replica.hosts)) if replica.state in RANKS_RUN else ():
                 spot = replica.id, index
+                if replica.hosts[index] in replica.unreachable:
+                    continue
                 if spot not in agents and _expected(replica, index):
                     self._note(replica, index, there=False, now=now)
                 attempt, since = self._since.get(spot, (0, now))
@@ -336,6 +338,19 @@ def gone(state: RunState, members: Collection[int]) -> list[int]:
 REPEAT = 2.0
 
 
+def save_request(state: RunState, why: str, within: float) -> dict[str, Any]:
+    """Returns the data of a SAVE_REQUESTED for the replicas whose ranks run now."""
+    running, over = state.running, FINAL | {State.FINISHED}
+    return {
+        "id": secrets.token_hex(6),
+        "why": why,
+        "within": within,
+        "attempts": {str(replica): attempt for replica, attempt in running.items()},
+        "replicas": [r.id for r in state.replicas if r.state not in over and r.then not in over],
+        "hosts": {str(replica): len(state.replicas[replica].hosts) for replica in running},
+    }
+
+
 class SaveRequests:
     """Asks the agents to save, again until all have answered: a message may be lost with a connection, and an agent
     that is asked twice does it once."""
@@ -343,18 +358,6 @@ class SaveRequests:
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
         self._asked_at = float("-inf")
-
-    def request(self, state: RunState, why: str, within: float) -> dict[str, Any]:
-        """The data of a SAVE_REQUESTED for the replicas whose ranks run now."""
-        running = state.running
-        return {
-            "id": secrets.token_hex(6),
-            "why": why,
-            "within": within,
-            "attempts": {str(replica): attempt for replica, attempt in running.items()},
-            "replicas": [r.id for r in state.replicas if r.state not in FINAL | {State.FINISHED}],
-            "hosts": {str(replica): len(state.replicas[replica].hosts) for replica in running},
-        }
 
     def remind(self, state: RunState, now: float) -> None:
         """Ask those that have not answered, if it is time. A new save is asked for at once."""

@@ -33,6 +33,7 @@ from slurm_ft.controller.agents import (
     SaveRequests,
     Verdict,
     gone,
+    save_request,
 )
 from slurm_ft.controller.alerts import Alerts
 from slurm_ft.controller.checkpoints import Collector, Schedule
@@ -156,6 +157,8 @@ class Controller:
         self._calm_since = self._recorded_at = self._sampled_at = 0.0
         self._missing = MissingRanks(spec.policy.agent_timeout + self._every - 1.0)
         self._said: dict[int, str] = {}
+        self._isolated_at = float("-inf")  # when most agents were last silent
+        self._left_out: set[int] = set()  # unreachable replicas whose peers have been told
         self._hurried = False
         self._resume: Resume | None = None
         self._calm = False  # when we acted last; a thousand replicas are not looked at with each tick
@@ -306,6 +309,8 @@ class Controller:
 
     def _begin(self, hosts: list[str], job_id: str, host: str) -> None:
         spec = self._spec
+        bad = self._before.bad_hosts
+        hosts = sorted(hosts, key=bad.__contains__)  # if Slurm has allocated them again, they are the last spares
         layout = assign(hosts, spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
         before = self._before.replicas
         self.supervisor.take(
@@ -325,6 +330,8 @@ class Controller:
             attempts=self._started_before.get("attempts", {}) | {str(r.id): r.attempt for r in before},
             steps=self._started_before.get("steps", {}) | {str(r.id): r.step for r in before},
             fencing=True,
+            trained=self._before.trained,
+            bad_hosts=sorted(bad),
         )
         if words := lighthouse.lack(spec.replica.command, spec.replicas, {**os.environ, **spec.replica.environment}):
             self._note(words)
@@ -510,6 +517,9 @@ class Controller:
     def _catch_up(self, peer: Peer, replica: Replica, message: Message) -> None:
         """An agent that we knew calls again, after one of us was away: repeat what may have been lost. It does
         the same (see agent/news.py)."""
+        if peer.host in replica.unreachable and replica.state in RANKS_RUN:
+            self.supervisor.take(Kind.AGENT_RECONNECTED, replica.id, step=peer.step, host=peer.host)
+            self._hangs.excuse_all(time.monotonic())
         if replica.state in RANKS_RUN and message["attempt"] < replica.attempt:
             self.start_ranks(replica)
         elif replica.state is State.CLEARING:
@@ -606,15 +616,20 @@ class Controller:
         for replica in gone(state, members):
             self._training.of(replica).member = None
             self._do(self._tell_of(replica, members[replica], list(state.running)))
+        unreachable = {r.id for r in state.replicas if r.unreachable and r.state in RANKS_RUN and r.id in members}
+        for replica in unreachable - self._left_out:
+            survivors = [number for number in state.running if number not in unreachable]
+            self._do(self._tell_of(replica, members[replica], survivors, may_return=True))
+        self._left_out = unreachable
 
-    async def _tell_of(self, lost: int, member: str, survivors: list[int]) -> None:
+    async def _tell_of(self, lost: int, member: str, survivors: list[int], **more: bool) -> None:
         """To tell a thousand takes longer than the next step of the repair, which has its turn between them."""
         order, told = {"type": "abort", "member": member}, list[int]()
         for start in range(0, len(survivors), TOLD_AT_ONCE):
             await asyncio.sleep(TOLD_APART)
             replicas, some = self.supervisor.state.replicas, survivors[start : start + TOLD_AT_ONCE]
             told += [survivor for survivor in some if self._peers.tell(replicas[survivor], order)]
-        self.supervisor.take(Kind.SURVIVORS_TOLD, lost, member=member, told=told)
+        self.supervisor.take(Kind.SURVIVORS_TOLD, lost, member=member, told=told, **more)
 
     def _get_on(self, replica: int, attempt: int, **state: Any) -> None:
         """The attempt trains; `state` says where it has its state from, if that is known."""
@@ -684,22 +699,33 @@ class Controller:
         policy = self._spec.policy
         # Cut off from most agents we may be the one that is lost: they have time to choose another head.
         patience = policy.agent_timeout + (0.0 if self._able() else 2 * policy.head_timeout)
-        asks = self._asks_hosts and self._peers.most_are_heard(now, SILENT, self._host)
+        if self._asks_hosts and not self._peers.most_are_heard(now, SILENT, self._host):
+            self._isolated_at = now
+        # When our own network returns, the agents reconnect one by one.
+        isolated = now - self._isolated_at < CALLS_WITHIN
+        reconnecting = isolated and self._isolated_at < now
         for name, peer, silence in self._peers.silent(now, SILENT):
-            address = self.supervisor.state.replicas[peer.replica].addresses.get(peer.index, "")
-            away = asks and silence > GONE and self._hosts.is_gone(address)
-            if away or silence > patience:
+            replica = self.supervisor.state.replicas[peer.replica]
+            address = replica.addresses.get(peer.index, "")
+            away = self._hosts.is_gone(address) or peer.host in replica.unreachable
+            if silence > (GONE if away and not isolated else patience) and not reconnecting:
                 self._peers.drop(name)
-                agent = {"step": peer.step, "index": peer.index, "host": peer.host}
-                silent = f"the agent on {peer.host} is silent since {silence:.0f} s"
-                what = f"{peer.host} does not answer since {silence:.0f} s" if away else silent
-                self.supervisor.take(Kind.AGENT_LOST, peer.replica, **agent, what=what, age=silence)
-            elif asks:
+                self._miss_agent(replica, peer, silence, away)
+            elif self._asks_hosts:
                 self._hosts.ask(address)
+
+    def _miss_agent(self, replica: Replica, peer: Peer, silence: float, unreachable: bool) -> None:
+        """Ranks on an unreachable host may be healthy. An agent that is silent on a reachable host is broken."""
+        kind = Kind.AGENT_UNREACHABLE if unreachable and replica.state in RANKS_RUN else Kind.AGENT_LOST
+        what = f"{peer.host} does not answer since " if unreachable else f"the agent on {peer.host} is silent since "
+        agent = {"step": peer.step, "index": peer.index, "host": peer.host}
+        self.supervisor.take(kind, peer.replica, **agent, what=f"{what}{silence:.0f} s", age=silence)
 
     def _find_hanging(self, now: float) -> None:
         for number, seconds, what in self._hangs.find(self.supervisor.state, self._training, now, self._clock()):
             replica, step = self.supervisor.state.replicas[number], self._training.of(number).step
+            if replica.unreachable:
+                continue
             path = str(self._paths.rank_log(number, replica.attempt, 0))
             known = {} if step is None else {"train_step": step}
             self._fail(replica, 0, what, hung=True, age=seconds, log=path, **known)
@@ -719,7 +745,7 @@ class Controller:
         """Ask the ranks to save, unless they have been asked already."""
         state = self.supervisor.state
         if state.save is None and state.ended is None:
-            request = self._save_requests.request(state, why, within)
+            request = save_request(state, why, within)
             self.supervisor.take(Kind.SAVE_REQUESTED, **request)
             self._save_requests.remind(self.supervisor.state, time.monotonic())
 
@@ -801,8 +827,13 @@ class Controller:
     def end_step(self, replica: Replica, grace: float) -> None:
         if self._lease.may_act():
             grace = min(grace, self._spec.policy.kill_grace) if self._hurried else grace
-            there = [address for address in replica.addresses.values() if not self._hosts.is_gone(address)]
-            self._steps.end(replica, grace, out_of_reach=bool(replica.addresses) and not there)
+            self._steps.end(replica, grace, partial(self._lost_agents, replica.id))
+
+    def _lost_agents(self, number: int) -> list[bool]:
+        """Returns for each lost agent of the replica whether its host is unreachable."""
+        replica = self.supervisor.state.replicas[number]
+        hosts = ((replica.hosts[index], self._hosts.is_gone(address)) for index, address in replica.addresses.items())
+        return [gone for host, gone in hosts if gone or host in replica.suspects]
 
     # --- what we show ----------------------------------------------------------------------------------
 

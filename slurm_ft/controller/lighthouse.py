@@ -67,16 +67,17 @@ def _load(path: Path) -> ModuleType:
 
 def _leave_when_too_short(log: Follower, arrivals: Arrivals, join_timeout: float, address_file: Path) -> None:
     """End this process when its time-out has become too short for the run's pace: the server cannot be told another.
-    By then who asks for a Lighthouse waits for the next one."""
-    too_short = False
+    The same holds when the quorum is lowered. By then who asks for a Lighthouse waits for the next one."""
+    too_short, lowered = False, arrivals.lowered
     while not too_short:
         threading.Event().wait(LOOK_INTERVAL)
         with contextlib.suppress(OSError):  # the run folder is away
             arrivals.read(log)
-            too_short = arrivals.is_too_short(join_timeout)
+            too_short = arrivals.is_too_short(join_timeout) or arrivals.lowered != lowered
             if too_short:
                 write_atomic(address_file, "", 0o600)
-    print(f"slurm-ft: quorums wait {join_timeout:.0f} s for who is late: too short for this run's pace", flush=True)
+    if arrivals.lowered == lowered:
+        print(f"slurm-ft: quorums wait {join_timeout:.0f} s for who is late: too short for this run's pace", flush=True)
     os.kill(os.getpid(), signal.SIGTERM)
 
 
@@ -114,6 +115,8 @@ def main() -> None:
     log = Follower(options.events, max(0, written(options.events) - RECENT))
     arrivals.read(log)
     join_timeout = arrivals.patience
+    if arrivals.lowered:
+        options.min_replicas = 1
     try:
         server = _serve(torchft, options, options.port, join_timeout)
     except RuntimeError:
@@ -166,6 +169,8 @@ class Arrivals:
     least: float
     most: float
     between: bool = False
+    lowered: bool = False
+    """The run is stopping below `min_replicas`, and the survivors need a quorum to reach their save."""
     _asked: dict[int, float] = field(default_factory=dict)
     """When each replica has synchronised last, or made its first progress."""
     _intervals: deque[float] = field(default_factory=lambda: deque(maxlen=REMEMBERED))
@@ -177,6 +182,8 @@ class Arrivals:
             self.take(event)
 
     def take(self, event: Event) -> None:
+        if event.kind in (Kind.QUORUM_LOWERED, Kind.RUN_STARTED, Kind.RUN_ENDED):
+            self.lowered = event.kind is Kind.QUORUM_LOWERED
         if event.kind is Kind.RUN_STARTED:
             self._asked.clear()
         if event.kind is Kind.COMMITS:

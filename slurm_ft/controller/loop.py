@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from slurm_ft.controller.agents import Deliveries
+from slurm_ft.controller.agents import Deliveries, save_request
 from slurm_ft.core import decide, phases
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.commits import OpenCommits, join_records, to_record
@@ -134,16 +134,24 @@ class Supervisor:
 
     def _perform(self, action: decide.Action) -> None:
         match action:
-            case decide.LaunchStep(replica):
-                self._launch(self.state.replicas[replica])
-            case decide.TakeSpare(replica, bad, spare):
-                self.take(Kind.HOST_REPLACED, replica, bad=bad, spare=spare)
+            case decide.LaunchStep(replica, free):
+                self._launch(self.state.replicas[replica], free)
+            case decide.TakeSpare(replica, bad, spare, trial):
+                self.take(Kind.HOST_REPLACED, replica, bad=bad, spare=spare, **_given(trial=trial))
+            case decide.DropAgent(replica, host):
+                self._drop_agent(self.state.replicas[replica], host)
+            case decide.SaveAndStop(code, why, within):
+                if self.state.save is None:
+                    self.take(Kind.SAVE_REQUESTED, **save_request(self.state, why, within))
+                self.take(Kind.STOP_REQUESTED, why=why, code=code, within=within, giving_up=True)
+            case decide.LowerQuorum():
+                self.take(Kind.QUORUM_LOWERED)
             case decide.Park(replica, why):
                 self.take(Kind.PARKED, replica, why=why, hosts=list(self.state.replicas[replica].suspects))
             case decide.Delay(replica, until, why):
                 self.take(Kind.DELAYED, replica, until=until, why=why)
-            case decide.StartRanks(replica, attempt, rung):
-                self._start_ranks(replica, attempt, rung)
+            case decide.StartRanks(replica, attempt, rung, free):
+                self._start_ranks(replica, attempt, rung, **_given(free=free))
             case decide.ClearRanks(replica):
                 self.take(Kind.CLEARING, replica, attempt=self.state.replicas[replica].attempt)
                 self._effects.clear_ranks(self.state.replicas[replica])
@@ -157,7 +165,12 @@ class Supervisor:
             case decide.EndRun(code, why):
                 self.take(Kind.RUN_ENDED, code=code, why=why)
 
-    def _launch(self, replica: Replica) -> None:
+    def _drop_agent(self, replica: Replica, host: str) -> None:
+        silence = self._clock() - replica.unreachable[host]
+        agent = {"step": replica.step, "index": replica.hosts.index(host), "host": host, "age": silence}
+        self.take(Kind.AGENT_LOST, replica.id, **agent, what=f"{host} does not answer since {silence:.0f} s")
+
+    def _launch(self, replica: Replica, free: bool) -> None:
         # A number that a step nobody recorded cannot have: its agents are then known as strangers and sent away.
         step = max(replica.step + 1 + (replica.id in self.unsure), self.taken.get(replica.id, 0) + 1)
         self.unsure.discard(replica.id)
@@ -166,10 +179,14 @@ class Supervisor:
             pid, name = self._effects.launch(replica, step)
         except LaunchError as error:
             failed = error.message
-        called = {"name": name} if name else {}
+        called = _given(name=name, free=free)
         self.take(Kind.STEP_LAUNCHED, replica.id, step=step, pid=pid, hosts=list(replica.hosts), **called)
         if pid is None:
             self.take(Kind.STEP_EXITED, replica.id, step=step, code=None, what=failed)
+
+
+def _given(**fields: object) -> dict[str, object]:
+    return {name: value for name, value in fields.items() if value}
 
 
 @dataclass

@@ -12,6 +12,7 @@ person or a preemption sent it, so Slurm is asked once: only a job that is CANCE
 from __future__ import annotations
 
 import contextlib
+import signal
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -19,6 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from slurm_ft import env
+from slurm_ft.controller import exclusion
 from slurm_ft.core.commits import of_record
 from slurm_ft.core.events import Event, Follower, Kind, read
 from slurm_ft.core.state import LONG, STOP_WORDS
@@ -201,17 +203,32 @@ def requeue_or_end(
     if chosen.cancel:
         gone = _cancel(paths, client, chosen.cancel)
         return replace(chosen, words=cancelled_links(chosen.cancel, gone), cancel=gone)
+    bad = exclusion.bad_hosts(paths)
+    exclusion.exclude(bad, left, client)
     if chosen.next:
         with contextlib.suppress(OSError):
             write_json(paths.again, {"after": job_id, "job_id": chosen.next, "how": chosen.words})
     if chosen.requeue:
-        done = _answer(partial(client.requeue, name), iter(range(REQUEUE_TRIES - 1)))
+        # Only a pending job can be updated, and Slurm terminates this process as soon as the job is pending.
+        with _ignoring_sigterm() if bad else contextlib.nullcontext():
+            done = _answer(partial(client.requeue, name), iter(range(REQUEUE_TRIES - 1)))
+            if isinstance(done, Done):
+                exclusion.exclude(bad, [name], client)
         if not isinstance(done, Done):
             with contextlib.suppress(OSError):
                 paths.again.unlink()
             why = getattr(done, "reason", "Slurm does not know it")
             return RequeuePlan(f"the job could not be put back into the queue: {why}")
     return chosen
+
+
+@contextlib.contextmanager
+def _ignoring_sigterm() -> Iterator[None]:
+    handler = signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)
 
 
 def _cancel(paths: RunPaths, client: SlurmClient, jobs: tuple[str, ...]) -> tuple[str, ...]:

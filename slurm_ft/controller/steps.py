@@ -12,6 +12,7 @@ import os
 import secrets
 import shutil
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from pathlib import Path
@@ -23,19 +24,25 @@ from slurm_ft.controller.agents import Peers
 from slurm_ft.core.decide import is_calm
 from slurm_ft.core.events import Clock, Event, Kind
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.state import Replica, RunState
+from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.errors import LaunchError
+from slurm_ft.health.hosts import on_slingshot
 from slurm_ft.launch import Allocation, Ended, Launcher, StandbyRequest, StepHandle, StepRequest, check_host, srun
+from slurm_ft.launch.group import StepGroup
 from slurm_ft.launch.srun import BRIEF, srun_argv, step_environment
 from slurm_ft.paths import RunPaths
-from slurm_ft.slurm.client import UNANSWERED
+from slurm_ft.slurm.client import UNANSWERED, JobView, SlurmClient
+from slurm_ft.slurm.formats import compress, expand
 
 ESCALATE_AFTER = 10.0
 """Seconds that a step may take to end after each of: shutdown by its agents, TERM, KILL."""
+END_POLL = 0.05
 
 Do = Callable[[Coroutine[Any, Any, None]], None]
 Exited = Callable[[int, int, Ended], None]
 Send = Callable[[bytes, Message], None]
+LostAgents = Callable[[], list[bool]]
+"""Returns for each lost agent of a step whether its host is unreachable."""
 
 
 class Launched(NamedTuple):
@@ -64,13 +71,17 @@ class Steps:
 
     def adopt(self, replica: Replica, pid: int) -> None:
         """Take over the step that an earlier controller has started."""
-        request = self._request(replica, replica.step, replica.step_name)
-        self._watch(replica.id, replica.step, self._launcher.adopt(request, pid))
+        members = StepGroup.members(replica.step_name) or {replica.step_name: pid}
+        steps = {
+            name: self._launcher.adopt(self._request(replica, replica.step, name), leader)
+            for name, leader in members.items()
+        }
+        self._watch(replica.id, replica.step, _combine(steps)[1])
 
-    def end(self, replica: Replica, grace: float, out_of_reach: bool) -> None:
-        """End a step: by its agents, then by TERM, then by KILL; at once by KILL when no agent answers. Where its hosts
-        are `out_of_reach` its end is not awaited."""
-        self._do(self._escalate(replica, grace, out_of_reach))
+    def end(self, replica: Replica, grace: float, lost: LostAgents) -> None:
+        """End a step: by its agents, then by TERM, then by KILL. The task of a lost agent never exits, so its step is
+        killed as soon as the other agents have left."""
+        self._do(self._escalate(replica, grace, lost))
 
     def left(self, replica: int, step: int) -> None:
         """All agents of a step have said that they leave."""
@@ -97,15 +108,31 @@ class Steps:
         over.set()
         self._exited(replica, step, ended)
 
-    async def _escalate(self, replica: Replica, grace: float, out_of_reach: bool) -> None:
+    async def _escalate(self, replica: Replica, grace: float, lost: LostAgents) -> None:
         handle, over = self._steps[replica.id]
-        if self._peers.tell(replica, {"type": "shutdown", "grace": grace}):
-            if await _within(grace + ESCALATE_AFTER, over):
-                return
+
+        async def agents_leave(seconds: float) -> bool:
+            deadline = time.monotonic() + seconds
+            while not await _within(END_POLL, over):
+                if not self._peers.any_of(replica.id, replica.step) and lost():
+                    break
+                if time.monotonic() > deadline:
+                    return False
+            return True
+
+        told = self._peers.tell(replica, {"type": "shutdown", "grace": grace})
+        if told and not await agents_leave(grace + ESCALATE_AFTER):
             await handle.terminate()
-            if await _within(ESCALATE_AFTER, over):
-                return
-        await handle.kill(out_of_reach)
+            await agents_leave(ESCALATE_AFTER)
+        if not over.is_set():
+            await handle.kill(out_of_reach=bool(lost()) and all(lost()))
+
+
+def _combine(steps: Mapping[str, StepHandle]) -> tuple[str, StepHandle]:
+    if len(steps) == 1:
+        return next(iter(steps.items()))
+    group = StepGroup(steps)
+    return group.name, group
 
 
 async def _within(seconds: float, over: asyncio.Event) -> bool:
@@ -116,16 +143,30 @@ async def _within(seconds: float, over: asyncio.Event) -> bool:
 
 STANDBYS = 3
 """Times that an agent is started on a host to stand by there, as long as none is of use."""
+MAX_STANDBY_HOSTS = 256
+"""Unless `--standby all` is given: each standby agent costs an srun process on the head node."""
+
+
+def _standby_hosts(spec: RunSpec) -> str:
+    """Returns the effective `--standby`. A replica of several hosts needs a standby agent on each to use a spare."""
+    wanted = spec.replica.standby if spec.replica.zygote else "off"
+    if spec.replica.hosts == 1:
+        return wanted
+    if spec.cluster == "kubernetes":  # a second pod would need GPUs of its own
+        return "off"
+    if wanted != "spares":
+        return wanted
+    # On Slingshot, ranks in different steps reach each other only if the job has asked for a VNI.
+    return "all" if spec.spares and spec.hosts <= MAX_STANDBY_HOSTS and not on_slingshot(os.environ) else "off"
 
 
 class Standbys:
-    """An agent on each spare, or on all hosts, that has done its imports and becomes that of a replica in a moment.
-    Only where a replica has one host: a step of several begins on all of them."""
+    """An agent on each spare, or on all hosts, that has done its imports and becomes that of a replica in a moment."""
 
     def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, send: Send, do: Do) -> None:
         """`send` sends a message to an agent by its name."""
         self._paths, self._launcher, self._send, self._do = paths, launcher, send, do
-        self._where = spec.replica.standby if spec.replica.zygote and spec.replica.hosts == 1 else "off"
+        self._where = _standby_hosts(spec)
         self._steps: dict[str, tuple[StandbyRequest, StepHandle]] = {}
         self._ready: dict[str, bytes] = {}
         self._starts = Counter[str]()
@@ -170,14 +211,18 @@ class Standbys:
 
     def take(self, replica: Replica, step: int) -> tuple[str, StepHandle] | None:
         """Make an agent that stands by that of this replica's new step; gives the step's name and the step."""
-        if len(replica.hosts) > 1 or replica.hosts[0] not in self._ready:
+        if not all(host in self._ready for host in replica.hosts):
             return None
-        host = replica.hosts[0]
-        del self._starts[host]
-        request, handle = self._steps.pop(host)
-        self._send(self._ready.pop(host), {"type": "take", "replica": replica.id, "step": step})
-        self._do(asyncio.to_thread(_link, request.log, self._paths.step_log(replica.id, step)))
-        return request.name, handle
+        order = {"type": "take", "replica": replica.id, "step": step, "hosts": compress(replica.hosts)}
+        log = self._steps[replica.hosts[0]][0].log
+        self._do(asyncio.to_thread(_link, log, self._paths.step_log(replica.id, step)))
+        steps = {}
+        for host in replica.hosts:
+            del self._starts[host]
+            request, handle = self._steps.pop(host)
+            steps[request.name] = handle
+            self._send(self._ready.pop(host), order)
+        return _combine(steps)
 
     def let_go(self) -> None:
         for _, handle in self._steps.values():
@@ -337,6 +382,9 @@ INTERVAL = 0.5
 FIRST = 10.0
 """Seconds from a loss to the first look. Each one in vain doubles the time to the next, up to MOST."""
 MOST = 300.0
+MOST_AWAITED = 20.0
+"""The same limit while a replica waits for a host."""
+PROBES_AT_ONCE = 16
 LOOK_SOON = "--immediate=10"
 """srun gives up after so many seconds in which the step cannot begin."""
 PROBE_SECONDS = 30.0
@@ -352,12 +400,33 @@ class ReturnWatch:
         self._looked: dict[str, tuple[int, float]] = {}
 
     async def run(self) -> None:
-        """Look at the hosts that were lost, one after the other, until cancelled."""
+        """Probes the lost hosts until cancelled."""
+        await asyncio.gather(self._probe(), self._find_removed())
+
+    async def _probe(self) -> None:
         while True:
             await asyncio.sleep(INTERVAL)
-            lost = {host: about.t for host, about in self._state().lost.items() if about.away}
-            for host in due(lost, self._looked, self._clock()):
-                await self._look(host)
+            state = self._state()
+            lost = {host: about.t for host, about in state.lost.items() if about.away and host not in state.removed}
+            awaited = lost and any(r.state is State.PARKED for r in state.replicas)
+            hosts = due(lost, self._looked, self._clock(), MOST_AWAITED if awaited else MOST)
+            hosts.sort(key=lambda host: self._looked.get(host, (0, 0.0))[1])
+            await asyncio.gather(*map(self._look, hosts[:PROBES_AT_ONCE]))
+
+    async def _find_removed(self) -> None:
+        """While a replica lacks a host, asks Slurm which hosts the job still has: the others will not return."""
+        pause = FIRST / 2
+        while self._allocation is not None:
+            await asyncio.sleep(pause)
+            if not any(_lacks_host(r, self._state()) for r in self._state().replicas):
+                pause = FIRST / 2
+                continue
+            pause = min(1.5 * pause, 3 * MOST_AWAITED)
+            job = await asyncio.to_thread(SlurmClient(timeout=PROBE_SECONDS).job, self._allocation.ordered)
+            if isinstance(job, JobView) and job.nodelist and not (state := self._state()).stop:
+                known = {*state.spares, *state.lost, *(host for r in state.replicas for host in r.hosts)}
+                for host in sorted(known - state.removed - set(expand(job.nodelist))):
+                    self._take(Kind.HOST_REMOVED, host=host)
 
     async def _look(self, host: str) -> None:
         argv, environ = probe_argv(self._allocation, host), step_environment(os.environ, "")
@@ -368,17 +437,26 @@ class ReturnWatch:
             self._take(Kind.HOST_RETURNED, host=host)
 
 
-def due(lost: Mapping[str, float], looked: Mapping[str, tuple[int, float]], now: float) -> list[str]:
+def _lacks_host(r: Replica, state: RunState) -> bool:
+    if r.state is State.PARKED:
+        return not state.removed.issuperset(r.suspects)
+    launch_failed = r.state in (State.PENDING, State.LAUNCHING) and r.failure and r.failure.launch
+    return bool(launch_failed or (r.state in RANKS_RUN and r.unreachable))
+
+
+def due(
+    lost: Mapping[str, float], looked: Mapping[str, tuple[int, float]], now: float, most: float = MOST
+) -> list[str]:
     """The hosts to look at now. `lost` holds when each was lost, `looked` how often it was looked at in vain and
     when last."""
-    return [host for host, since in lost.items() if now >= _next(since, looked.get(host))]
+    return [host for host, since in lost.items() if now >= _next(since, looked.get(host), most)]
 
 
-def _next(since: float, looked: tuple[int, float] | None) -> float:
+def _next(since: float, looked: tuple[int, float] | None, most: float = MOST) -> float:
     if looked is None or looked[1] < since:  # it was lost again after it had come back
         return since + FIRST
     times, last = looked
-    return last + min(FIRST * 2.0 ** min(times, 30), MOST)
+    return last + min(FIRST * 2.0 ** min(times, 30), most)
 
 
 def probe_argv(allocation: Allocation | None, host: str) -> list[str]:

@@ -5,21 +5,25 @@
 `decide` looks at the whole state each time and asks for whatever is missing, so it does not matter which event woke
 it up. The loop carries an action out and records it as an event, which `fold.observe` takes in like any other.
 
-Repairs climb a ladder: in place (READY again, no Slurm call), then by step (PENDING again, on the same
-hosts), each with a budget; then on a spare in the place of the bad host, as long as there are spares; then
-the replica is given up, and the run goes on while `min_replicas` are left.
+blame.py and restart_policy.py choose the remedy for a failure. A replica that lacks a node and has no spare is parked.
+Below `min_replicas` the run pauses for `outage_timeout`; then the survivors save, and it ends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from slurm_ft.core import repeated_failures, saves
-from slurm_ft.core.spec import Budget, Policy
-from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, SPARE, Replica, RunState, State
+from slurm_ft.core import blame, saves
+from slurm_ft.core.restart_policy import GIVE_UP
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import FINAL, IN_PLACE, RANKS_RUN, SPARE, Replica, RunState, State
 from slurm_ft.core.timeouts import life_interval
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT
+
+LAST_SAVE_TIMEOUT = 600.0
+LAST_WRITE_TIMEOUT = 3600.0
+"""Seconds for the survivors of a run that is given up to start a checkpoint, and to finish it."""
 
 
 @dataclass(frozen=True)
@@ -27,6 +31,7 @@ class LaunchStep:
     """Start the replica's step: one agent on each of its hosts."""
 
     replica: int
+    free: bool = False
 
 
 @dataclass(frozen=True)
@@ -36,6 +41,29 @@ class TakeSpare:
     replica: int
     bad: str
     spare: str
+    trial: bool = False
+
+
+@dataclass(frozen=True)
+class DropAgent:
+    """Stop waiting for an unreachable host to reconnect."""
+
+    replica: int
+    host: str
+
+
+@dataclass(frozen=True)
+class SaveAndStop:
+    """Give the run up, after the ranks that still run have saved."""
+
+    code: int
+    why: str
+    within: float
+
+
+@dataclass(frozen=True)
+class LowerQuorum:
+    """Let fewer than `min_replicas` form a quorum: ranks cannot save while they wait for one."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +90,7 @@ class StartRanks:
     replica: int
     attempt: int
     rung: str
+    free: bool = False
 
 
 @dataclass(frozen=True)
@@ -99,20 +128,27 @@ class EndRun:
 
 FINISHED = (State.FINISHED, State.DONE)
 
-Action = LaunchStep | TakeSpare | Park | Delay | StartRanks | ClearRanks | EndStep | EndSave | EndRun
+Action = (
+    LaunchStep
+    | TakeSpare
+    | Park
+    | Delay
+    | StartRanks
+    | ClearRanks
+    | EndStep
+    | EndSave
+    | EndRun
+    | DropAgent
+    | SaveAndStop
+    | LowerQuorum
+)
 Choice = tuple[Action | None, str]
-
-
-def used(replica: Replica, rung: str, budget: Budget, now: float) -> int:
-    """How many repairs of this rung count, since the replica has its present hosts."""
-    present = max((t for t, name in replica.restarts if name == SPARE), default=float("-inf"))
-    times = [t for t, name in replica.restarts if name == rung and t >= present]
-    return budget.used(now, times, replica.progressed)
 
 
 def due(replica: Replica, policy: Policy) -> float:
     """When the repair of a replica may begin."""
-    pause = policy.pause(replica.streak)
+    retried = replica.failure and replica.failure.cause
+    pause = policy.pause(replica.outage.failures if replica.outage and retried else replica.streak)
     return max(replica.since, replica.failure.t + pause) if pause and replica.failure else replica.since
 
 
@@ -121,15 +157,20 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
     reasons: dict[int, str] = {}
     if state.ended is not None or not state.replicas:
         return [], reasons
-    doomed = _doom(state, policy)
-    actions: list[Action] = []
+    state = replace(state, spares=tuple(host for host in state.spares if host not in state.unfit))
+    doomed = _doom(now, state, policy)
+    if doomed and not state.stop and state.running and not (state.collective and state.first_done is not None):
+        end, within = _failure_verdict(now, state, policy), max(policy.save_within, LAST_SAVE_TIMEOUT)
+        return [SaveAndStop(end.code, doomed, within)], {r.id: r.why or doomed for r in state.replicas}
+    actions: list[Action] = [LowerQuorum()] if _quorum_blocks_save(state, policy) else []
     if state.save and not _save_is_open(now, state, state.save):
         actions.append(EndSave(state.save.id, saves.outcome(state.save, state.collective)))
-    state = replace(state, spares=tuple(host for host in state.spares if host not in state.unfit))
     room = policy.launches_at_once - sum(r.state is State.LAUNCHING for r in state.replicas)
     disturbed = doomed or state.first_done is not None
     for replica in state.replicas:
-        if replica.state is State.TRAINING and not disturbed and not _slow_host(replica, state, policy):
+        if replica.state is State.TRAINING and not (
+            disturbed or replica.unreachable or _slow_host(replica, state, policy)
+        ):
             continue
         action, reasons[replica.id] = _choose(now, replica, state, policy, doomed)
         if isinstance(action, LaunchStep):
@@ -139,17 +180,33 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
                 reasons[replica.id] = f"its step waits: {policy.launches_at_once} others are being started"
         if action is not None:
             actions.append(action)
-        if isinstance(action, TakeSpare):
-            state = replace(state, spares=tuple(host for host in state.spares if host != action.spare))
+        if isinstance(action, TakeSpare):  # reserve all that it needs: two half-repaired replicas train nothing
+            others = tuple(host for host in state.spares if host != action.spare)
+            state = replace(state, spares=others[max(0, len(replica.suspects) - 1) :])
+        elif isinstance(action, DropAgent):
+            state = replace(state, spares=state.spares[len(replica.unreachable) :])
     if all(r.state in FINAL for r in state.replicas):
-        actions.append(_verdict(state, policy))
+        actions.append(_verdict(now, state, policy))
     return actions, reasons
 
 
 def _save_is_open(now: float, state: RunState, save: saves.Save) -> bool:
     """A stop also waits for checkpoints that it has not requested."""
+    if state.giving_up and now < save.due + LAST_WRITE_TIMEOUT and any(_writes(r, state) for r in state.replicas):
+        return True
     writing = state.stop and now < save.due and state.writes.active(state.running)
     return bool(writing or saves.waits_for(save, state.running, now, bool(state.stop)))
+
+
+def _writes(r: Replica, state: RunState) -> bool:
+    return r.state in RANKS_RUN and (r.writing or state.is_writing(r))
+
+
+def _quorum_blocks_save(state: RunState, policy: Policy) -> bool:
+    if not (state.stop and state.save and state.save.ranks and state.collective) or state.quorum_lowered:
+        return False
+    present = [r for r in state.replicas if r.id in state.left or (r.state in RANKS_RUN and not r.unreachable)]
+    return len(present) < policy.min_replicas and any(r.state is State.TRAINING for r in present)
 
 
 def explain(now: float, state: RunState, reasons: Mapping[int, str]) -> dict[int, str]:
@@ -164,43 +221,20 @@ CALM = frozenset({State.RUNNING, State.TRAINING})
 def is_calm(state: RunState) -> bool:
     """Is there nothing to be done, and will there be nothing, whatever time it is, until something happens?"""
     over = state.save or state.stop or state.first_done is not None
-    return not over and all(replica.state in CALM for replica in state.replicas)
+    return not over and all(replica.state in CALM and not replica.unreachable for replica in state.replicas)
 
 
-def _doom(state: RunState, policy: Policy) -> str:
+def _doom(now: float, state: RunState, policy: Policy) -> str:
     """Why the run cannot go on, or ''."""
     if state.stop:
         return state.stop
-    again = _again_and_again(state, policy)
-    if again:
-        return again
-    gone = (State.FAILED, State.PARKED)
-    failed = [r.id for r in state.replicas if r.state in gone or r.then is State.FAILED]
+    if persistent := blame.persistent_failure(now, state, policy):
+        return persistent
+    failed = [r.id for r in state.replicas if State.FAILED in (r.state, r.then)]
     left = len(state.replicas) - len(failed)
     if failed and left < policy.min_replicas:
         return f"only {left} of {len(state.replicas)} replicas are left and --min-replicas is {policy.min_replicas}"
     return ""
-
-
-def _again_and_again(state: RunState, policy: Policy) -> str:
-    """Why it is no use to go on, because most replicas fail in the same way again and again; or ''. As long as enough
-    others get on, those that fail are repaired or given up by themselves."""
-    if not state.marks or _overcome(state.marks[-1], state):
-        return ""
-    marks = [mark for mark in state.marks if not _overcome(mark, state)]
-    hit = {mark.replica for mark in marks}
-    well = [r.state for r in state.replicas if r.id not in hit and r.state in (State.TRAINING, *FINISHED)]
-    if State.TRAINING in well and len(well) >= policy.min_replicas:
-        return ""
-    return repeated_failures.repeated(marks, [r.id for r in state.replicas], policy.same_failures)
-
-
-def _overcome(mark: repeated_failures.PastFailure, state: RunState) -> bool:
-    """Has the replica got beyond the step at which it failed?"""
-    replica = state.replicas[mark.replica]
-    if mark.step is None:
-        return replica.progressed > mark.t
-    return replica.furthest is not None and replica.furthest > mark.step
 
 
 def _choose(now: float, r: Replica, state: RunState, policy: Policy, doomed: str) -> Choice:
@@ -212,7 +246,11 @@ def _choose(now: float, r: Replica, state: RunState, policy: Policy, doomed: str
         return EndStep(r.id, State.STOPPED, state.stop, policy.stop_grace), state.stop
     if r.state is State.FINISHED:
         return EndStep(r.id, State.DONE, "all its ranks ended well", policy.stop_grace), "all its ranks ended well"
-    late = doomed or _left_behind(now, r, state, policy)
+    if r.unreachable and r.state in RANKS_RUN | {State.BROKEN} and not _keeps_ranks(now, r, state, policy):
+        return DropAgent(r.id, next(iter(r.unreachable))), f"{', '.join(r.unreachable)} is unreachable"
+    # Once a torchft run is finished, the number of replicas no longer matters, and a writer may finish.
+    finished = state.collective and state.first_done is not None
+    late = (state.stop if finished else doomed) or _left_behind(now, r, state, policy)
     if late and r.state in RANKS_RUN and state.save and late == state.stop:
         return None, f"{late}; it has {max(0.0, state.save.due - now):.0f} s to save first"
     if late:
@@ -220,17 +258,32 @@ def _choose(now: float, r: Replica, state: RunState, policy: Policy, doomed: str
         return EndStep(r.id, State.STOPPED, late, grace), late
     if slow := _slow_host(r, state, policy):
         return _leave_slow_host(r, slow, state, policy)
-    if state.spares and r.failure is not None:
-        worn = repeated_failures.worn_out(state.marks, now, policy.host).intersection(r.hosts)
-        r = replace(r, suspects=(*sorted(worn), *r.suspects))
     if r.state is State.PARKED:
-        return _parked(r, state, policy)
-    action, reason = _next(now, r, policy, state.spares)
-    if isinstance(action, EndStep) and action.then is State.FAILED and _may_park(r, state, policy):
-        if r.state is not State.PENDING:
-            return replace(action, then=State.PENDING), reason
-        return Park(r.id, reason), reason
-    return action, reason
+        return _parked(now, r, state, policy)
+    return _next(now, r, state, policy)
+
+
+def _keeps_ranks(now: float, r: Replica, state: RunState, policy: Policy) -> bool:
+    """Returns whether to wait for the unreachable hosts of a replica. Ending its ranks gains nothing without spares."""
+    timed_out = now >= _reconnect_deadline(r, state, policy)
+    if timed_out or r.state not in RANKS_RUN or not state.removed.isdisjoint(r.unreachable):
+        return False
+    if state.stop:
+        return not _has_donor(state)  # only for the sake of the save
+    if state.collective and len(state.replicas) > 1 and r.state is State.TRAINING and not _has_donor(state):
+        return True  # a spare could not get the state from anybody
+    reserved = sum(len(x.suspects) for x in state.replicas if x.state not in FINAL)
+    return len(state.spares) - reserved < len(r.unreachable)
+
+
+def _has_donor(state: RunState) -> bool:
+    return state.collective and any(r.state is State.TRAINING and not r.unreachable for r in state.replicas)
+
+
+def _reconnect_deadline(r: Replica, state: RunState, policy: Policy) -> float:
+    """Ranks that hold the last copy of a state are kept for a whole outage."""
+    last_copy = policy.reconnect_timeout and not _has_donor(state)
+    return min(r.unreachable.values()) + max(policy.reconnect_timeout, policy.outage_timeout if last_copy else 0.0)
 
 
 def _slow_host(r: Replica, state: RunState, policy: Policy) -> str:
@@ -238,8 +291,8 @@ def _slow_host(r: Replica, state: RunState, policy: Policy) -> str:
     while all its peers train, since it takes its state from them."""
     if not (policy.replace_slow and state.spares and state.collective):
         return ""
-    peers = [x.state for x in state.replicas if x.id != r.id]
-    trained = r.state is State.TRAINING and peers and all(state is State.TRAINING for state in peers)
+    healthy = all(x.state is State.TRAINING and not x.unreachable for x in state.replicas)
+    trained = healthy and len(state.replicas) > 1 and not _writes(r, state)
     slow = (host for host, about in state.slow.items() if about.until is None and host in r.hosts)
     return next(slow, "") if trained or r.state is State.PENDING else ""
 
@@ -250,22 +303,36 @@ def _leave_slow_host(r: Replica, slow: str, state: RunState, policy: Policy) -> 
     return EndStep(r.id, State.PENDING, state.slow[slow].what, policy.kill_grace), state.slow[slow].what
 
 
-def _may_park(r: Replica, state: RunState, policy: Policy) -> bool:
-    """Is it a host that is missing, while enough others go on, or have finished?"""
-    others = [x for x in state.replicas if x.id != r.id and x.state is not State.PARKED]
+def _is_awaited(now: float, r: Replica, state: RunState, policy: Policy) -> bool:
+    """Returns whether it is worth pausing the run for the missing hosts of this replica."""
+    may_return = {*r.suspects, *(host for host, lost in state.lost.items() if lost.away)} - state.removed
+    in_time = r.outage is not None and now - r.outage.first < policy.outage_timeout
+    return in_time and len(may_return) + len(state.spares) >= len(r.suspects)
+
+
+def _may_park(now: float, r: Replica, state: RunState, policy: Policy) -> bool:
+    """A replica waits for a missing host while enough others remain, and otherwise for `outage_timeout`."""
+    if not r.suspects or _is_awaited(now, r, state, policy):
+        return bool(r.suspects)
+    others = [x for x in state.replicas if x.id != r.id]
+    others = [x for x in others if x.state is not State.PARKED or _is_awaited(now, x, state, policy)]
     going_on = any(x.state not in FINAL for x in others)
     enough = sum(x.state not in (State.FAILED, State.STOPPED) and x.then is not State.FAILED for x in others)
-    return bool(r.suspects) and going_on and enough >= policy.min_replicas
+    return going_on and enough >= policy.min_replicas
 
 
-def _parked(r: Replica, state: RunState, policy: Policy) -> Choice:
+def _parked(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
     if state.spares and r.suspects:
         spare = next((host for host in state.spares if host in r.suspects), state.spares[0])
         bad = spare if spare in r.suspects else r.suspects[0]
         return TakeSpare(r.id, bad, spare), f"the spare {spare} takes the place of {bad}"
-    if not _may_park(r, state, policy):
-        return EndStep(r.id, State.FAILED, f"{r.why}; its host did not come back", policy.kill_grace), r.why
-    return None, f"{r.why}; there is no spare, so it waits for {', '.join(r.suspects)}, and the others go on"
+    if not _may_park(now, r, state, policy):
+        why = f"{r.why}; its host did not come back"
+        return EndStep(r.id, State.FAILED, why, policy.kill_grace), why
+    waits = f"{r.why}; there is no spare, so it waits for {', '.join(r.suspects)}"
+    if sum(x.state not in FINAL | {State.PARKED} for x in state.replicas) >= policy.min_replicas:
+        return None, f"{waits}, and the others go on"
+    return None, f"{waits}; below --min-replicas the run pauses for up to {policy.outage_timeout:g} s"
 
 
 def _delay(r: Replica, until: float, why: str) -> Delay | None:
@@ -278,13 +345,13 @@ def _left_behind(now: float, r: Replica, state: RunState, policy: Policy) -> str
     In a torchft run all replicas train one model. When one of them is done, the training is; a replica
     that starts again would find no peer to heal from and would train from nothing.
     """
-    if not state.collective or state.first_done is None or state.is_writing(r):
+    if not state.collective or state.first_done is None or _writes(r, state):
         return ""
     if r.state not in RANKS_RUN:
         return "the training was finished by its peers"
     missed = None if r.committed is None else _misses(r, state)
     near = missed is not None and missed <= 1
-    if near and (r.writing or missed != 1 or not r.phases):
+    if near and (missed != 1 or not r.phases):
         return ""  # it has a part in what was finished, and may be writing it down
     ago, news_take = now - state.first_done, life_interval(len(state.replicas) * len(r.hosts))
     if r.attempt > 1 and not near and (missed is None or ago > 1.0 + news_take):
@@ -306,7 +373,7 @@ def _misses(r: Replica, state: RunState) -> int:
     return 0 if r.committed is None else _finished_step(state) - r.committed
 
 
-def _next(now: float, r: Replica, policy: Policy, spares: Sequence[str]) -> Choice:
+def _next(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
     """What a replica needs that has a part in the run."""
     match r.state:
         case State.PENDING if now < r.launch_at:
@@ -316,7 +383,10 @@ def _next(now: float, r: Replica, policy: Policy, spares: Sequence[str]) -> Choi
         case State.LAUNCHING:
             return _launching(now, r, policy)
         case State.READY:
-            return _ready(now, r, policy, spares)
+            return _ready(now, r, state, policy)
+        case State.RUNNING | State.TRAINING if r.unreachable:
+            left = _reconnect_deadline(r, state, policy) - now
+            return None, f"{', '.join(r.unreachable)} is unreachable; its ranks are kept for another {left:.0f} s"
         case State.RUNNING:
             return None, f"its ranks run since {now - r.since:.0f} s and have reported no progress yet"
         case State.TRAINING:
@@ -326,45 +396,34 @@ def _next(now: float, r: Replica, policy: Policy, spares: Sequence[str]) -> Choi
             return ClearRanks(r.id), f"{what}; what is left of the attempt is being ended"
         case State.CLEARING if now - r.since < policy.kill_grace + policy.agent_timeout:
             return None, "what is left of its ranks is being ended"
-    return _repair_by_step(now, r, policy, spares)
+    return _repair(now, r, state, policy)
 
 
-def _repair_by_step(now: float, r: Replica, policy: Policy, spares: Sequence[str]) -> Choice:
-    """Rungs 2 and 3, from any state: end the step if there is one, start it again when it is due, on a spare
-    if a host is bad; or give up."""
-    count, limit = used(r, BY_STEP, policy.step, now), policy.step.restarts
-    what = r.failure.what if r.failure else "its step is gone"
-    bad = (_deadly_host(r, policy.step, now) or _bad_host(r, count, count >= limit)) if spares else ""
-    if count >= limit and not bad:
-        why = f"{what}; {len(r.restarts)} restarts are used up"
+def _repair(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
+    """Returns the next action of the remedy for the replica's failure."""
+    remedy, bad = blame.remedy(now, r, state, policy)
+    what, at = r.failure.what if r.failure else "its step is gone", due(r, policy)
+    if remedy.rung == IN_PLACE:
+        if at > now:
+            return _delay(r, at, what), f"{what}; restarted in place in {at - now:.1f} s ({remedy.cost})"
+        return StartRanks(r.id, r.attempt + 1, IN_PLACE, remedy.free), f"{what}; restarted in place"
+    # A silent agent may only hang, so its host gets one launch before the replica waits for it.
+    launch_failed = r.outage and r.failure and r.failure.launch and blame.node_is_missing(r, policy)
+    missing = remedy.rung != SPARE and r.suspects and (r.unreachable or launch_failed)
+    park = (missing or remedy.rung == GIVE_UP) and _may_park(now, r, state, policy)
+    if not park and (missing or remedy.rung == GIVE_UP):
+        why = f"{what}; there is no spare" if missing else f"{what}; {len(r.restarts)} restarts are used up"
         return EndStep(r.id, State.FAILED, why, policy.kill_grace), why
     if r.state is not State.PENDING:
         return EndStep(r.id, State.PENDING, what, policy.kill_grace), f"{what}; its step is started again"
-    if bad:
-        return TakeSpare(r.id, bad, spares[0]), f"{what}; the spare {spares[0]} takes the place of {bad}"
-    at, used_up = due(r, policy), f"({count} of {limit} step restarts used)"
+    if park:
+        return Park(r.id, what), what
+    if remedy.rung == SPARE:
+        spare = min(state.spares, key=state.faulty.__contains__)
+        return TakeSpare(r.id, bad, spare, remedy.trial), f"{what}; the spare {spare} takes the place of {bad}"
     if at > now:
-        return _delay(r, at, what), f"{what}; its step is started again in {at - now:.1f} s {used_up}"
-    return LaunchStep(r.id), f"{what}; its step is started again {used_up}"
-
-
-def _bad_host(r: Replica, count: int, used_up: bool) -> str:
-    """The host that a spare should replace, or ''. `count` step restarts have been used on the present hosts.
-
-    One whose agent fell silent, or that failed its check, or whose agent did not come up a second time: a busy
-    Slurm may refuse a step once. Or, when the restarts are used up, the one on which the replica failed last; a
-    program that has never got on anywhere fails on every host, and takes no spare.
-    """
-    if r.suspects and (count or used_up or not (r.failure and r.failure.launch and not r.failure.unfit)):
-        return r.suspects[0]
-    host = r.failure.host if r.failure else ""
-    return host if used_up and r.ever_joined and host in r.hosts else ""
-
-
-def _deadly_host(r: Replica, budget: Budget, now: float) -> str:
-    """The host on which more than one step of the replica has died by itself, or ''."""
-    recent = [host for t, host in r.deaths if now - t < budget.seconds or t > r.progressed]
-    return next((host for host in r.hosts if recent.count(host) > 1), "")
+        return _delay(r, at, what), f"{what}; its step is started again in {at - now:.1f} s ({remedy.cost})"
+    return LaunchStep(r.id, remedy.free), f"{what}; its step is started again ({remedy.cost})"
 
 
 def _launching(now: float, r: Replica, policy: Policy) -> Choice:
@@ -375,24 +434,17 @@ def _launching(now: float, r: Replica, policy: Policy) -> Choice:
     return EndStep(r.id, State.PENDING, why, policy.kill_grace), why
 
 
-def _ready(now: float, r: Replica, policy: Policy, spares: Sequence[str]) -> Choice:
+def _ready(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
     if r.failure is None or r.failure.attempt != r.attempt or r.attempt == 0:
         return StartRanks(r.id, r.attempt + 1, ""), "its ranks are being started"
     if r.restarts and r.restarts[-1][1] != IN_PLACE and r.restarts[-1][0] > r.failure.t:
         return StartRanks(r.id, r.attempt + 1, ""), "its ranks are being started in a new step"
-    count, limit = used(r, IN_PLACE, policy.in_place, now), policy.in_place.restarts
-    if count >= limit or (spares and r.suspects):
-        return _repair_by_step(now, r, policy, spares)
-    what, at = r.failure.what, due(r, policy)
-    if at > now:
-        return _delay(r, at, what), f"{what}; restarted in place in {at - now:.1f} s ({count} of {limit} used)"
-    return StartRanks(r.id, r.attempt + 1, IN_PLACE), f"{what}; restarted in place"
+    return _repair(now, r, state, policy)
 
 
-def _verdict(state: RunState, policy: Policy) -> EndRun:
+def _verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     """The exit code of a run whose replicas are all in a final state."""
     done = [r for r in state.replicas if r.state is State.DONE]
-    failed = [r for r in state.replicas if r.state is State.FAILED]
     behind = [r for r in done if state.collective and _misses(r, state) > 1]
     why = f"{len(done) - len(behind)} of {len(state.replicas)} replicas finished"
     for r in behind:
@@ -403,17 +455,26 @@ def _verdict(state: RunState, policy: Policy) -> EndRun:
     if done and state.collective and state.broken_off and state.broken_off[1] >= _finished_step(state) - 1:
         why += f", but replica {state.broken_off[0]} did not write the last checkpoint to its end"
         return EndRun(state.stop_code if state.stop else EXIT_FAILED, why)
+    late = [r for r in state.replicas if r.id in state.late_writers and r not in done and _misses(r, state) > 0]
+    if done and state.collective and late and not state.writes.final_writer:
+        why += f", but replica {late[0].id} fell behind while it wrote a checkpoint, and has not written the result"
+        return EndRun(state.stop_code if state.stop else EXIT_FAILED, why)
     # In a torchft run the replicas train one model: when one has finished, the training is finished.
     if len(done) == len(state.replicas) or (done and state.collective):
         return EndRun(EXIT_DONE, why)
     if state.stop:
         return EndRun(state.stop_code, state.stop)
-    again = _again_and_again(state, policy)
-    if again:
-        return EndRun(EXIT_PERMANENT, again)
-    if not failed:  # those that waited for hosts were too many
-        return EndRun(EXIT_FAILED, next((r.why for r in state.replicas if r.why), why))
-    if any(r.ever_joined for r in failed):
+    return _failure_verdict(now, state, policy)
+
+
+def _failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
+    """EXIT_PERMANENT cancels the later jobs of the run, so a known infrastructure error never gets it."""
+    if persistent := blame.persistent_failure(now, state, policy):
+        return EndRun(EXIT_FAILED if state.marks[-1].cause else EXIT_PERMANENT, persistent)
+    failed = [r for r in state.replicas if State.FAILED in (r.state, r.then)]
+    if not failed:
+        return EndRun(EXIT_FAILED, next((r.why for r in state.replicas if r.why), "not all replicas finished"))
+    if any(r.ever_joined or r.outage or (r.failure and r.failure.cause) for r in failed):
         return EndRun(EXIT_FAILED, f"{len(failed)} of {len(state.replicas)} replicas failed")
     if all(r.failure is not None and r.failure.launch for r in failed):
         return EndRun(EXIT_LAUNCH, "no step could be started")

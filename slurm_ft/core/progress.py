@@ -121,7 +121,7 @@ class RunProgress:
                 known.quorum_id = whole(data, "quorum_id")
             case Kind.MEMBER if data.get("attempt") == known.attempt:
                 self.joined(event.replica, data)
-            case Kind.SURVIVORS_TOLD:
+            case Kind.SURVIVORS_TOLD if not data.get("may_return"):
                 known.member = None
 
     def _replay_stall(self, event: Event) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from slurm_ft.core.known_errors import TRANSIENT
 from slurm_ft.core.spec import Budget
 
 LAST_PLACE = re.compile(r'^\s*File "([^"\n]+)", line (\d+)', re.MULTILINE)
@@ -31,6 +32,7 @@ class PastFailure:
     host: str
     sign: str
     step: int | None
+    cause: str = ""
 
 
 def sign(data: Mapping[str, Any], ran_long: bool = False) -> str:
@@ -75,7 +77,8 @@ def repeated(marks: Sequence[PastFailure], replicas: Iterable[int], times: int) 
 def worn_out(marks: Sequence[PastFailure], now: float, budget: Budget) -> frozenset[str]:
     """The hosts on which more attempts have failed, of whatever replica, than their budget allows, and far more than on
     any other: then it is not the program."""
-    counts = Counter(mark.host for mark in marks if mark.host and mark.sign and now - mark.t < budget.seconds)
+    recent = (mark for mark in marks if now - mark.t < budget.seconds and mark.cause not in TRANSIENT)
+    counts = Counter(mark.host for mark in recent if mark.host and mark.sign)
     bad = set()
     for host, count in counts.items():
         elsewhere = max((other for name, other in counts.items() if name != host), default=0)

@@ -152,6 +152,8 @@ class Policy:
     `replace_slow` a spare takes its place.
     When replicas have different weights that must be equal, `on_divergence` says what follows: a `note`; `heal`, where
     there is an odd one, restarts it, so that it takes its peers' weights; `stop` ends the run.
+    A run that has trained waits `outage_timeout` for storage, the network or missing nodes; 0 turns that off. An
+    unreachable node that no spare can replace keeps its ranks for `reconnect_timeout`.
     With `requeue` a Slurm job that ends for its time limit or a preemption is put back into the queue.
     `save_every` is the interval of periodic checkpoints: a duration ("30m"), a number of steps ("500") or "off".
     `keep_saves` is how many checkpoints to keep; 0 keeps all. Their defaults, "" and -1, leave it to the program.
@@ -181,11 +183,12 @@ class Policy:
     replace_slow: bool = False
     save_every: str = ""
     keep_saves: int = -1
+    hang_after_given: bool = False
+    outage_timeout: float = 900.0
+    reconnect_timeout: float = 120.0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
-
-    hang_after_given: bool = False
 
     @property
     def restarts_unreported(self) -> bool:
@@ -211,6 +214,8 @@ class Policy:
              f"{LEAST_HEAD_TIMEOUT:g} s at least: a controller that has crashed is started again in less"),
             (self.launches_at_once < 1, f"launches_at_once is {self.launches_at_once}", "one at least"),
             (self.hang_after < 0, f"--hang-after is {self.hang_after}", "a time in seconds, or 0 to turn it off"),
+            *((not 0 <= seconds < math.inf, f"--{name}-timeout is {seconds}", "a time in seconds, or 0 to turn it off")
+              for name, seconds in (("outage", self.outage_timeout), ("reconnect", self.reconnect_timeout))),
             (self.slow_after < 0, f"--slow-after is {self.slow_after}", "a time in seconds, or 0 to turn it off"),
             (self.replace_slow and not self.slow_after, "--replace-slow is given, and --slow-after is 0",
              "leave --slow-after out: slow hosts are replaced when they are found"),

@@ -14,7 +14,7 @@ from typing import Any
 from slurm_ft.core import repeated_failures, saves
 from slurm_ft.core.checkpoints import Writes
 from slurm_ft.core.events import changed
-from slurm_ft.errors import EXIT_DONE
+from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT
 
 STOP_WORDS = "a stop was asked for"
 """Why a run stops, when somebody has made the stop file."""
@@ -52,6 +52,8 @@ CHECKPOINT, TRAIN = "checkpoint", "train"
 IN_PLACE = "in place"
 BY_STEP = "by step"
 SPARE = "spare"
+FREE = "free"
+"""A restart during an outage, which counts against no budget."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +61,7 @@ class Failure:
     """The first failure of an attempt: what people are told, not what it caused elsewhere.
 
     `parted`: its weights were not those of its peers, so what is kept of them is worth nothing.
+    `cause` is its class in known_errors.py, if it has one.
     """
 
     t: float
@@ -72,6 +75,22 @@ class Failure:
     hung: bool = False
     unfit: bool = False
     parted: bool = False
+    cause: str = ""
+
+
+@dataclass(frozen=True)
+class Outage:
+    """A series of infrastructure failures of one replica without progress in between. `step` is the training step of
+    the latest one."""
+
+    first: float
+    last: float
+    failures: int = 1
+    step: int | None = None
+
+    @property
+    def seconds(self) -> float:
+        return self.last - self.first
 
 
 @dataclass(frozen=True)
@@ -86,6 +105,9 @@ class Replica:
     `due` is when a repair that had to wait may begin. `committed` is the newest step that this attempt committed,
     and `phases` what each of its ranks said last that it does.
     `suspects` are the hosts whose agents fell silent, or did not report when the last step was started.
+    `unreachable` maps the hosts of this step that do not answer to the time of their last heartbeat.
+    `untested` are spares whose agents have not reported yet. `trials` maps the spares that were taken on suspicion to
+    the time of the swap.
     `deaths` keeps when a step of it died by itself, and on which host.
     `unanswered` counts launches in a row that failed because Slurm did not answer; the next is due at `launch_at`.
     """
@@ -118,6 +140,10 @@ class Replica:
     unanswered: int = 0
     launch_at: float = 0.0
     why: str = ""
+    unreachable: Mapping[str, float] = field(default_factory=dict)
+    untested: tuple[str, ...] = ()
+    trials: Mapping[str, float] = field(default_factory=dict)
+    outage: Outage | None = None
 
     @property
     def ranks(self) -> int:
@@ -142,11 +168,13 @@ class LostHost:
 
     `away`: nothing was heard of it. Where a replica failed again and again on a host that answers, that it answers
     is no reason to use it again; and a program that fails everywhere would never run out of spares.
+    `suspected_of` is the failure for which it was replaced on suspicion. If that recurs, it is a spare again.
     """
 
     t: float
     why: str
     away: bool = True
+    suspected_of: repeated_failures.PastFailure | None = None
 
 
 @dataclass(frozen=True)
@@ -204,6 +232,10 @@ class RunState:
     `separate`: replicas were seen to train without torchft, each for itself.
     `parted`: their weights differ where they must be equal. `slow` are the hosts that are slower than their peers, or
     were it.
+    `trained`: a replica has made progress, in this job or an earlier one. `removed` are the hosts that Slurm has taken
+    out of the job, and `faulty` those that had a hardware error or were found bad in an earlier job.
+    `late_writers` were in the phase CHECKPOINT when the first replica finished.
+    `giving_up`: the stop is our own decision. `quorum_lowered`: the Lighthouse no longer waits for `min_replicas`.
     `broken_off` is a checkpoint that was not written to its end, and since then none was: the replica that
     failed in it, and the step that it had committed.
     """
@@ -226,6 +258,29 @@ class RunState:
     parted: Divergence | None = None
     slow: Mapping[str, SlowHost] = field(default_factory=dict)
     writes: Writes = field(default_factory=Writes)
+    trained: bool = False
+    removed: frozenset[str] = frozenset()
+    faulty: frozenset[str] = frozenset()
+    giving_up: bool = False
+    quorum_lowered: bool = False
+    late_writers: frozenset[int] = frozenset()
+
+    @property
+    def bad_hosts(self) -> frozenset[str]:
+        """The hosts that later jobs of the run should avoid."""
+        replaced = (
+            host
+            for host, lost in self.lost.items()
+            if not lost.away and (lost.suspected_of is None or self.ended != EXIT_PERMANENT)
+        )
+        return self.faulty.union(self.unfit, replaced)
+
+    def has_overcome(self, mark: repeated_failures.PastFailure) -> bool:
+        """Returns whether the replica has trained past the step at which it failed."""
+        replica = self.replicas[mark.replica]
+        if mark.step is None:
+            return replica.progressed > mark.t
+        return replica.furthest is not None and replica.furthest > mark.step
 
     @property
     def running(self) -> dict[int, int]:

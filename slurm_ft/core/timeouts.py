@@ -67,8 +67,23 @@ def torchft_defaults(policy: Policy) -> dict[str, int]:
         "connect_timeout": _between(2, hang / 30, 10),
         "process_group": group,
         "timeout": group + max(2, group // 2),
-        "quorum_timeout": round(max(2 * hang, hang + policy.launch_timeout)),
+        "quorum_timeout": round(_quorum_timeout(policy) + _longest_pause(policy)),
     }
+
+
+def _quorum_timeout(policy: Policy) -> float:
+    hang = policy.hang_after or HANG_AFTER
+    return max(2 * hang, hang + policy.launch_timeout)
+
+
+def _longest_pause(policy: Policy) -> float:
+    """Below `min_replicas` the survivors wait for a quorum, and they hold the only copies of the state."""
+    return max(policy.outage_timeout, policy.reconnect_timeout) if policy.min_replicas > 1 else 0.0
+
+
+def quorum_retries(policy: Policy) -> int:
+    """Grows with the timeout, so that the interval between two retries stays the same."""
+    return round(QUORUM_RETRIES * (1 + _longest_pause(policy) / _quorum_timeout(policy)))
 
 
 def _between(least: int, value: float, most: int) -> int:
@@ -94,7 +109,8 @@ def ladder(policy: Policy, own: Mapping[str, float] | None = None, in_a_job: boo
         Rung("quorum", torchft["quorum_timeout"], "quorum_timeout", "a rank that gets no quorum ends"),
         Rung("step", policy.orphan_timeout, "orphan_timeout", "an agent without a controller ends its ranks"),
     ]  # fmt: skip
-    return [rung for rung in rungs if rung.seconds > 0 and (in_a_job or rung.name != "step")]
+    with_step = in_a_job and not _longest_pause(policy)  # a pause has a controller, so it may outlast that rung
+    return [rung for rung in rungs if rung.seconds > 0 and (with_step or rung.name != "step")]
 
 
 def troubles(rungs: list[Rung]) -> list[str]:

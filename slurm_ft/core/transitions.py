@@ -14,11 +14,13 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import reduce
 
-from slurm_ft.core import phases, repeated_failures, saves
+from slurm_ft.core import known_errors, phases, repeated_failures, saves
 from slurm_ft.core.commits import of_record
-from slurm_ft.core.events import Event, Kind, changed
+from slurm_ft.core.events import Event, Kind, changed, happened
 from slurm_ft.core.state import (
     BY_STEP,
+    FINAL,
+    FREE,
     IN_PLACE,
     LONG,
     RANKS_RUN,
@@ -28,6 +30,7 @@ from slurm_ft.core.state import (
     Divergence,
     Failure,
     LostHost,
+    Outage,
     Replica,
     RunState,
     SlowHost,
@@ -52,8 +55,8 @@ REFUSALS = 12
 def _step_launched(r: Replica, e: Event) -> Replica:
     last = r.restarts[-1] if r.restarts else None
     new_host = last is not None and last[1] == SPARE and r.failure is not None and last[0] > r.failure.t
-    repair = ((e.t, BY_STEP),) if r.failure and not new_host else ()
-    fresh = replace(r, agents={}, addresses={}, phases={}, restarts=r.restarts + repair)
+    repair = ((e.t, FREE if e.data.get("free") else BY_STEP),) if r.failure and not new_host else ()
+    fresh = replace(r, agents={}, addresses={}, phases={}, unreachable={}, restarts=r.restarts + repair)
     about = {"pid": e.data.get("pid"), "step_name": str(e.data.get("name", ""))}
     return fresh.to(State.LAUNCHING, e.t, step=int(e.data["step"]), **about)
 
@@ -63,6 +66,7 @@ def _agent_joined(r: Replica, e: Event) -> Replica:
     r = replace(
         r,
         suspects=tuple(host for host in r.suspects if r.hosts[index : index + 1] != (host,)),
+        untested=tuple(host for host in r.untested if r.hosts[index : index + 1] != (host,)),
         agents={**r.agents, index: int(e.data["port"])},
         addresses={**r.addresses, index: str(e.data.get("address", ""))},
         unanswered=0,
@@ -72,7 +76,7 @@ def _agent_joined(r: Replica, e: Event) -> Replica:
 
 
 def _ranks_started(r: Replica, e: Event) -> Replica:
-    repair = ((e.t, IN_PLACE),) if e.data.get("rung") == IN_PLACE else ()
+    repair = ((e.t, FREE if e.data.get("free") else IN_PLACE),) if e.data.get("rung") == IN_PLACE else ()
     fresh = replace(r, done_ranks=frozenset(), committed=None, phases={}, restarts=r.restarts + repair)
     return fresh.to(State.RUNNING, e.t, attempt=int(e.data["attempt"]))
 
@@ -108,6 +112,7 @@ def _failure(e: Event, launch: bool = False) -> Failure:
         launch=launch,
         hung=data.get("hung") is True,
         parted=data.get("parted") is True,
+        cause=known_errors.classify(data) if e.kind is Kind.RANK_FAILED else "",
     )
 
 
@@ -116,7 +121,7 @@ def _with_failure(r: Replica, failure: Failure) -> Replica:
     if failure.launch and r.pid is not None:  # without a first process the launcher failed, and no host
         silent = tuple(host for index, host in enumerate(r.hosts) if index not in r.agents)
         if len(silent) > 1 and len(silent) == len(r.hosts):
-            silent = r.suspects  # one bad host keeps the whole step from starting: which, is known before or not
+            silent = r.suspects or r.untested  # one bad host keeps the whole step from starting
     first = r.first_failure or failure
     return replace(r, failure=failure, first_failure=first, streak=r.streak + 1, suspects=silent, agents={}, phases={})
 
@@ -126,16 +131,30 @@ def _failed(state: State) -> Handler:
 
     def handler(r: Replica, e: Event) -> Replica:
         failed = _with_failure(r, _failure(e, launch=r.state is State.LAUNCHING)).to(state, e.t)
-        ran_long = r.state in RANKS_RUN and e.t - r.since > LONG
-        return replace(failed, ever_joined=failed.ever_joined or ran_long)
+        if r.state is State.RUNNING and _ran_long(r, e) and not e.data.get("hung"):
+            return replace(failed, ever_joined=True, progressed=r.since + LONG, streak=1)
+        return failed
 
     return handler
+
+
+def _ran_long(r: Replica, e: Event) -> bool:
+    return r.state in RANKS_RUN and e.t - r.since > LONG
+
+
+def _unreachable(r: Replica, e: Event) -> Replica:
+    return replace(r, unreachable={str(e.data.get("host", "")): happened(e), **r.unreachable})
+
+
+def _reconnected(r: Replica, e: Event) -> Replica:
+    return replace(r, unreachable={host: t for host, t in r.unreachable.items() if host != e.data.get("host")})
 
 
 def _agent_lost(r: Replica, e: Event) -> Replica:
     """An agent is silent: its host is suspect, other than when its step has ended by itself."""
     lost = r.to(State.LOST, e.t) if r.state in (State.BROKEN, State.CLEARING) else _failed(State.LOST)(r, e)
-    return replace(lost, suspects=(*lost.suspects, str(e.data["host"])) if "host" in e.data else lost.suspects)
+    named = [str(e.data["host"])] if "host" in e.data else []
+    return replace(lost, suspects=tuple(dict.fromkeys((*lost.suspects, *named, *r.unreachable))))
 
 
 def _one_more_lost(r: Replica, e: Event) -> Replica:
@@ -195,7 +214,17 @@ def _host_replaced(r: Replica, e: Event) -> Replica:
     """A spare stands at the bad host's place. What failed on the bad host does not count against it."""
     hosts = tuple(str(e.data["spare"]) if host == e.data["bad"] else host for host in r.hosts)
     missing = tuple(host for host in r.suspects if host != e.data["bad"])
-    return replace(r, hosts=hosts, suspects=missing, streak=0, restarts=(*r.restarts, (e.t, SPARE)))
+    spare = str(e.data["spare"])
+    return replace(
+        r,
+        hosts=hosts,
+        suspects=missing,
+        streak=0,
+        restarts=(*r.restarts, (e.t, SPARE)),
+        unreachable={host: t for host, t in r.unreachable.items() if host != e.data["bad"]},
+        untested=(*(host for host in r.untested if host != e.data["bad"]), spare),
+        trials={**r.trials, spare: e.t} if e.data.get("trial") else r.trials,
+    )
 
 
 def _unparked(r: Replica, e: Event) -> Replica:
@@ -211,7 +240,7 @@ def _launch_failed(r: Replica, e: Event) -> Replica:
     just_back = 0 < r.unanswered < REFUSALS and e.data.get("code") == EXIT_LAUNCH
     if not e.data.get("unanswered") and not just_back:
         return _step_gone(r, e)
-    restarts = r.restarts[:-1] if r.restarts[-1:] == ((r.since, BY_STEP),) else r.restarts
+    restarts = r.restarts[:-1] if r.restarts[-1:] in (((r.since, BY_STEP),), ((r.since, FREE),)) else r.restarts
     wait = min(UNANSWERED_FIRST * 2.0 ** min(r.unanswered, 10), UNANSWERED_MOST)
     later = replace(r, restarts=restarts, unanswered=r.unanswered + 1, launch_at=e.t + wait)
     return later.to(State.PENDING, e.t, pid=None, agents={})
@@ -222,7 +251,7 @@ def _step_gone(r: Replica, e: Event) -> Replica:
     Slurm says that they failed; of a single one the next try tells."""
     failed = _step_gone_after_failure(_failed(State.PENDING)(r, e), e)
     named = NODE_FAILURE.findall(str(e.data.get("what", ""))) if len(r.hosts) > 1 else ()
-    given_up = (host for host in r.hosts if host in named)
+    given_up = (host for host in r.hosts if host in named or host in r.unreachable)
     return replace(failed, suspects=tuple(dict.fromkeys((*failed.suspects, *given_up))))
 
 
@@ -244,7 +273,13 @@ def _step_ended(r: Replica, e: Event) -> Replica:
 _END: dict[Kind, Handler] = {Kind.STEP_ENDING: _step_ending}
 _WITH_A_STEP: dict[Kind, Handler] = {Kind.AGENT_LOST: _agent_lost, Kind.STEP_EXITED: _step_gone, **_END}
 _AFTER_FAILURE: dict[Kind, Handler] = {**_WITH_A_STEP, Kind.STEP_EXITED: _step_gone_after_failure}
-_RANKS_RUN: dict[Kind, Handler] = {Kind.RANK_FAILED: _failed(State.BROKEN), Kind.RANK_DONE: _rank_done, **_WITH_A_STEP}
+_RANKS_RUN: dict[Kind, Handler] = {
+    Kind.RANK_FAILED: _failed(State.BROKEN),
+    Kind.RANK_DONE: _rank_done,
+    Kind.AGENT_UNREACHABLE: _unreachable,
+    Kind.AGENT_RECONNECTED: _reconnected,
+    **_WITH_A_STEP,
+}
 
 TRANSITIONS: dict[State, dict[Kind, Handler]] = {
     State.PENDING: {
@@ -277,7 +312,16 @@ TRANSITIONS: dict[State, dict[Kind, Handler]] = {
 _OF_AN_ATTEMPT = frozenset(
     {Kind.PROGRESSED, Kind.RANK_FAILED, Kind.RANK_DONE, Kind.AGENT_CLEARED, Kind.COMMIT, Kind.PHASE}
 )
-_OF_A_STEP = frozenset({Kind.AGENT_JOINED, Kind.AGENT_LOST, Kind.STEP_EXITED, Kind.HOST_UNFIT})
+_OF_A_STEP = frozenset(
+    {
+        Kind.AGENT_JOINED,
+        Kind.AGENT_LOST,
+        Kind.AGENT_UNREACHABLE,
+        Kind.AGENT_RECONNECTED,
+        Kind.STEP_EXITED,
+        Kind.HOST_UNFIT,
+    }
+)
 
 
 def is_late(r: Replica, e: Event) -> bool:
@@ -314,18 +358,27 @@ def _run_started(_: RunState, event: Event) -> RunState:
         )
         for i, hosts in enumerate(data["replicas"])
     ]
-    return RunState(tuple(replicas), started=event.t, spares=tuple(data.get("spares", ())))
+    return RunState(
+        tuple(replicas),
+        started=event.t,
+        spares=tuple(data.get("spares", ())),
+        trained=bool(data.get("trained")),
+        faulty=frozenset(data.get("bad_hosts", ())),
+    )
 
 
 def _stop_requested(state: RunState, event: Event) -> RunState:
     """The first one counts; but who asks for a stop means it, also while the run ends for its time limit to come
     back."""
     why, code = str(event.data["why"]), int(event.data["code"])
+    if state.giving_up and state.save and "within" in event.data:  # a time limit does not wait for a long save
+        due = min(state.save.due, event.t + float(event.data["within"]))
+        state = replace(state, save=replace(state.save, due=due), giving_up=False)
     if state.stop and not (state.stop_code == EXIT_TRY_AGAIN and why == STOP_WORDS):
         return state
     if state.save and not state.stop and "within" in event.data:  # an open request gets the deadline of the stop
         state = replace(state, save=replace(state.save, due=event.t + float(event.data["within"])))
-    return replace(state, stop=why, stop_code=code)
+    return replace(state, stop=why, stop_code=code, giving_up=bool(event.data.get("giving_up")))
 
 
 def _checkpoint(state: RunState, event: Event) -> RunState:
@@ -343,6 +396,15 @@ def _host_returned(state: RunState, event: Event) -> RunState:
         return state
     lost = {name: about for name, about in state.lost.items() if name != host}
     return replace(state, lost=lost, spares=(*state.spares, host))
+
+
+def _host_removed(state: RunState, event: Event) -> RunState:
+    host = str(event.data.get("host", ""))
+    for r in state.replicas:
+        if host in r.hosts and host not in r.suspects and r.state not in RANKS_RUN | FINAL:
+            state = state.with_replica(replace(r, suspects=(*r.suspects, host)))
+    spares = tuple(spare for spare in state.spares if spare != host)
+    return replace(state, removed=state.removed | {host}, spares=spares)
 
 
 def _weights(state: RunState, event: Event) -> RunState:
@@ -395,6 +457,8 @@ OF_THE_RUN: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.CHECKPOINT_STARTED: _checkpoint,
     Kind.CHECKPOINT_ENDED: _checkpoint,
     Kind.HOST_RETURNED: _host_returned,
+    Kind.HOST_REMOVED: _host_removed,
+    Kind.QUORUM_LOWERED: lambda state, _: replace(state, quorum_lowered=True),
     Kind.HOST_SLOW: _host_slow,
     Kind.HOST_STEADY: lambda state, event: _no_more_slow(state, str(event.data.get("host", "")), event.t),
 }
@@ -426,6 +490,9 @@ def _of_a_replica(state: RunState, replica: Replica, event: Event) -> RunState:
     if handler is None:
         return state
     after = handler(replica, event)
+    if not state.trained and (after.ever_joined or (event.kind is Kind.STEP_ENDING and _ran_long(replica, event))):
+        state = replace(state, trained=True)
+    after = _track_outage(replica, after, event, state.trained)
     state = _after_failure(state.with_replica(after), replica, after, event)
     return _after_news(state, replica, after, event)
 
@@ -480,17 +547,57 @@ def _after_failure(state: RunState, before: Replica, after: Replica, event: Even
     stopped = event.kind is Kind.STEP_ENDING and before.state in RANKS_RUN
     if (failed or stopped) and before.writing and before.committed is not None:
         state = replace(state, broken_off=(before.id, before.committed))
-    if failed:
-        state = replace(state, marks=(*state.marks, _mark(before, event))[-repeated_failures.KEPT :])
+    if failed and after.failure:
+        mark = _mark(before, event, after.failure.cause)
+        state = _clear_suspicion(replace(state, marks=(*state.marks, mark)[-repeated_failures.KEPT :]), mark)
+        if mark.cause == known_errors.GPU and mark.host:
+            state = replace(state, faulty=state.faulty | {mark.host})
     return state
 
 
-def _mark(before: Replica, event: Event) -> repeated_failures.PastFailure:
+def _track_outage(before: Replica, after: Replica, event: Event, trained: bool) -> Replica:
+    """Starts or extends the replica's outage if the event is a failure of the infrastructure."""
+    failure = after.failure if after.failure is not before.failure else None
+    if failure is None and event.kind is not Kind.AGENT_LOST:
+        return after
+    step = event.data.get("train_step")
+    outage = None if failure and _has_recovered(before, event) else before.outage
+    node_lost = event.kind is Kind.AGENT_LOST or (before.state in RANKS_RUN and after.suspects)
+    transient = failure and (failure.launch or failure.cause in known_errors.TRANSIENT)
+    if node_lost or (transient and (trained or outage)):
+        if outage is None:
+            outage = Outage(happened(event), event.t, step=step)
+        else:
+            outage = Outage(outage.first, event.t, outage.failures + bool(failure), step or outage.step)
+    return replace(after, outage=outage)
+
+
+def _has_recovered(r: Replica, failure: Event) -> bool:
+    """Returns whether the failed attempt had overcome the last outage. Resuming from a checkpoint and failing at the
+    same step again, as on an unreadable file, does not count."""
+    step = failure.data.get("train_step")
+    if r.outage and isinstance(step, int) and isinstance(r.outage.step, int):
+        return step > r.outage.step or (step < r.outage.step and _ran_long(r, failure))
+    if r.furthest is None and (failure.kind is Kind.RANK_FAILED or r.state is State.RUNNING):
+        return _ran_long(r, failure)  # the program reports no step numbers
+    return r.state is State.TRAINING
+
+
+def _clear_suspicion(state: RunState, mark: repeated_failures.PastFailure) -> RunState:
+    """A failure that recurs without the suspected host was not that host's fault."""
+    for host, lost in state.lost.items():
+        old = lost.suspected_of
+        if old and old.sign and (old.replica, old.sign) == (mark.replica, mark.sign) and not state.has_overcome(old):
+            state = _host_returned(state, Event(mark.t, Kind.HOST_RETURNED, data={"host": host}))
+    return state
+
+
+def _mark(before: Replica, event: Event, cause: str) -> repeated_failures.PastFailure:
     """The mark of a failure that this event is."""
     step, host = event.data.get("train_step"), str(event.data.get("host", ""))
-    ran_long = step is None and before.state in RANKS_RUN and event.t - before.since > LONG
+    ran_long = step is None and _ran_long(before, event)
     sign = repeated_failures.sign(event.data, ran_long) if event.kind is Kind.RANK_FAILED else ""
-    return repeated_failures.PastFailure(event.t, before.id, host, sign, step if isinstance(step, int) else None)
+    return repeated_failures.PastFailure(event.t, before.id, host, sign, step if isinstance(step, int) else None, cause)
 
 
 def _after_news(state: RunState, before: Replica, after: Replica, event: Event) -> RunState:
@@ -504,14 +611,19 @@ def _after_news(state: RunState, before: Replica, after: Replica, event: Event) 
             why = str(event.data.get("why", ""))
             return replace(state, lost={**state.lost, **{host: LostHost(event.t, why) for host in before.suspects}})
     done = after.state in (State.FINISHED, State.DONE)
-    return replace(state, first_done=event.t) if done and state.first_done is None else state
+    if not done or state.first_done is not None:
+        return state
+    return replace(state, first_done=event.t, late_writers=frozenset(r.id for r in state.replicas if r.writing))
 
 
 def _spare_taken(state: RunState, before: Replica, event: Event) -> RunState:
     bad, spare = str(event.data["bad"]), event.data["spare"]
     state = replace(state, spares=tuple(host for host in state.spares if host != spare))
-    if bad == spare:
+    if bad == spare or before.state is State.PARKED:  # listed since it was parked, unless it has returned
         return state
     state = _no_more_slow(state, bad, event.t)
-    about = LostHost(event.t, before.failure.what if before.failure else "", bad in before.suspects)
+    mark = next((m for m in reversed(state.marks) if m.replica == before.id), None) if event.data.get("trial") else None
+    # An outage may end just as the spare starts, so a storage or network error proves nothing against the host.
+    away = bad in before.suspects or (mark is not None and mark.cause in known_errors.TRANSIENT)
+    about = LostHost(event.t, before.failure.what if before.failure else "", away, mark)
     return replace(state, lost={**state.lost, bad: about})

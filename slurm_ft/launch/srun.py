@@ -108,6 +108,8 @@ def srun_argv(
 def step_argv(request: Request, allocation: Allocation, copy: str = "") -> list[str]:
     """The srun command line of an agent's step. `copy` as in Session."""
     options, argv = (*allocation.gpus, *TOGETHER), start_argv(copy, request.agent_argv())
+    if len(request.hosts) > 1:  # if the head's node dies, the other agents must survive to elect a new head
+        options += ("--no-kill",)
     return srun_argv(allocation, request.name, request.hosts, argv, *options, cpus=allocation.cpus_per_host)
 
 

@@ -11,8 +11,8 @@
 The split between ActorError and SupervisionError is Monarch's: the first is a bug to mend, the second a
 process to replace.
 
-What to do is decided by pure functions, time is an argument: the ladder of replicas (`slurm_ft.core.decide`), with its
-budgets and pauses, for processes that are called and not run. Restart the process in place, start its host's step
+What to do is decided by pure functions, time is an argument: `slurm_ft.core.restart_policy`, applied
+to processes that are called and not run. Restart the process in place, start its host's step
 again, take a spare host, else tell the caller. A handler of the user's may choose a rung itself.
 """
 
@@ -22,7 +22,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
-from slurm_ft.core.spec import Budget, Policy
+from slurm_ft.core import restart_policy
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import BY_STEP, FREE, IN_PLACE, SPARE
 from slurm_ft.errors import SlurmFTError, UsageError
 from slurm_ft.mesh.extent import Point
 
@@ -139,12 +141,13 @@ class Action(StrEnum):
 class Loss:
     """What was lost: one process of the host at place `slot`, or (index None) the whole host.
 
-    `silent` means that the host was not heard of, rather than seen to end.
+    `silent` means that the host was not heard of, rather than seen to end. `launch` means that it never came up.
     """
 
     slot: int
     index: int | None = None
     silent: bool = False
+    launch: bool = False
 
 
 @dataclass(frozen=True)
@@ -155,33 +158,54 @@ class Repair:
     action: Action
     slot: int
     index: int | None = None
+    outage_since: float | None = None
+    trial: bool = False
 
 
 @dataclass(frozen=True)
 class Decision:
-    """What to do, after how many seconds, and why."""
+    """What to do, after how many seconds, and why. A restart with `outage_since` costs no budget; a `trial` takes a
+    spare on suspicion."""
 
     action: Action
     delay: float
     why: str
+    outage_since: float | None = None
+    trial: bool = False
+
+    def repair(self, now: float, loss: Loss) -> Repair:
+        return Repair(now, self.action, loss.slot, loss.index, self.outage_since, self.trial)
+
+
+RUNGS = {Action.RESTART: IN_PLACE, Action.RESTART_HOST: BY_STEP, Action.REPLACE: SPARE}
 
 
 def decide(now: float, loss: Loss, repairs: Iterable[Repair], policy: Policy, spares: int) -> Decision:
-    """The lowest rung that has budget left."""
+    """Applies the restart policy to a lost process or host."""
     past = [repair for repair in repairs if repair.slot == loss.slot]
-    delay = _delay(now, loss, past, policy)
-    if loss.index is not None:
-        own = [repair.t for repair in past if repair.action is Action.RESTART and repair.index == loss.index]
-        if (n := policy.in_place.used(now, own)) < policy.in_place.restarts:
-            return Decision(Action.RESTART, delay, f"restart in place, {n + 1} of {_words(policy.in_place)}")
-    if loss.silent and spares:
-        return Decision(Action.REPLACE, 0.0, "the host fell silent, and there is a spare")
-    steps = [repair.t for repair in past if repair.action is Action.RESTART_HOST]
-    if (n := policy.step.used(now, steps)) < policy.step.restarts:
-        return Decision(Action.RESTART_HOST, delay, f"start the host's step again, {n + 1} of {_words(policy.step)}")
-    if spares:
-        return Decision(Action.REPLACE, 0.0, "all restarts are used up, and there is a spare")
-    return Decision(Action.PROPAGATE, 0.0, "all restarts are used up, and there is no spare")
+    own = [repair for repair in past if repair.action is not Action.RESTART or repair.index == loss.index]
+    swap = next((repair for repair in reversed(past) if repair.action is Action.REPLACE), None)
+    # An outage begins when a host falls silent, and lasts while no step comes up there.
+    since = past[-1].outage_since if loss.launch and past else now if loss.silent and not loss.launch else None
+    situation = restart_policy.Situation(
+        [(repair.t, RUNGS[repair.action] if repair.outage_since is None else FREE) for repair in own],
+        in_place=loss.index is not None,
+        has_spare=spares > 0,
+        bad_node=loss.silent,
+        one_node=True,
+        trial_since=swap.t if swap and swap.trial else None,
+        outage=None if since is None else now - since,
+    )
+    remedy, delay = restart_policy.choose(now, situation, policy), _delay(now, loss, past, policy)
+    if remedy.rung == IN_PLACE:
+        return Decision(Action.RESTART, delay, f"restart in place, {remedy.cost}")
+    if remedy.rung == BY_STEP:
+        why = f"start the host's step again, {remedy.cost}"
+        return Decision(Action.RESTART_HOST, delay, why, since if remedy.free else None)
+    why = "the host fell silent" if remedy.rung == SPARE and loss.silent else "all restarts are used up"
+    if remedy.rung == SPARE:
+        return Decision(Action.REPLACE, 0.0, f"{why}, and there is a spare", trial=remedy.trial)
+    return Decision(Action.PROPAGATE, 0.0, f"{why}, and {'a spare did not help' if spares else 'there is no spare'}")
 
 
 def follow(
@@ -198,10 +222,6 @@ def follow(
     restarts = chosen in (Action.RESTART, Action.RESTART_HOST)
     past = [repair for repair in repairs if repair.slot == loss.slot]
     return Decision(chosen, _delay(now, loss, past, policy) if restarts else 0.0, f"the mesh's owner says: {answer}")
-
-
-def _words(budget: Budget) -> str:
-    return f"{budget.restarts} in {budget.seconds:g} s"
 
 
 def _delay(now: float, loss: Loss, past: Iterable[Repair], policy: Policy) -> float:

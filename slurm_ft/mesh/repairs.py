@@ -19,7 +19,7 @@ from typing import Any
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch import Launcher, StepHandle
 from slurm_ft.mesh.extent import Region
-from slurm_ft.mesh.failures import Action, Decision, Loss, MeshFailure, Repair, decide, follow
+from slurm_ft.mesh.failures import Action, Decision, Loss, MeshFailure, decide, follow
 from slurm_ft.mesh.framing import Header
 from slurm_ft.mesh.state import GIVEN_UP, Crew, Handler, HostStep, MeshProcess, MeshSlot, ProcessState, worker_log
 from slurm_ft.mesh.switchboard import Switchboard
@@ -131,8 +131,8 @@ class Repairs:
     def _host_lost(self, slot: MeshSlot, cause: str, silent: bool = False) -> None:
         if self._crew.stopping or slot.state in (*GIVEN_UP, ProcessState.REPAIRING):
             return
+        loss = Loss(slot.number, None, silent, launch=slot.state is ProcessState.STARTING)
         slot.state, slot.peer = ProcessState.REPAIRING, b""
-        loss = Loss(slot.number, None, silent)
         if alive := self._concerned(loss):
             self._repair(loss, self._supervise(loss, self._lost(alive, cause, "host")))
         else:
@@ -175,7 +175,7 @@ class Repairs:
             if decision.action in AFTER:
                 self._give_up(loss, decision.action)
             else:
-                self._crew.repairs.append(Repair(time.monotonic(), decision.action, loss.slot, loss.index))
+                self._crew.repairs.append(decision.repair(time.monotonic(), loss))
                 self._carry_out(loss, decision.action)
 
     def _concerned(self, loss: Loss) -> list[MeshProcess]:

@@ -219,13 +219,13 @@ class Slots:
             return
         slot.lost.set_result(why)
         self._tell(f"slot {slot.number} on {slot.host} is lost: {why}")
-        loss = Loss(slot.number, None, silent)
+        loss = Loss(slot.number, None, silent, launch=not slot.up.done())
         decision = decide(time.monotonic(), loss, self._repairs, POLICY, len(self._spares))
         if decision.action is Action.PROPAGATE:
             self._given_up.add(slot.number)
             self._tell(f"slot {slot.number} is given up: {decision.why}")
             return
-        self._repairs.append(Repair(time.monotonic(), decision.action, slot.number))
+        self._repairs.append(decision.repair(time.monotonic(), loss))
         host = self._spares.pop(0) if decision.action is Action.REPLACE else slot.host
         self._do(self._replace(slot, Slot(slot.number, slot.incarnation + 1, host), decision.delay, silent))
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from slurm_ft.core import timeouts
-from slurm_ft.core.decide import used
+from slurm_ft.core.restart_policy import used
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, LostHost, Replica, RunState, State
 from slurm_ft.errors import EXIT_PERMANENT
@@ -28,6 +28,8 @@ TRACEBACK_LINES = 40
 TIMES = {
     "launch_timeout": "from the start of a step until its agents have reported",
     "agent_timeout": "an agent that is silent for so long is lost",
+    "reconnect_timeout": "an unreachable host keeps its ranks for so long if no spare can replace it",
+    "outage_timeout": "a run that has trained waits so long for storage, the network or missing hosts",
     "kill_grace": "between TERM and KILL when a broken replica is cleared",
     "save_within": "for ranks that can save, before the run is stopped",
     "stop_grace": "between TERM and KILL when the run is stopped",
@@ -93,7 +95,7 @@ def _repair(now: float, r: Replica, policy: Policy, state: RunState) -> str:
         (IN_PLACE, policy.in_place, "its ranks are restarted in place"),
         (BY_STEP, policy.step, "its step is started again"),
     ):
-        count = used(r, rung, budget, now)
+        count = used(now, r.restarts, rung, budget, r.progressed)
         if count < budget.restarts:
             return f"{words} ({count} of {budget.restarts} used in the last {budget.seconds:g} s)"
     spared = r.ever_joined and any(host not in state.unfit for host in state.spares)
@@ -176,7 +178,7 @@ def policy_lines(policy: Policy) -> list[str]:
     inside, step = policy.in_place, policy.step
     return [
         "policy:",
-        f"  min_replicas    {policy.min_replicas}: with fewer left the run is ended",
+        f"  min_replicas    {policy.min_replicas}: with fewer the run pauses, then saves and ends",
         f"  in_place        {inside.restarts} in {inside.seconds:g} s: restarts of a replica's ranks on their hosts",
         f"  step            {step.restarts} in {step.seconds:g} s: restarts of a replica's step",
         *(f"  {name:<15} {getattr(policy, name):g} s: {words}" for name, words in TIMES.items()),

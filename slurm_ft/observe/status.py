@@ -25,7 +25,7 @@ from slurm_ft.core.decide import decide, explain
 from slurm_ft.core.events import Event, Follower, Kind, before, measured, number, whole
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, State
-from slurm_ft.errors import RunFolderError, UsageError
+from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT, RunFolderError, UsageError
 from slurm_ft.observe import text
 from slurm_ft.observe.ledger import Ledger, read
 from slurm_ft.observe.text import Narrator
@@ -115,7 +115,8 @@ class Snapshot:
         not ended counts as running.
         """
         if self.ended is not None:
-            word = "DONE" if self.ended == 0 else "STOPPED" if self.stop else "FAILED"
+            stopped = self.stop and self.ended not in (EXIT_FAILED, EXIT_PERMANENT, EXIT_LAUNCH)
+            word = "DONE" if self.ended == 0 else "STOPPED" if stopped else "FAILED"
             return f"{word}:{self.ended}"
         if self.started is None:
             return "WAITING"

@@ -31,7 +31,7 @@ SIMULATED = 32
 """Replicas at most, and spares: many more than are needed at the same time."""
 HOSTS = 2
 """Hosts of a replica at most, which fail as often as all of them: a repair is the same with two and with many."""
-CHANGES_MUCH = frozenset({Kind.PARKED, Kind.STEP_ENDING, Kind.STEP_EXITED, Kind.RUN_ENDED})
+CHANGES_MUCH = frozenset({Kind.PARKED, Kind.STEP_ENDING, Kind.STEP_EXITED, Kind.STOP_REQUESTED, Kind.RUN_ENDED})
 """After these a replica may be gone for good, or the run over."""
 TICK = 0.001
 """Seconds by which the clock is surely beyond the time that was waited for."""
@@ -154,12 +154,15 @@ class Simulation:
         if not self._much_changed:
             return False
         self._much_changed = False
+        missing = sum(r.state in (State.PARKED, State.FAILED) for r in self._supervisor.state.replicas)
+        if self._setting.replicas - self._gone - missing < self._setting.min_replicas:
+            return True  # it pauses in vain: no host returns here
         for r in self._supervisor.state.replicas:
             if r.then is State.STOPPED or r.state is State.STOPPED:
                 return True
             if r.state in (State.PARKED, State.FAILED) and self._others:
                 self._replace(r)
-        return self._supervisor.state.ended is not None
+        return self._supervisor.state.ended is not None or self._supervisor.state.giving_up
 
     def _replace(self, r: Replica) -> None:
         """One that is gone for good makes room for one of those that are not simulated."""

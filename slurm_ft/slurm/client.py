@@ -19,14 +19,14 @@ import os
 import re
 import subprocess
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from signal import Signals
 from typing import NamedTuple, Protocol
 
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.slurm import rows
-from slurm_ft.slurm.formats import NoTime, read_time
+from slurm_ft.slurm.formats import NoTime, compress, expand, read_time
 from slurm_ft.slurm.states import AccountRow, Done, JobView, NoAccounting, StepView, Unknown, Unreachable
 
 __all__ = ["AccountRow", "Done", "JobView", "NoAccounting", "StepView", "Unknown", "Unreachable"]  # handed on
@@ -386,6 +386,29 @@ class SlurmClient:
         """Give a job that has not ended this comment. Raises UsageError if Slurm does not allow it."""
         name = _checked_id(job_id)
         answer = self._allowed(f"comment job {name}", "scontrol", "update", f"JobId={name}", f"Comment={text}")
+        if isinstance(answer, Unreachable):
+            return answer
+        return Unreachable(answer.said) if answer.code else Done()
+
+    def exclude(self, job_id: int | str, hosts: Collection[str]) -> Done | Unreachable:
+        """Adds hosts to the excluded nodes of a pending job, unless the job could then never start. Raises UsageError
+        if Slurm does not allow it."""
+        name = _checked_id(job_id)
+        job = self._commands.ask("squeue", "--noheader", f"--jobs={name}", "--format=%D|%P|%x|%n")
+        if isinstance(job, Unreachable):
+            return job
+        fields = re.match(r"(\d+)\|(.+)\|(.*)\|(.*)", job.out.replace("(null)", ""))
+        if fields is None:
+            return Unreachable(job.said)
+        nodes = self._commands.ask("sinfo", "--noheader", "--Node", f"--partition={fields[2]}", "--format=%N")
+        if isinstance(nodes, Unreachable):
+            return nodes
+        before, required = (expand(text) if text else [] for text in fields.group(3, 4))
+        excluded = {*before, *hosts}
+        if len(set(nodes.out.split()) - excluded) < int(fields[1]) or not excluded.isdisjoint(required):
+            return Unreachable("it could not start on the other nodes")
+        setting = f"ExcNodeList={compress(sorted(excluded))}"
+        answer = self._allowed(f"update job {name}", "scontrol", "update", f"JobId={name}", setting)
         if isinstance(answer, Unreachable):
             return answer
         return Unreachable(answer.said) if answer.code else Done()

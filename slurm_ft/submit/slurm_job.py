@@ -33,6 +33,7 @@ import jinja2
 from slurm_ft import __version__, env
 from slurm_ft.agent.environ import submission_environment
 from slurm_ft.config import Settings
+from slurm_ft.controller import exclusion
 from slurm_ft.controller.head import look_after, open_run
 from slurm_ft.controller.requeue import is_over
 from slurm_ft.core.spec import Policy, RunSpec
@@ -333,9 +334,11 @@ def submit_links(count: int, submit_link: SubmitLink) -> list[SubmittedJob]:
 
 
 def record(paths: RunPaths, links: list[SubmittedJob]) -> None:
-    """Let the run know its chain, if it has one."""
+    """Let the run know its chain, if it has one, and keep its jobs off the nodes that it has found bad before."""
     if len(links) > 1:
         write_json(paths.chain, {"links": [link.job_id for link in links]})
+    if bad := exclusion.bad_hosts(paths):
+        exclusion.exclude(bad, [link.job_id for link in links], SlurmClient(cluster=links[0].cluster))
 
 
 # --- from a RunSpec and a few choices to a submitted run ------------------------------------------------------------

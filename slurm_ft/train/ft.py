@@ -30,7 +30,7 @@ from torch.distributed.tensor import DTensor
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.train import fencing, pace, survivors
+from slurm_ft.train import fencing, pace, save, survivors
 from slurm_ft.train.progress import report_phase
 from slurm_ft.train.reductions import Reductions
 from slurm_ft.train.transport import PeerTransport as PeerTransport
@@ -147,6 +147,7 @@ class Manager(torchft.Manager):  # type: ignore[misc]
     _logger: Any
     _client: Any
     _fence: fencing.FencedClient | None = None
+    _min_replica_size: int
     not_without: frozenset[str] = frozenset()
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -155,6 +156,7 @@ class Manager(torchft.Manager):  # type: ignore[misc]
         self.committed = False
         self._left: object = None
         self._may_heal = True
+        self._votes_before_save = 0
         self._lap = pace.Lap(_moment, _between)
         name_is_kept = _place(os.environ)
         if name_is_kept:
@@ -251,10 +253,26 @@ class Manager(torchft.Manager):  # type: ignore[misc]
         self._commit_failures -= self._borrowed_failures
         self._borrowed_failures = 0
         heals = self.heals
-        self.committed = bool(super().should_commit(timeout=timeout))
+        with self._committing_for_save():
+            self.committed = bool(super().should_commit(timeout=timeout))
         self.syncs += 1
         self._tell_pace(usual=self.committed and self.heals == heals)
         return self.committed
+
+    @contextlib.contextmanager
+    def _committing_for_save(self) -> Iterator[None]:
+        """A quorum below the run's minimum forms only so that the survivors can save (core/decide.py). A program that
+        saves only after a commit may commit in it; one with `on_save` first gets the chance to save without."""
+        least = self._min_replica_size
+        saver = save.local_saver()
+        if saver and saver.waiting and len(self.members) < int(os.environ.get(env.MIN_REPLICAS) or 1):
+            self._votes_before_save += 1
+            if saver.callback is None or self._votes_before_save > save.STEPS_AHEAD + 1:
+                self._min_replica_size = 1
+        try:
+            yield
+        finally:
+            self._min_replica_size = least
 
     def _tell_pace(self, usual: bool) -> None:
         """Tell what this rank has worked since the last vote. torchft has waited for the accelerator."""

@@ -162,9 +162,10 @@ STORIES = {
         effects="launch 0.1; start 0.1; launch 0.2; launch 0.3; launch 0.4; start 0.2",
         ends=1,
     ),
-    "refused without having been away, it uses the budget": Story(
+    "a run that has trained waits for a host that refuses its step, until the outage timeout": Story(
         policy=Policy(step=Budget(1, 1800.0), backoff=0.0),
-        history="up 0; exit 0; refused 0",
+        history="up 0; exit 0; refused 0; wait 901.0",
+        because="its host did not come back",
         effects="launch 0.1; start 0.1; launch 0.2",
         ends=1,
     ),
@@ -485,11 +486,11 @@ STORIES = {
     "too few replicas are left": Story(
         replicas=3,
         policy=Policy(min_replicas=2, in_place=Budget(0, 1.0), step=Budget(0, 1.0)),
-        history="up 0; up 1; up 2; fail 1; cleared 1; exit 1; fail 2; cleared 2; exit 0; exit 2",
+        history="up 0; up 1; up 2; fail 1; cleared 1; exit 1; fail 2; cleared 2; wait 600.0; exit 0; exit 2",
         effects="launch 0.1; launch 1.1; launch 2.1; start 0.1; start 1.1; start 2.1; clear 1.1; end 1.1 grace 5; "
                 "clear 2.1; end 2.1 grace 5; end 0.1 grace 30",
         ends=1,
-        because="2 of 3 replicas failed",
+        because="only 1 of 3 replicas are left",
     ),
     "a replica is given up, the others finish": Story(
         replicas=3,

@@ -15,15 +15,16 @@ from slurm_ft.core.decide import (
     EndRun,
     EndStep,
     LaunchStep,
+    SaveAndStop,
     StartRanks,
     TakeSpare,
     decide,
     due,
     explain,
     is_calm,
-    used,
 )
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.restart_policy import used
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, STOP_WORDS, Failure, Replica, RunState, State
 from slurm_ft.core.transitions import TRANSITIONS, fold, observe
@@ -70,10 +71,12 @@ TABLE = {
         K.DELAYED: S.READY,
     },
     S.RUNNING: {
+        K.AGENT_UNREACHABLE: S.RUNNING, K.AGENT_RECONNECTED: S.RUNNING,
         K.PROGRESSED: S.TRAINING, K.RANK_FAILED: S.BROKEN, K.RANK_DONE: S.FINISHED, K.AGENT_LOST: S.LOST,
         K.STEP_EXITED: S.PENDING, K.STEP_ENDING: S.ENDING,
     },
     S.TRAINING: {
+        K.AGENT_UNREACHABLE: S.TRAINING, K.AGENT_RECONNECTED: S.TRAINING,
         K.RANK_FAILED: S.BROKEN, K.RANK_DONE: S.FINISHED, K.AGENT_LOST: S.LOST, K.STEP_EXITED: S.PENDING,
         K.STEP_ENDING: S.ENDING,
     },
@@ -271,14 +274,14 @@ def test_a_repair_is_not_due_before_the_replica_is_there() -> None:
 def test_a_budget_counts_the_repairs_of_its_rung_within_its_time(times: list[float], ago: float, window: float) -> None:
     now = 1000.0 + ago
     restarts = tuple((t, rung) for t in times for rung in (IN_PLACE, BY_STEP))
-    count = used(in_state(S.READY, restarts=restarts, progressed=now), IN_PLACE, Budget(3, window), now)
+    count = used(now, restarts, IN_PLACE, Budget(3, window), now)
     assert count == len([t for t in times if t > now - window or now - t < window])
 
 
 @given(st.lists(st.floats(0, 1000)), st.floats(0, 1000))
 def test_repairs_since_the_last_progress_count_however_long_ago(times: list[float], progressed: float) -> None:
     restarts = tuple((t, IN_PLACE) for t in times)
-    count = used(in_state(S.READY, restarts=restarts, progressed=progressed), IN_PLACE, Budget(3, 1.0), 1e6)
+    count = used(1e6, restarts, IN_PLACE, Budget(3, 1.0), progressed)
     assert count == len([t for t in times if t > progressed])
 
 
@@ -315,7 +318,7 @@ def test_a_step_has_launch_timeout_to_come_up(passed: float, ended: bool) -> Non
 
 
 def failed_and_others(left: int, failed: int) -> RunState:
-    replicas = [in_state(S.FAILED)] * failed + [in_state(S.TRAINING)] * left
+    replicas = [in_state(S.FAILED, ever_joined=True)] * failed + [in_state(S.TRAINING)] * left
     return RunState(tuple(replace(replica, id=number) for number, replica in enumerate(replicas)))
 
 
@@ -328,14 +331,14 @@ def test_the_run_goes_on_while_enough_replicas_are_left(left: int, failed: int, 
 def test_with_fewer_than_min_replicas_the_others_are_stopped(left: int, failed: int, fewest: int) -> None:
     actions, _ = decide(1.0, failed_and_others(left, failed), Policy(min_replicas=fewest))
     why = f"only {left} of {left + failed} replicas are left and --min-replicas is {fewest}"
-    assert actions == [EndStep(failed + i, S.STOPPED, why, 30.0) for i in range(left)]
+    assert actions == [SaveAndStop(EXIT_FAILED, why, 600.0)]
 
 
 def test_a_replica_that_is_being_given_up_counts_as_lost_already() -> None:
     giving_up = in_state(S.ENDING, then=S.FAILED)
     state = RunState((giving_up, replace(in_state(S.TRAINING), id=1)))
     actions, _ = decide(1.0, state, Policy(min_replicas=2))
-    assert [action.replica for action in actions if isinstance(action, EndStep)] == [1]
+    assert [type(action) for action in actions] == [SaveAndStop]
 
 
 # --- the end of a run that trains one model together -------------------------------------------------------------

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -21,7 +23,7 @@ def climb(loss: Loss, policy: Policy, spares: int, seconds: float = 1.0) -> list
     while not done or done[-1] is not Action.PROPAGATE:
         decision = decide(now, loss, repairs, policy, spares)
         done.append(decision.action)
-        repairs.append(Repair(now, decision.action, loss.slot, loss.index))
+        repairs.append(decision.repair(now, loss))
         spares -= decision.action is Action.REPLACE
         now += seconds
     return done
@@ -29,9 +31,19 @@ def climb(loss: Loss, policy: Policy, spares: int, seconds: float = 1.0) -> list
 
 def test_a_process_climbs_from_its_place_to_the_step_to_the_spares_to_its_user() -> None:
     restart, host, spare, user = Action.RESTART, Action.RESTART_HOST, Action.REPLACE, Action.PROPAGATE
-    assert climb(PROCESS, POLICY, 2) == [restart, restart, host, spare, spare, user]
+    assert climb(PROCESS, POLICY, 2) == [restart, restart, host, spare, restart, restart, host, user]
     assert climb(HOST, POLICY, 0) == [host, user]
-    assert climb(SILENT, POLICY, 1) == [spare, host, user]
+    assert climb(SILENT, replace(POLICY, outage_timeout=0.0), 2) == [spare, spare, host, user]
+
+
+def test_restarts_on_an_unreachable_host_are_free_until_the_outage_timeout():
+    repairs, refused = [decide(0.0, SILENT, [], POLICY, 0).repair(0.0, SILENT)], Loss(0, launch=True)
+    for now in range(100, 900, 100):
+        repairs.append(decide(now, refused, repairs, POLICY, 0).repair(now, refused))
+    assert {repair.action for repair in repairs} == {Action.RESTART_HOST}
+    assert decide(850.0, HOST, repairs, POLICY, 0).why.endswith("0 of 1 step restarts used")
+    repairs.append(decide(900.0, refused, repairs, POLICY, 0).repair(900.0, refused))
+    assert decide(901.0, refused, repairs, POLICY, 0).action is Action.PROPAGATE
 
 
 def test_another_process_and_another_host_have_budgets_of_their_own() -> None:
@@ -88,8 +100,10 @@ def test_an_action_is_done_even_without_budget_but_not_without_a_spare() -> None
 def test_the_ladder_always_ends_within_its_budgets(
     in_place: int, step: int, spares: int, loss: Loss, seconds: float
 ) -> None:
-    policy = Policy(in_place=Budget(in_place, 1e6), step=Budget(step, 1e6))
+    policy = Policy(in_place=Budget(in_place, 1e6), step=Budget(step, 1e6), outage_timeout=0.0)
     done = climb(loss, policy, spares, seconds)
-    assert done.count(Action.RESTART) == (in_place if loss.index is not None else 0)
-    assert done.count(Action.RESTART_HOST) == step and done.count(Action.REPLACE) == spares
+    hosts = 2 if spares and not loss.silent else 1
+    assert done.count(Action.RESTART) == (hosts * in_place if loss.index is not None else 0)
+    assert done.count(Action.RESTART_HOST) == hosts * step
+    assert done.count(Action.REPLACE) == (spares if loss.silent else hosts - 1)
     assert done[-1] is Action.PROPAGATE

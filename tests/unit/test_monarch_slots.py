@@ -85,12 +85,12 @@ def test_a_loop_that_ends_again_and_again_is_started_on_its_host_then_on_a_spare
     steps: Any = Steps()
     slots = Slots(RunPaths(tmp_path / "run"), lambda: steps, ["h0", "h1"], 1, "127.0.0.1", silence=60.0)
     try:
-        for incarnation in range(3):
+        for incarnation in range(4):
             wait_until(lambda: len(steps.started) > incarnation)  # noqa: B023
             steps.started[incarnation].end()
         with pytest.raises(LaunchError, match=r"slots \[0\] failed again and again"):
             slots.current(20.0)
-        assert steps.hosts == ["h0", "h0", "h1"]
+        assert steps.hosts == ["h0", "h0", "h1", "h1"]
     finally:
         slots.close()
         wait_until(lambda: not slots._loop.is_running())

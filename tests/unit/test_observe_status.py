@@ -77,6 +77,7 @@ def test_old_news_of_a_run_that_goes_on_are_told() -> None:
         ({"ended": 0}, None, "DONE:0"),
         ({"ended": 93}, None, "FAILED:93"),
         ({"ended": 143, "stop": "asked"}, None, "STOPPED:143"),
+        ({"ended": 1, "stop": "too few replicas"}, None, "FAILED:1"),
     ],
 )
 def test_the_state_of_a_run_is_one_word(change: dict[str, Any], alive: bool | None, word: str) -> None:

@@ -74,10 +74,16 @@ def test_hosts_that_are_lost_on_purpose_are_away_from_then_on() -> None:
 
 def test_a_faulty_gpu_is_left_when_the_restarts_there_are_used_up() -> None:
     faulty = replace(BENCH, spares=4, seconds=4 * DAY, rates={Cause.GPU: 1 / DAY / 8})
-    patient = replace(faulty, policy=Policy(in_place=Budget(9, 3600.0), host=Budget(9, 3600.0)))
+    patient = replace(faulty, policy=Policy(in_place=Budget(9, 3600.0), host=Budget(9, 3600.0), same_failures=9))
     (found,), (later,) = outcomes(faulty, 1), outcomes(patient, 1)
     assert found.missing == 0 and found.spares < 4
     assert 1 - later.goodput > 2 * (1 - found.goodput)
+
+
+def test_one_replica_of_2048_nodes_with_enough_spares_never_ends_early():
+    llama = replace(LARGE, replicas=1, nodes=2048, spares=200, min_replicas=1, seconds=14 * DAY)
+    found = outcomes(replace(llama, rates=rates.read_table().of), 2)
+    assert all(one.ended is None and one.failures > 70 for one in found)
 
 
 def test_a_run_with_too_few_replicas_ends_and_the_rest_of_its_time_is_lost() -> None:

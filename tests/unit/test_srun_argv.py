@@ -1,4 +1,5 @@
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -31,6 +32,7 @@ GOLDEN = [
     "--kill-on-bad-exit=1",
     "--wait=60",
     "--unbuffered",
+    "--no-kill",
     sys.executable,
     "-m",
     "slurm_ft.agent.main",
@@ -74,8 +76,9 @@ def test_what_a_site_could_have_set_otherwise_is_written_out_once(option: str) -
     assert len([word for word in step_argv(REQUEST, ALLOCATION) if word.startswith(option)]) == 1
 
 
-def test_a_step_may_die_with_its_host() -> None:
-    assert not any("no-kill" in word for word in step_argv(REQUEST, ALLOCATION))
+@pytest.mark.parametrize(("hosts", "survives"), [(("a",), False), (("a", "b"), True)])
+def test_a_step_of_several_hosts_survives_the_loss_of_one(hosts, survives):
+    assert ("--no-kill" in step_argv(replace(REQUEST, hosts=hosts), ALLOCATION)) is survives
 
 
 def test_srun_sees_no_option_of_an_outer_job_but_finds_slurm() -> None:

@@ -94,7 +94,7 @@ def test_one_that_stands_by_is_the_step_of_the_replica_that_needs_its_host(tmp_p
             (b"x", {"type": "alive"}),
             (b"y", {"type": "shutdown"}),
             (b"y", {"type": "shutdown"}),
-            (b"x", {"type": "take", "replica": 0, "step": 2}),
+            (b"x", {"type": "take", "replica": 0, "step": 2, "hosts": "c"}),
         ]
         assert world.standbys.take(replica, 3) is None
 
@@ -157,13 +157,25 @@ def test_one_that_ends_is_started_again_a_few_times_and_one_that_is_cut_off_is_n
     tell(story, lambda: World(tmp_path))
 
 
-def test_nobody_stands_by_for_replicas_of_several_hosts_or_while_something_is_repaired(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        several = World(tmp_path, hosts=2)
-        await several.standbys.run(lambda: world.state, str)
-        assert several.hosts == []
+def test_a_replica_of_several_hosts_restarts_from_a_standby_on_each(tmp_path):
+    async def story(world):
+        await until(lambda: world.hosts == ["b", "c", "a"])
+        replica = Replica(0, ("a", "c"))
+        world.calls(b"x", "a")
+        assert world.standbys.take(replica, 2) is None
+        world.calls(b"y", "c")
+        name, group = world.standbys.take(replica, 2)
+        order = {"type": "take", "replica": 0, "step": 2, "hosts": "a,c"}
+        assert world.sent[-2:] == [(b"x", order), (b"y", order)]
+        assert group.members(name) == {step.request.name: 7 for step in world.launched[1:3]}
+        await group.kill()
+        await group.wait()
+        assert [step.over.is_set() for step in world.launched[:3]] == [False, True, True]
 
-    tell(story, lambda: World(tmp_path))
+    tell(story, lambda: World(tmp_path, hosts=2))
+
+
+def test_no_standby_starts_during_a_repair(tmp_path):
     world = World(tmp_path)
     broken = RunState((Replica(0, ("a",), state=State.BROKEN),), spares=("b",))
     looks = iter([broken, broken])

@@ -1,0 +1,56 @@
+"""Several single-node steps that act as the step of one replica.
+
+Slurm cannot add a node to a step, so a replica of several nodes that restarts from standby agents has a step on each.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from slurm_ft.core.transitions import NODE_FAILURE
+from slurm_ft.launch import Ended, StepHandle
+
+
+class StepGroup:
+    """`steps` are by name, in the order of the replica's nodes."""
+
+    def __init__(self, steps: Mapping[str, StepHandle]) -> None:
+        self._steps = list(steps.values())
+        self.pid = self._steps[0].pid
+        self.name = ",".join(f"{name}:{step.pid}" for name, step in steps.items())
+
+    @staticmethod
+    def members(name: str) -> dict[str, int]:
+        """Returns the names and PIDs in a group's name, or nothing for the name of a plain step."""
+        pairs = (member.rsplit(":", 1) for member in name.split(",") if ":" in member)
+        return {step: int(pid) for step, pid in pairs}
+
+    async def wait(self) -> Ended:
+        """As with `srun --kill-on-bad-exit`, the first failure ends the other steps and is the result."""
+        waits = [asyncio.ensure_future(step.wait()) for step in self._steps]
+        try:
+            for finished in asyncio.as_completed(waits):
+                ended = await finished
+                if ended.code or NODE_FAILURE.search(ended.what):
+                    await self.kill()
+                    await asyncio.wait(waits)
+                    break
+            return ended
+        finally:
+            for wait in waits:
+                wait.cancel()
+
+    async def terminate(self) -> None:
+        await asyncio.gather(*(step.terminate() for step in self._steps))
+
+    async def kill(self, out_of_reach: bool = False) -> None:
+        await asyncio.gather(*(step.kill(out_of_reach) for step in self._steps))
+
+    def left(self) -> None:
+        for step in self._steps:
+            step.left()
+
+    def let_go(self) -> None:
+        for step in self._steps:
+            step.let_go()

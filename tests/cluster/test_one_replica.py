@@ -1,0 +1,42 @@
+"""One replica of several nodes on a real Slurm: a bad GPU, and the loss of the head node."""
+
+import subprocess
+
+from slurm_ft.core.events import Kind
+from tests.cluster.test_training import PROGRAMS, submit  # noqa: F401
+
+SHAPE = ("--replicas", "1", "--nodes-per-replica", "2", "--spares", "1")
+BAD_GPU = """
+if [ "$SLURM_FT_ATTEMPT.$RANK" = 1.1 ]; then echo 'CUDA error: uncorrectable ECC error encountered'; exit 1; fi
+exec python "$0" 100000
+"""
+
+
+def test_a_node_with_a_bad_gpu_is_replaced_and_excluded_from_the_requeued_job(submit):  # noqa: F811
+    job = submit(*SHAPE, "--", "sh", "-c", BAD_GPU, str(PROGRAMS / "steps.py"))
+    job.until(Kind.PROGRESSED, 0, lambda e: e.data["attempt"] == 2)
+    first = job.events(Kind.RUN_STARTED)[0].data
+    bad = first["replicas"][0][1]
+    assert job.events(Kind.HOST_REPLACED)[0].data["bad"] == bad
+    subprocess.run(["scancel", "--batch", "--signal=USR2", first["job_id"]], env=job.environ, check=True, timeout=30)
+    second = job.until(Kind.RUN_STARTED, None, lambda e: e.data["restart"] == 1, 180).data
+    assert bad not in second["replicas"][0] + second["spares"]
+    assert (second["bad_hosts"], second["trained"]) == ([bad], True)
+    job.slurm_ft("stop", str(job.run))
+    job.finish(143)
+
+
+def test_it_survives_the_loss_of_the_head_node_that_slurm_notices_first(devcluster, submit):  # noqa: F811
+    job = submit(*SHAPE, "--", "python", str(PROGRAMS / "steps.py"), "100000")
+    job.until(Kind.PROGRESSED, 0)
+    dead = job.events(Kind.RUN_STARTED)[0].data["head_host"]
+    devcluster.kill_host(dead)
+    try:
+        down = ["scontrol", "update", f"NodeName={dead}", "State=DOWN", "Reason=Not responding"]
+        subprocess.run(down, env=job.environ, check=True, timeout=30)
+        job.until(Kind.PROGRESSED, 0, lambda e: e.data["attempt"] == 2)
+        assert [event.data["bad"] for event in job.events(Kind.HOST_REPLACED)] == [dead]
+        job.slurm_ft("stop", str(job.run))
+        job.finish(143)
+    finally:
+        devcluster.revive_host(dead)

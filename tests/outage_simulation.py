@@ -1,0 +1,259 @@
+"""Adds partitions, correlated failures and outages to the simulation, and checks the restart policy at every event.
+
+1. A step has one result.                      4. A node that returns soon keeps its ranks, unless there is a spare.
+2. A node is blamed before the program.        5. The state is saved before the run is given up.
+3. Outages are waited out and cost no budget.  6. Budgets are rates.
+
+Votes go through the real FencedClient, and an isolated head asks the real Confirmations. The election is not simulated.
+"""
+
+import itertools
+import math
+from datetime import timedelta
+from functools import partial
+from types import SimpleNamespace
+from unittest import mock
+
+from slurm_ft.controller.confirmations import Confirmations
+from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import LONG, State
+from slurm_ft.train import fencing
+from tests.simulation import Simulation
+
+TRANSIENT = ("gpu", "unknown gpu", "rack", "storage", "blip", "switch", "head")
+FATAL = ("bug", "endless switch", "endless storage")
+ERRORS = {
+    "gpu": "RuntimeError: CUDA error: uncorrectable ECC error encountered",
+    "unknown gpu": "RuntimeError: CUBLAS_STATUS_EXECUTION_FAILED",
+    "storage": "OSError: [Errno 116] Stale file handle",
+    "bug": "KeyError: 'labels'",
+    "rare": "ValueError: bad sample",
+}
+FIRST_FAULT = 60.0
+
+
+class Copy:
+    """The training state of one attempt. It is also the client that FencedClient wraps."""
+
+    def __init__(self, replicas, step, result):
+        self.step, self.result = step, result
+        self.fence = fencing.FencedClient(self, replicas // 2 + 1, ranks=1)
+
+    def _quorum(self, step, quorum, init_sync):
+        return quorum
+
+    def should_commit(self, rank, step, vote, timeout):
+        return vote
+
+
+class OutageSimulation(Simulation):
+    """`faults` strike one after the other. `shape` is (replicas, nodes of each, spares, min_replicas). With the fault
+    `rare` the program reports no progress."""
+
+    def __init__(self, seed, faults=(), shape=None, **policy):
+        super().__init__(seed, plan=[(FIRST_FAULT, "next", 0)])
+        dice = self.dice
+        replicas, hosts = dice.choice([(1, 4), (3, 1), (4, 1), (3, 2)])
+        shape = shape or (replicas, hosts, dice.randint(0, 2), dice.randint(1, replicas))
+        self.replicas, self.hosts, self.spares, least = shape
+        self.faults = list(faults or [*dice.choices(TRANSIENT, k=2), dice.choice(TRANSIENT + FATAL)])
+        self.policy = Policy(min_replicas=least, **policy)
+        self.collective, self.silent = self.replicas > 1, "rare" in self.faults
+        self.interval, self.last_step, self.flaky = 5.0, math.inf, {}
+        self.alone = dict.fromkeys(range(self.replicas), 0)
+        self.errors = {}  # what ranks raise, by node
+        self.copies, self.results, self.quorum_ids = {}, {0: 0}, itertools.count(1)
+        self.fault, self.fault_at, self.saved, self.saving = "", 0.0, False, set()
+
+    def _new_controller(self):
+        made = super()._new_controller()
+        made._hosts = SimpleNamespace(ask=lambda host: None, is_gone=self._unreachable)
+        return made
+
+    def _unreachable(self, host):
+        return host in self.cut or host in self.dead
+
+    @property
+    def state(self):
+        return self.controller.supervisor.state
+
+    # --- faults --------------------------------------------------------------------------------------------------
+
+    def _fault(self, kind, replica):
+        """Strikes with the next fault, or lets the training finish."""
+        if not self.faults:
+            self.last_step = max(self.committed, *self.alone.values()) + 8
+            return
+        self.fault, self.fault_at = self.faults.pop(0), self.now
+        self.trouble = dict.fromkeys(range(self.replicas), self.now)
+        self.tell(f"fault: {self.fault}")
+        seconds = self._inject(self.fault, [host for r in self.state.replicas for host in r.hosts])
+        if self.fault in FATAL:
+            self.expected_code = 93 if self.fault == "bug" else 1
+        else:
+            self.after(seconds, self._repaired)
+
+    def _inject(self, kind, nodes):
+        """Returns how long the fault lasts."""
+        dice, spares = self.dice, len(self.state.spares)
+        if "gpu" in kind and spares:
+            self.errors[dice.choice(nodes)] = kind
+        elif kind == "rack":
+            self.dead.update(dice.sample(nodes, min(spares, len(nodes) // 2)))
+        elif kind == "rare":
+            self.after(LONG + 10, lambda: self._raise(self.steps[0][-1].agents[0], kind))
+            return LONG + 20
+        elif kind in ("storage", "endless storage", "bug"):
+            self.errors |= dict.fromkeys([*nodes, *self.state.spares], kind.removeprefix("endless "))
+            return dice.choice([45.0, 200.0])
+        elif kind == "endless switch":
+            self.cut |= dict.fromkeys([*nodes[(self.policy.min_replicas - 1) * self.hosts :], *self.state.spares], 0)
+        elif kind in ("blip", "switch"):
+            self.cut |= dict.fromkeys(dice.sample(nodes, dice.randint(1, len(nodes))), self.now)
+            return dice.uniform(5.0, 15.0) if kind == "blip" else dice.choice([60.0, 200.0])
+        elif kind == "head":
+            self._isolate_head()
+            return 18.0
+        return 30.0
+
+    def _repaired(self):
+        self.cut.clear()
+        self.errors = {host: kind for host, kind in self.errors.items() if "gpu" in kind}
+        self.after(2.0, self._draw)
+        self.after(100.0, self._check_recovery)
+
+    def _isolate_head(self):
+        """Replica 0 stays with the old head and its Lighthouse; the others elect a new head."""
+        step, names = self._whole(0), set(self.controller._peers.names)
+        self.cut |= dict.fromkeys(self.state.replicas[0].hosts if self.collective else [step.agents[0].host], self.now)
+        self._crash()
+        if self.collective and self.policy.min_replicas == 1:
+            self._vote({0: step}, lambda *_: self._confirmed(names, [agent.name for agent in step.agents]))
+
+    def _confirmed(self, names, reachable):
+        sent = []
+        peers = SimpleNamespace(names=names, send=lambda name, message: sent.append(message["type"]))
+        head = Confirmations(peers, SimpleNamespace(renewed_at=math.inf), self.replicas * self.hosts // 2 + 1)
+        head.request(reachable[0], {"id": "vote", "received": self.now}, self.now)
+        for name in reachable:
+            head.pong(name, {"round": self.now}, self.now)
+        return "confirmed" in sent
+
+    # --- the training --------------------------------------------------------------------------------------------
+
+    def _raise(self, agent, kind):
+        self._fail(agent, ERRORS[kind], code=1, traceback=f'  File "{kind}.py", line 1\n{ERRORS[kind]}')
+
+    def _work(self, step, attempt):
+        if failing := [agent for agent in step.agents if agent.host in self.errors]:
+            agent = self.dice.choice(failing)
+            self._raise(agent, self.errors[agent.host])
+        else:
+            super()._work(step, attempt)
+
+    def _up(self, agent, message):
+        if not (self.silent and message["type"] == "progress"):
+            super()._up(agent, message)
+
+    def _worked(self, step, attempt):
+        """Collectives block while a node is unreachable."""
+        if self._runs(step, attempt) and any(self._unreachable(agent.host) for agent in step.agents):
+            self.after(1.0, partial(self._worked, step, attempt))
+        else:
+            super()._worked(step, attempt)
+
+    def _draw(self):
+        for replica in self.arrived:
+            if (step := self._whole(replica)) and not self._member(replica):  # it asks again later
+                self.after(1.0, partial(self._worked, step, step.agents[0].attempt))
+        super()._draw()
+
+    def _leave(self, agent):
+        super()._leave(agent)
+        if self.controller is not None and self.controller._peers.get(agent.name) is None:
+            agent.left = False  # it was dropped during a partition, with the commits that it had not delivered
+
+    def _come_up(self, agent):
+        if agent.host in self.cut:
+            self.after(10.0, partial(self._kill, self._step_of(agent)))
+        else:
+            super()._come_up(agent)
+
+    def _member(self, replica):
+        step = self._whole(replica)
+        return step if step and not any(agent.host in self.cut for agent in step.agents) else None
+
+    def _vote(self, members, confirm=lambda *_: True):
+        """Heals as torchft does, by the highest version, and commits. A restart resumes from the last step."""
+        fresh = partial(Copy, self.replicas, self.committed, self.results[self.committed])
+        copies = [self.copies.setdefault((r, step.agents[0].attempt), fresh()) for r, step in members.items()]
+        versions = [fencing.version(copy.step, copy.fence.lineage) for copy in copies]
+        donor = copies[versions.index(max(versions))]
+        quorum = SimpleNamespace(max_step=max(versions), quorum_id=next(self.quorum_ids))
+        quorum.replica_world_size = len(copies)
+        for copy, version in zip(copies, versions, strict=True):
+            if version < quorum.max_step:
+                copy.step, copy.result = donor.step, donor.result
+        with mock.patch.object(fencing, "confirm", confirm):
+            for copy in copies:
+                copy.fence._quorum(step=copy.step, quorum=quorum, init_sync=False)
+                if copy.fence.should_commit(0, copy.step, True, timedelta(seconds=1)):
+                    copy.step, copy.result = self.committed + 1, hash((copy.result, quorum.quorum_id))
+                    if self.results.setdefault(copy.step, copy.result) != copy.result:
+                        self.broken(f"invariant 1: step {copy.step} has two results")
+
+    def _obey(self, agent, message):
+        if message["type"] != "save" or not agent.lives:
+            super()._obey(agent, message)
+        elif agent.name not in self.saving:
+            self.saving.add(agent.name)
+            about = {"id": message["id"], "attempt": agent.attempt}
+            agent.outbox.tell({"type": "save_asked", **about, "index": agent.index, "able": [agent.index]})
+            self.after(self.policy.save_within + 10, partial(self._save, agent, about))
+
+    def _save(self, agent, about):
+        """A rank that waits for a quorum cannot save."""
+        if agent.rank == "runs" and (agent.replica not in self.arrived or self.arrivals.lowered):
+            self.saved = True
+            agent.outbox.tell({"type": "saved", **about, "rank": agent.index, "step": self.committed})
+
+    # --- the invariants ------------------------------------------------------------------------------------------
+
+    def _recorded(self, event):
+        self._note(event)
+        if not self.fault or self.controller is None:
+            return
+        then, free = event.data.get("then"), event.data.get("free")
+        if event.kind is Kind.STOP_REQUESTED or then == "FAILED" or (then == "STOPPED" and not self.state.first_done):
+            self._check_giving_up(event.data["why"])
+        if event.kind is Kind.STEP_ENDING and then != "DONE" and not self.state.first_done:
+            self._check_ending(event.replica, then)
+        if event.kind is Kind.RANKS_STARTED and event.data["rung"] and self.fault == "storage" and not free:
+            self.broken("invariant 3: a restart during an outage costs budget")
+        if self.fault == "bug" and self.now - self.fault_at > 180:
+            self.broken("invariant 2: a bug does not end the run quickly")
+
+    def _check_giving_up(self, why):
+        waited = self.now - self.fault_at >= self.policy.outage_timeout - 3
+        if self.fault != "bug" and not (self.fault in FATAL and waited):
+            invariant = {"gpu": 2, "unknown gpu": 2, "rare": 6}.get(self.fault, 3)
+            self.broken(f"invariant {invariant}: given up after `{self.fault}`: {why}")
+
+    def _check_ending(self, replica, then):
+        if self.fault == "rare":
+            self.broken("invariant 6: rare failures have used up a budget")
+        step = self._whole(replica)
+        if step is None or any(agent.rank != "runs" or agent.host in self.errors for agent in step.agents):
+            return
+        if then == "STOPPED" and self._member(replica) and not self.saved:
+            self.broken(f"invariant 5: replica {replica} is stopped, and nothing is saved")
+        if then == "PENDING" and not self.state.spares and self.now - self.fault_at < 100:
+            self.broken(f"invariant 4: replica {replica} loses its ranks, and there is no spare")
+
+    def _check_recovery(self):
+        if any(r.state is not (State.RUNNING if self.silent else State.TRAINING) for r in self.state.replicas):
+            self.broken(f"not recovered from `{self.fault}`: {self.controller.supervisor.reasons}")
+        if healthy := self.state.bad_hosts - self.errors.keys():
+            self.broken(f"invariant 2: healthy nodes are blamed: {sorted(healthy)}")
+        self._fault("next", 0)

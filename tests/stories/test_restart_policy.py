@@ -1,0 +1,227 @@
+"""Who is blamed for a failure, and how long a run waits, with the real Supervisor."""
+
+import errno
+import os
+
+import pytest
+
+from slurm_ft.controller.agents import save_request
+from slurm_ft.core.events import Kind
+from slurm_ft.core.known_errors import classify
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import State
+from slurm_ft.core.timeouts import torchft_defaults
+from tests.world import World
+
+ECC = "RuntimeError: CUDA error: uncorrectable ECC error encountered"
+EIO = "OSError: [Errno 5] Input/output error: 'shard-7.bin'"
+BUG = "KeyError: 'labels'"
+
+
+def traceback(error, source="step()"):
+    return f'Traceback (most recent call last):\n  File "train.py", line 3, in main\n    {source}\n{error}\n'
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        (traceback(ECC), "gpu"),
+        (traceback(ECC.replace("CUDA", "HIP")), "gpu"),
+        *((traceback(f"OSError: {os.strerror(n)}"), "storage") for n in (errno.EIO, errno.ESTALE, errno.ESHUTDOWN)),
+        (traceback("DistBackendError: NCCL error\nncclSystemError: System call failed"), "network"),
+        (
+            f"{traceback(EIO)}\nThe above was the direct cause of the following exception:\n\n{traceback(BUG)}",
+            "storage",
+        ),
+        (f"{traceback(EIO)}retrying\n{traceback(BUG)}", ""),
+        (traceback(BUG, source="errors['Stale file handle']"), ""),
+        (traceback("RuntimeError: CUDA error: device-side assert triggered"), ""),
+        (traceback("FileNotFoundError: [Errno 2] No such file or directory"), ""),
+    ],
+)
+def test_known_errors_are_classified(text, cause):
+    assert classify({"traceback": text}) == cause
+    assert classify({"traceback": "".join(f"[rank3]: {line}\n" for line in text.splitlines())}) == cause
+
+
+def recover(world, replica=0):
+    """Carries out the Supervisor's orders until the replica's ranks run again or the run is over."""
+    for _ in range(200):
+        if world.code is not None or world.replica(replica).state is State.RUNNING:
+            return
+        if world.asked.get(replica) == "end":
+            world.exit(replica)
+        elif world.replica(replica).state is State.CLEARING:
+            world.cleared(replica)
+        elif world.replica(replica).state is State.LAUNCHING:
+            world.join(replica)
+        else:
+            world.wait(1.0)
+    raise AssertionError(world.supervisor.reasons)
+
+
+def fail(world, error, index=1, step=None):
+    r = world.replica(0)
+    about = {"attempt": r.attempt, "rank": index, "host": r.hosts[index], "train_step": step}
+    world.take(Kind.RANK_FAILED, 0, **about, traceback=traceback(error), code=1)
+    recover(world)
+
+
+def cut(world, replica):
+    r = world.replica(replica)
+    world.take(Kind.AGENT_UNREACHABLE, replica, step=r.step, host=r.hosts[0], age=3.0)
+
+
+def training(replicas=1, **options):
+    world = World(replicas, **options)
+    for replica in range(replicas):
+        world.up(replica)
+        world.reach(replica, 3)
+    if replicas > 1:
+        world.quorum(0)
+    return world
+
+
+@pytest.mark.parametrize(("error", "times"), [(ECC, 1), (BUG, 3), (EIO, 3)])
+def test_a_failure_on_one_node_is_tried_on_a_spare(error, times):
+    world = training(hosts=2, spares=2)
+    for _ in range(times):
+        assert world.replica(0).hosts == ("node0", "node1")
+        fail(world, error)
+    assert (world.code, world.replica(0).hosts) == (None, ("node0", "spare0"))
+    assert world.supervisor.state.bad_hosts == (set() if error == EIO else {"node1"})
+    world.restart()
+
+
+@pytest.mark.parametrize("nodes", [(1, 1, 1, 1), (0, 1, 0)])
+def test_a_bug_ends_the_run_quickly_and_no_node_is_blamed(nodes):
+    world = training(hosts=2, spares=5)
+    for index in nodes:
+        fail(world, BUG, index, step=3)
+    state = world.supervisor.state
+    assert (world.code, state.bad_hosts, len(state.spares)) == (93, set(), 5)
+
+
+def test_a_bad_gpu_without_a_spare_leaves_the_run_to_its_next_job():
+    world = training(hosts=2)
+    for _ in range(3):
+        fail(world, ECC)
+    assert (world.code, world.supervisor.state.bad_hosts) == (1, {"node1"})
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+def test_a_storage_outage_is_retried_until_the_timeout(resumes):
+    world = training(hosts=2, spares=2)
+    began = world.now
+    while world.code is None and world.now < began + 2000:
+        if resumes:
+            world.reach(0, 3)
+        fail(world, EIO, step=3 if resumes else None)
+    assert world.code == 1 and 900 <= world.now - began < 940
+    assert world.replica(0).attempt < 40 and not world.supervisor.state.bad_hosts
+
+
+def test_an_unreadable_file_ends_a_program_that_reports_no_step_numbers():
+    world = World(hosts=2)
+    world.join(0)
+    while world.code is None and world.replica(0).attempt < 60:
+        world.progress(0)
+        fail(world, EIO)
+    assert world.code == 1
+
+
+def test_each_outage_has_its_own_timeout():
+    world = training(hosts=2)
+    for step in (10, 20, 30):
+        world.reach(0, step)
+        for _ in range(25):
+            fail(world, EIO, step=step)
+    assert world.code is None
+
+
+def test_a_run_that_never_trained_does_not_wait():
+    world = World(hosts=2)
+    world.join(0)
+    for _ in range(3):
+        fail(world, EIO)
+    assert world.code == 1
+
+
+def test_budgets_refill_for_a_program_that_reports_nothing():
+    world = World(hosts=2)
+    world.join(0)
+    for _ in range(20):
+        world.wait(610.0)
+        fail(world, BUG)
+    assert (world.code, world.replica(0).step) == (None, 1)
+
+
+def test_the_last_holders_of_the_state_are_not_replaced_by_spares():
+    world = training(2, spares=2)
+    cut(world, 0)
+    cut(world, 1)
+    world.wait(800.0)
+    assert world.asked == {0: "end"}
+
+
+@pytest.mark.parametrize("end", ["returns", "timeout", "removed"])
+def test_below_min_replicas_the_run_pauses_and_saves_before_it_ends(end):
+    world = training(2, policy=Policy(min_replicas=2))
+    cut(world, 1)
+    world.wait(116.0)
+    assert not world.asked
+    world.wait(2.0)
+    world.exit(1)
+    world.wait(700.0)
+    assert [r.state for r in world.supervisor.state.replicas] == [State.TRAINING, State.PARKED]
+    if end == "returns":
+        world.take(Kind.HOST_RETURNED, host="node1")
+        recover(world, 1)
+        assert world.supervisor.state.running == {0: 1, 1: 2}
+        return
+    world.wait(80.0) if end == "timeout" else world.take(Kind.HOST_REMOVED, host="node1")
+    save = {"id": world.supervisor.state.save.id, "attempt": 1}
+    world.take(Kind.SAVE_ASKED, 0, **save, index=0, able=[0])
+    assert world.supervisor.state.quorum_lowered
+    world.phase(0, "checkpoint")
+    world.wait(1000.0)
+    assert not world.asked
+    world.take(Kind.SAVED, 0, **save, rank=0, step=3)
+    world.phase(0, "train")
+    world.exit(0)
+    assert [event.data["complete"] for event in world.recorded if event.kind is Kind.SAVE_ENDED] == [True]
+    assert world.code == 1
+
+
+def test_survivors_wait_for_a_quorum_longer_than_a_pause_lasts():
+    assert torchft_defaults(Policy(min_replicas=2, outage_timeout=3600.0))["quorum_timeout"] == 4200
+
+
+def test_a_writer_that_fell_behind_finishes_its_checkpoint_and_the_run_does_not_exit_0():
+    world = training(2)
+    world.commit(0, 9)
+    world.phase(0, "checkpoint")
+    world.commit(1, 12)
+    world.done(1)
+    world.exit(1)
+    world.wait(120.0)
+    assert not world.asked
+    world.phase(0, "train")
+    world.settle()
+    assert world.code == 1
+
+
+def test_a_dead_spare_is_replaced_too():
+    world = training(hosts=2, spares=2, policy=Policy(backoff=0.0))
+    cut(world, 0)
+    world.exit(0)
+    world.refused(0)
+    world.refused(0)
+    assert world.replica(0).hosts == ("spare1", "node1")
+
+
+def test_a_replica_that_has_just_finished_is_not_expected_to_save():
+    world = World(2)
+    world.up(0), world.up(1)
+    world.done(0)
+    assert save_request(world.supervisor.state, "stop", 60.0)["replicas"] == [1]

@@ -66,7 +66,7 @@ class HostWrites:
                 self._send({**write.sent, "age": time.monotonic() - write.first["m"]})
 
     def _missing(self, write: _Write) -> set[int]:
-        return set(self._ranks if write.first["own"] else self._able) - write.results.keys()
+        return set(self._ranks if write.first["all_ranks"] else self._able) - write.results.keys()
 
     def _end(self, write: _Write) -> None:
         write.ended = True
@@ -76,7 +76,7 @@ class HostWrites:
         self._report(write, results=results)
 
     def _report(self, write: _Write, **more: object) -> None:
-        about = {name: write.first.get(name) for name in ("id", "step", "own", "final", "files")}
+        about = {name: write.first.get(name) for name in ("id", "step", "all_ranks", "final", "files")}
         timing = {"age": time.monotonic() - write.first["m"], "timed": not write.first["ended"]}
         write.sent = {"type": "checkpoint", "attempt": self._attempt, **about, **timing, **more}
         self._send(write.sent)

@@ -78,7 +78,7 @@ class Collector:
             missing = [
                 {"rank": host * about.ranks_per_host, "error": UNREPORTED}
                 for host in range(len(about.hosts))
-                if host not in write.hosts and (write.first["own"] or self._unable.get((replica, host)) != key[0])
+                if host not in write.hosts and (write.first["all_ranks"] or self._unable.get((replica, host)) != key[0])
             ]
             if write.hosts and not missing:
                 self._end(replica, writes.pop(key), [])

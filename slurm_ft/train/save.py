@@ -15,6 +15,7 @@ This file uses the standard library alone, as long as the program does not impor
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import math
 import os
@@ -22,7 +23,7 @@ import sys
 import traceback
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +65,7 @@ class Pending:
         self.id, self.step, self.own, self.final, self.removable = id, step, own, final, removable
         self.writes: dict[str, Future[bool]] = {}
         self.overwritten = False
+        self.all_ranks = True  # or only those that take requests
         self._finished = False
 
     def announce(self, folder: str = "") -> None:
@@ -101,7 +103,15 @@ class Pending:
 
     def _send(self, **fields: Any) -> None:
         if channel := progress.channel():
-            channel.send("checkpoint", id=self.id, step=self.step, own=self.own, final=self.final, **fields)
+            channel.send(
+                "checkpoint",
+                id=self.id,
+                step=self.step,
+                own=self.own,
+                all_ranks=self.all_ranks,
+                final=self.final,
+                **fields,
+            )
 
 
 def absolute(path: str) -> str:
@@ -165,6 +175,9 @@ class Saver:
         if not request:
             return False
         pending = self._open(step, request)
+        # A script may register its callback in rank 0 alone. But without torch.distributed nothing keeps the ranks in
+        # step, and at a periodic checkpoint one that has not registered may just be starting late.
+        pending.all_ranks = self._store is None and request != self._heard
         if self._replica_diverged():  # the script might overwrite its last good checkpoint
             pending.finish(wrote=False, error=NOT_FINITE)
             return False
@@ -321,6 +334,7 @@ def _store() -> Any:
 
 
 _saver: Saver | None = None
+_lookups = itertools.count()  # calls of last_save(): the first one, before any step, chooses the resume point
 
 
 def local_saver() -> Saver | None:
@@ -397,6 +411,24 @@ def last_save(run: str | os.PathLike[str] | None = None) -> LastSave | None:
     folder = run or os.environ.get("SLURM_FT_RUN")
     if not folder:
         return None
+    found = _newest_save(folder)
+    return found if run or progress.latest or next(_lookups) > 0 else _same_in_all_ranks(found)
+
+
+def _same_in_all_ranks(found: LastSave | None) -> LastSave | None:
+    """A peer may complete a checkpoint while this replica starts. Its ranks all take what the first one has found."""
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is None or not distributed.is_available() or not distributed.is_initialized():
+        return found
+    with contextlib.suppress(RuntimeError):
+        store = distributed.distributed_c10d._get_default_store()
+        key = f"slurm_ft/resume/{os.environ.get(env.REPLICA)}/{os.environ.get(env.ATTEMPT)}"
+        agreed = json.loads(store.compare_set(key, "", json.dumps(found and astuple(found))))
+        return LastSave(*agreed) if agreed else None
+    return found
+
+
+def _newest_save(folder: str | os.PathLike[str]) -> LastSave | None:
     try:
         saves = json.loads(retry((Path(folder) / "saved.json").read_text, "utf-8"))["saves"]
         replica = os.environ.get("SLURM_FT_REPLICA", "")

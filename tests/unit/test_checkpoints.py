@@ -64,7 +64,16 @@ class Cluster:
             observer.observe(event)
 
     def report(self, replica=0, hosts=(0, 1), id="a", ended=True, own=False, final=False, **result):
-        message = {"attempt": 1, "id": id, "step": 7, "own": own, "final": final, "files": [], "age": 0, "timed": True}
+        message = {
+            "attempt": 1,
+            "id": id,
+            "step": 7,
+            "all_ranks": own,
+            "final": final,
+            "files": [],
+            "age": 0,
+            "timed": True,
+        }
         for host in hosts:
             results = [{"rank": host, "step": 7, "wrote": True, "error": "", "final": final, **result}]
             self.collector.report(replica, host, message | ({"results": results} if ended else {}), True, self.now)

@@ -33,6 +33,8 @@ def write_in_background(step, request="", final=False):
         pending.finish(wrote=False)
 
 
+while RANK == "1" and MODE == "callback" and not Path("checkpoints/0-30/0").exists():
+    time.sleep(0.02)  # a late rank: the checkpoints of rank 0 alone are not complete
 if MODE == "callback":
     on_save(write)
 if MODE == "defaults":

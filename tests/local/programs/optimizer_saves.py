@@ -1,6 +1,7 @@
 """Two FSDP ranks save to one folder again and again: in the background, with a failing rank, and with NaN."""
 
 import contextlib
+import os
 import threading
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch.distributed.fsdp import fully_shard
 
-from slurm_ft.train import ReplicatedOptimizer, saved
+from slurm_ft.train import ReplicatedOptimizer, last_save, saved
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
@@ -46,6 +47,14 @@ def join_writer():
             thread.join()
     dist.barrier()
 
+
+# A checkpoint that appears between the ranks' lookups must not make them resume from different steps.
+if rank == 0:
+    assert last_save() is None
+    Path(os.environ["SLURM_FT_RUN"], "saved.json").write_text('{"saves": [{"step": 9, "path": "", "t": 1}]}')
+dist.barrier()
+assert (last_save() is None) == (rank == 1)
+dist.barrier()
 
 first = step()
 saved(1, optimizer.save("latest"))

@@ -344,7 +344,8 @@ class Agent:
                 self._client.send({"type": "deposed", "epoch": self._epoch})
                 continue
             self._learn_epoch(epoch)
-            if epoch > self._obeyed > 0:  # a head starts its Lighthouse before its controller
+            # A head starts its Lighthouse before its controller. Without torchft there is none.
+            if self._lighthouse and epoch > self._obeyed > 0:
                 self._do(self._forwarder.follow())
             self._obeyed = epoch
             self._heard = time.monotonic()

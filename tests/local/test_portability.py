@@ -11,6 +11,7 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from tests import without_pidfd
+from tests.local.test_failover import QUICK, lose_the_head, started
 
 ROOT = Path(__file__).parents[2]
 CONDA_PYTHON = ROOT / ".conda-python/bin/python"
@@ -38,6 +39,21 @@ def test_kill_and_recover_on_conda_python(run):
     subprocess.run([*pip, *requirements], check=True)
     run.environment["PYTHONPATH"] = str(ROOT)
     kill_and_recover(run, CONDA_PYTHON)
+
+
+def test_ranks_survive_head_failover_without_torchft(run):
+    (run.folder / "torchft").mkdir()  # hides the installed package
+    (run.folder / "torchft/__init__.py").touch()
+    run.environment["PYTHONPATH"] = str(run.folder)
+    run.start_with(QUICK).trains(0)
+    assert not run.paths.lighthouse.exists()
+    lose_the_head(run)
+    run.wait_until(lambda: started(run, 2), 90, "the second head has adopted the agent")
+    run.inject(0, "kill")
+    run.trains(0, attempt=2)
+    run.finish()
+    assert run.all_gone(90)
+    assert run.attempts(0) == [(1, ""), (2, "in place")]
 
 
 def test_kill_and_recover_without_pidfd(run):

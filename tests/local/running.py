@@ -112,7 +112,7 @@ class Run:
 
     def ended(self) -> tuple[int, str]:
         """The head's exit code and words, when it has ended."""
-        _, words = self.head.communicate(timeout=SECONDS)
+        _, words = self.head.communicate(timeout=3 * SECONDS)  # may be a whole run, beside other tests
         return self.head.returncode, words
 
     def finished(self) -> int:

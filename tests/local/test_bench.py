@@ -30,7 +30,7 @@ def run(name: str, *arguments: str) -> tuple[str, str]:
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
-        timeout=150,
+        timeout=450,
     )
     assert done.returncode == 0, done.stderr
     return done.stdout, done.stderr

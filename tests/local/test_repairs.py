@@ -225,7 +225,7 @@ def test_a_rank_that_does_not_listen_is_killed_when_the_run_is_stopped(run: Run)
 
 
 def test_nothing_that_a_rank_leaves_behind_outlives_its_step(run: Run) -> None:
-    script = "setsid sleep 60 & exit 0"
+    script = "setsid sleep 600 & exit 0"
     run.start(command=("sh", "-c", script))
     assert run.ended()[0] == 0
     assert local.members(f"{run.paths.root}#") == []

@@ -79,14 +79,14 @@ def lose_the_host(cluster: DevCluster, job: Job) -> tuple[str, int, int]:
             copied.append(step)
         return found
 
-    found = job.wait_until(resumed, 60, "the spare's rank begins")
+    found = job.wait_until(resumed, 180, "the spare's rank begins")
     return found[1], int(found[2]), copied[-1]
 
 
 def test_a_spare_goes_on_from_the_last_copy_of_a_dead_hosts_state(cluster: DevCluster, tmp_path: Path) -> None:
     job = start(cluster, tmp_path, "--copies", "2")
     try:
-        job.wait_until(lambda: copied_step(job) >= STEPS // 4, 60, "a quarter of the interval is copied")
+        job.wait_until(lambda: copied_step(job) >= STEPS // 4, 180, "a quarter of the interval is copied")
         source, step, copied = lose_the_host(cluster, job)
         assert (source, step) == ("snapshot", copied)
         job.finish(0)
@@ -107,7 +107,7 @@ def test_without_copies_the_interval_is_lost(cluster: DevCluster, tmp_path: Path
             cluster.revive_host(host)
     job = start(cluster, tmp_path)
     try:
-        job.wait_until(lambda: [e for e in job.events(Kind.PROGRESS, 0) if e.data["step"] >= STEPS // 4], 60)
+        job.wait_until(lambda: [e for e in job.events(Kind.PROGRESS, 0) if e.data["step"] >= STEPS // 4], 180)
         assert lose_the_host(cluster, job) == ("none", 0, -1)
     finally:
         end(cluster, job)

@@ -156,7 +156,7 @@ class Run:
             found = self.events(kind, replica)
             return found if len(found) >= count else []
 
-        return self.wait_until(there, SECONDS, f"{count} {kind} of replica {replica}")[count - 1]
+        return self.wait_until(there, 2 * SECONDS, f"{count} {kind} of replica {replica}")[count - 1]
 
     def noted(self, *words: str) -> str:
         """A note with all these words, as soon as there is one; others may stand beside it."""

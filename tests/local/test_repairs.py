@@ -140,7 +140,7 @@ def test_a_controller_that_dies_while_the_run_is_stopped_still_stops_it(run: Run
 
 def test_the_head_gives_up_on_a_controller_that_crashes_again_and_again(run: Run) -> None:
     # Killed before it has spoken to its agent, again and again, it is silent: the agent must not give it up first.
-    run.start_with(QUICK)
+    run.start_with(replace(QUICK, head_timeout=600.0, orphan_timeout=3600.0))
     run.trains(0)
     for count in range(1, 7):
         os.kill(int(run.until(Kind.CONTROLLER_STARTED, count=count).data["pid"]), signal.SIGKILL)

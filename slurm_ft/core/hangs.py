@@ -24,7 +24,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from statistics import median
 
-from slurm_ft.core.progress import RunProgress
+from slurm_ft.core.progress import ReplicaProgress, RunProgress
 from slurm_ft.core.state import CHECKPOINT, FINAL, RANKS_RUN, Replica, RunState, State
 
 FACTOR = 20.0
@@ -128,6 +128,12 @@ def stuck_at_start(
     return {r: now - t for r, t in started.items() if peers_train and r not in set(joined) and now - t > limit}
 
 
+def _position(known: ReplicaProgress) -> str:
+    if known.step is not None:
+        return f" at step {known.step}"
+    return f" after {max(known.optimizer_steps.values())} optimizer steps" if known.optimizer_steps else ""
+
+
 STANDING_PHASES = frozenset({CHECKPOINT, "eval"})
 """Phases in which no step ends, so that a replica may stand still for longer."""
 
@@ -201,7 +207,7 @@ class HangWatch:
             if number not in found:
                 yield number, seconds, f"its other ranks ended well {seconds:.0f} s ago, and it has not moved since"
         for number, seconds in found.items():
-            yield number, seconds, f"it stood still for {seconds:.0f} s at step {progress.of(number).step}"
+            yield number, seconds, f"it stood still for {seconds:.0f} s{_position(progress.of(number))}"
         started = {r.id: r.since for r in state.replicas if r.state is State.RUNNING}
         if started and state.collective and state.first_done is None:
             peers_train = any(r.state is State.TRAINING for r in state.replicas)

@@ -6,7 +6,6 @@ import contextlib
 import sys
 from collections.abc import Collection, Iterable
 
-from slurm_ft.controller.loop import History
 from slurm_ft.core.events import by_snapshot
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.paths import RunPaths
@@ -16,6 +15,9 @@ from slurm_ft.slurm.formats import compress
 
 def bad_hosts(paths: RunPaths) -> frozenset[str]:
     """Returns none if the event log cannot be read: the run goes on in any case."""
+    # Not at the top: it imports zmq and asyncio, which commands such as `status` must not pay for.
+    from slurm_ft.controller.loop import History
+
     with contextlib.suppress(OSError, KeyError):
         return by_snapshot(History(), paths.events, paths.history)[0].state.bad_hosts
     return frozenset()

@@ -40,7 +40,7 @@ def test_a_rank_that_submits_does_not_hand_on_who_it_is() -> None:
     place = RankPlace(
         "/run", 1, 2, 1, 3, 0, 0, 1, 1, "host", 1, "sock", "http://l", "/e", scratch="/scratch", nodes=("host",)
     )
-    around = rank_environment({"SLURM_JOB_ID": "7"}, place, {})
+    around = rank_environment({"SLURM_JOB_ID": "7"}, place, {}) | {env.MAJORITY: "2"}  # the Planner adds this
     names = {item.name for item in env.VARIABLES if item.set_by == "agent"}
     assert names <= set(into_job(around)) | {env.STEP}
     assert into_job({"RANK": "0", "MASTER_ADDR": "x", env.LIGHTHOUSE: "mine", env.RUNS: "r"}) == {}

@@ -438,10 +438,13 @@ class Top(App[None]):
             pause = max(LOOK_SECONDS, LOOK_SHARE * (time.thread_time() - worked))
 
     def _fail(self, words: str) -> None:
-        self.screen_stack[0].query_one("#headline", Static).update(Text(words))
+        if self.is_running:
+            self.screen_stack[0].query_one("#headline", Static).update(Text(words))
 
     def show(self, view: View) -> None:
         """Draw what is new."""
+        if not self.is_running:  # An update can arrive after quitting has removed the widgets.
+            return
         cells = self.size.width
         state = view.snapshot.state(view.alive)
         top = Text(text.fit(status.headline(view.snapshot, view.now, view.alive), cells))

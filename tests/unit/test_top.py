@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import faulthandler
 import math
+import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -58,6 +58,16 @@ def watch(paths: RunPaths, story: Story, at: float = 30.0) -> None:
             await story(Screen(app, pilot))
 
     asyncio.run(live())
+
+
+def test_an_update_that_arrives_after_quitting_is_ignored(tmp_path: Path) -> None:
+    paths, apps = write_run(tmp_path / "run", healed_run()), []
+
+    async def story(screen: Screen) -> None:
+        apps.append(screen.app)
+
+    watch(paths, story)
+    apps[0].show(Watch(paths).look())
 
 
 def test_it_shows_how_the_run_goes_and_what_broke_last(tmp_path: Path) -> None:
@@ -156,7 +166,9 @@ def test_names_and_messages_stay_text(tmp_path: Path) -> None:
 def test_the_newest_stacks_are_found_among_other_words(tmp_path: Path) -> None:
     with open(tmp_path / "log", "w+") as log:
         print("Thread 0x1 (most recent call first):\n  File old\nand then\nit trains", file=log, flush=True)
-        faulthandler.dump_traceback(log)
+        # In a new process: this one has the threads that earlier tests left.
+        dump = "import faulthandler\ndef test_the_newest_stacks(): faulthandler.dump_traceback()\n"
+        subprocess.run([sys.executable, "-c", f"{dump}test_the_newest_stacks()"], stderr=log, check=True)
         log.seek(0)
         found = last_stacks(log.read().splitlines())
     assert "test_the_newest_stacks" in "".join(found) and "old" not in "".join(found)

@@ -94,6 +94,8 @@ def test_a_chain_goes_on_in_its_next_link_and_a_finished_run_cancels_the_rest(
     assert [event.data["code"] for event in job.events(Kind.RUN_ENDED)] == [75, 0]
     no_gap(tmp_path, 60)
     wait_until(lambda: not set(links) & set(queue(devcluster)), 30, "the third link is cancelled")
+    argv = ["scontrol", "show", "job", links[2]]
+    assert "JobState=CANCELLED" in subprocess.check_output(argv, env=job.environ, text=True), "it must never start"
     assert "incidents: 0" in job.slurm_ft("report", str(job.run))
 
 

@@ -75,7 +75,7 @@ class Storage:
         if not marker.exists():
             marker.parent.mkdir(parents=True, exist_ok=True)
             marker.touch()
-        return bool(recorded.path) and os.stat(recorded.path).st_mtime > marker.stat().st_mtime
+        return os.path.exists(recorded.path) and os.stat(recorded.path).st_mtime > marker.stat().st_mtime
 
     def load(self, point: ResumePoint) -> bool:
         """Returns False if there was nothing to load. The optimizer's hyperparameters remain those of the config."""
@@ -86,7 +86,7 @@ class Storage:
         for fragment in fragments(trainer._sync):
             for entry in fragment._outer_optimizer.state.values():
                 own_shard(entry["momentum_buffer"]).zero_()
-        if point.path and not (folder / ".metadata").exists():
+        if point.path and folder.is_dir() and not (folder / ".metadata").exists():
             titan_saves.restore(trainer, titan_saves.read(folder, self._place.rank, self._place.ranks), folder)
         else:
             if point.path:

@@ -37,7 +37,7 @@ SLURM = (
 )
 OURS = (
     *("hang_after", "keep_saves", "min_replicas", "nodes_per_replica", "restarts_by_step", "restarts_in_place"),
-    *("save_every", "spares"),
+    *("outage_timeout", "reconnect_timeout", "save_every", "spares"),
 )
 
 ConfigStore.instance().store(

@@ -267,6 +267,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
     """The RunSpec that these options ask for. Raises SpecError with all that is wrong."""
     command = tuple(options["command"])
     image = options["image"] if cluster != "local" or was_typed("image") else ""
+    orphan_timeout = max(_DEFAULTS.orphan_timeout, options["outage_timeout"])  # isolated agents wait out an outage too
     policy = Policy(
         min_replicas=options["min_replicas"],
         in_place=Budget(options["restarts_in_place"], _DEFAULTS.in_place.seconds),
@@ -282,7 +283,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
         save_every=options["save_every"],
         keep_saves=_DEFAULTS.keep_saves if options["keep_saves"] is None else options["keep_saves"],
         requeue=options["requeue"],
-        orphan_timeout=ORPHAN_TIMEOUT_HERE if cluster == "local" else _DEFAULTS.orphan_timeout,
+        orphan_timeout=ORPHAN_TIMEOUT_HERE if cluster == "local" else orphan_timeout,
     )
     return RunSpec(
         name=options["name"] or default_name(command),

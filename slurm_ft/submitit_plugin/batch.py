@@ -110,6 +110,9 @@ def spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -> RunS
         stop_grace=STOP_GRACE,
         save_every=asked.get("save_every", _POLICY.save_every),
         keep_saves=asked.get("keep_saves", _POLICY.keep_saves),
+        outage_timeout=asked.get("outage_timeout", _POLICY.outage_timeout),
+        orphan_timeout=max(_POLICY.orphan_timeout, asked.get("outage_timeout", 0)),
+        reconnect_timeout=asked.get("reconnect_timeout", _POLICY.reconnect_timeout),
     )
     flags = [
         flag for flag, holds in ((TOGETHER, by_node(parameters)), (ONE_LOG, asked.get("stderr_to_stdout"))) if holds

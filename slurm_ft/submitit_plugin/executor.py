@@ -146,7 +146,7 @@ class SlurmFTJob(SlurmJob):  # type: ignore[misc]
 
 OWN = frozenset({
     "nodes_per_replica", "min_replicas", "spares", "restarts_in_place", "restarts_by_step", "hang_after", "save_every",
-    "keep_saves",
+    "keep_saves", "outage_timeout", "reconnect_timeout",
 })  # fmt: skip
 """Our own parameters; their defaults are in batch.py."""
 

@@ -145,3 +145,8 @@ def test_only_a_task_that_ran_at_the_end_was_warned() -> None:
     asked, stop = Kind.SAVE_ASKED, Kind.STOP_REQUESTED
     assert told(stop, asked) and told(stop, stop, asked)
     assert not told(asked, stop) and not told(stop, asked, Kind.RUN_STARTED, stop)
+
+
+def test_agents_wait_as_long_as_the_outage_timeout():
+    policy = batch.spec({"outage_timeout": 3600, "reconnect_timeout": 30}, "python", "/x").policy
+    assert (policy.outage_timeout, policy.orphan_timeout, policy.reconnect_timeout) == (3600, 3600, 30)

@@ -68,9 +68,11 @@ def copied_step(job: Job) -> int:
 
 def lose_the_host(cluster: DevCluster, job: Job) -> tuple[str, int, int]:
     """Kill the victim's host. Returns the source and step that its replica resumes from, and the last copied step."""
-    cluster.kill_host(job.events(Kind.AGENT_JOINED, VICTIM)[-1].data["host"])
+    host = job.events(Kind.AGENT_JOINED, VICTIM)[-1].data["host"]
+    cluster.cut(host)
+    copied = [copied_step(job)]  # The spare may have resumed before kill_host returns.
+    cluster.kill_host(host)
     log = job.run / f"replicas/{VICTIM}/attempt_2/0.log"
-    copied = []
 
     def resumed() -> re.Match[str] | None:
         step = copied_step(job)

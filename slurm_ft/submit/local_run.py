@@ -25,7 +25,7 @@ from slurm_ft.paths import RunPaths, read_json
 from slurm_ft.submit.batch_step import local_place
 from slurm_ft.submit.slurm_job import Submitted
 
-STARTS_WITHIN = 30.0
+STARTS_WITHIN = 120.0
 
 
 def new_job_id(runs: Path, name: str) -> str:
@@ -63,7 +63,7 @@ def start(spec: RunSpec, place: Submitted) -> Submitted:
             head.wait()
             words = paths.head_log.read_bytes()[before:].decode(errors="replace").strip()
             timed_out = time.monotonic() > give_up
-            words = words or (f"timeout after {STARTS_WITHIN:g} s" if timed_out else f"exit code {head.returncode}")
+            words = f"timeout after {STARTS_WITHIN:g} s" if timed_out else words or f"exit code {head.returncode}"
             raise LaunchError(f"the run did not start: {words.removeprefix('error: ')}", f"see {paths.head_log}")
         time.sleep(0.02)
     # It outlives us; as long as we are there, its end leaves no zombie.

@@ -164,7 +164,7 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
 @click.option("--seed", type=click.IntRange(0), help="Seed of weights and data. [default: the config's, 42]")
 @click.option("--seq-len", type=click.IntRange(2), help="Tokens in a sequence. [default: the config's, 64]")
 @click.option("--batch-size", type=click.IntRange(1), help="Sequences a step and rank. [default: the config's, 2]")
-@click.option("--lr", type=click.FloatRange(0, min_open=True), help="Learning rate. [default: the config's]")
+@click.option("--lr", type=click.FloatRange(0, min_open=True), help="Learning rate of all parameter groups.")
 @click.option("--dataset-path", type=click.Path(exists=True), help="Text to train on. [default: the config's]")
 @click.option("--tokenizer-path", type=click.Path(exists=True, file_okay=False), help="Folder of tokenizer.json.")
 @click.option(

@@ -228,6 +228,8 @@ def _check(config: Any, place: TrainerPlace) -> None:
     if config.checkpoint.create_seed_checkpoint or config.comm.mode in ("fake_backend", "local_tensor"):
         hint = "use `python -m torchtitan.train` for that"
         raise UsageError("seed checkpoints and simulated communication do not train a model", hint)
+    if not config.checkpoint.enable and (config.checkpoint.initial_load_path or config.checkpoint.initial_load_in_hf):
+        logger.warning("no initial weights are loaded, as in torchtitan: that needs --checkpoint.enable")
     if config.checkpoint.last_save_in_hf and config.model_spec.state_dict_adapter is None:
         hint = "remove checkpoint.last_save_in_hf"
         raise UsageError(f"torchtitan cannot export {config.model_spec.name} in the Hugging Face format", hint)

@@ -52,9 +52,9 @@ def stage(state: State) -> State:
     return staged
 
 
-def restore(trainer: Trainer, state: State, folder: Path) -> None:
+def restore(trainer: Trainer, state: State, folder: Path, excluded: list[str]) -> None:
     """Load a state that `capture` returned. Raises UsageError if it belongs to another model."""
-    user, excluded = state["user"], trainer.config.checkpoint.exclude_from_loading
+    user = state["user"]
     own, saved = trainer.peer_state.give(), user["titan"]
     if [*map(_shapes, saved["model"])] != [*map(_shapes, model_state(trainer.model_parts))]:
         raise UsageError(

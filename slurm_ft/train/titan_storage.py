@@ -6,19 +6,22 @@ titan_saves.py (ours) and titan_dcp.py (torchtitan's).
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import logging
 import os
+import sys
 import threading
 import time
+import zlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch.distributed.checkpoint import CheckpointException
 
-from slurm_ft.errors import RunFailed
+from slurm_ft.errors import RunFailed, UsageError
 from slurm_ft.train import ft, save, survivors, titan_export, titan_saves
 from slurm_ft.train.finite import all_finite
 from slurm_ft.train.kept.state import State, fragments, own_shard
@@ -51,6 +54,15 @@ class Storage:
     def __init__(self, trainer: Trainer) -> None:
         self._trainer, self._config, self._place = trainer, trainer.config.checkpoint, trainer.place
         self._saver = save.saver()
+        self._dcp_folder = os.path.join(trainer.config.dump_folder, self._config.folder)
+        if "://" in self._config.folder:
+            self._dcp_folder = self._config.folder
+        command = repr((sys.argv[1:], self._config.load_step, self._config.exclude_from_loading))
+        self._marker = self._place.folder / "commands" / f"{zlib.crc32(command.encode()):08x}"
+        if self._config.load_step >= 0 or self._config.exclude_from_loading:
+            self._marker.parent.mkdir(parents=True, exist_ok=True)
+            with contextlib.suppress(FileExistsError):  # its time is that of the first start
+                self._marker.touch(exist_ok=False)
         self._writer: threading.Thread | None = None
 
     # -- resume
@@ -59,27 +71,51 @@ class Storage:
         return ResumePoint(*json.loads(self._trainer.of_rank_0(lambda: json.dumps(self._find_newest()))))
 
     def _find_newest(self) -> ResumePoint:
-        last = save.last_save(self._place.run)
-        recorded = ResumePoint(last.step, last.path) if last and last.path else ResumePoint(-1)
-        if not self._config.enable:
-            return recorded
+        points = [ResumePoint(-1)]
         if self._config.load_step >= 0:
-            return recorded if self._continues_rollback(recorded) else ResumePoint(self._config.load_step)
-        found = ResumePoint(self._trainer.checkpointer._find_load_step())
-        return max(recorded, found)
+            if "://" in self._dcp_folder:
+                return ResumePoint(self._config.load_step)
+            points += self._roll_back(self._config.load_step)
+        if (last := save.last_save(self._place.run)) and last.path:
+            points.append(ResumePoint(last.step, last.path))
+        if self._config.enable:
+            points.append(ResumePoint(self._trainer.checkpointer._find_load_step()))
+        return max(points)
 
-    def _continues_rollback(self, recorded: ResumePoint) -> bool:
-        """Returns whether `recorded` was saved since the run first loaded `checkpoint.load_step`. That option stays on
-        the command line through restarts and requeues, which must not roll back again."""
-        marker = self._place.folder / f"loaded-step-{self._config.load_step}"
-        if not marker.exists():
-            marker.parent.mkdir(parents=True, exist_ok=True)
-            marker.touch()
-        return os.path.exists(recorded.path) and os.stat(recorded.path).st_mtime > marker.stat().st_mtime
+    def _roll_back(self, step: int) -> list[ResumePoint]:
+        """Set aside the later checkpoints of earlier commands: resuming and retention would prefer them to new ones.
+        Returns the checkpoint of `step`, unless retention has deleted it since."""
+        parents = (self._place.folder / "saves", Path(self._dcp_folder))
+        folders = [folder for parent in parents for folder in parent.glob("step-*") if folder.name[5:].isdigit()]
+        steps = {folder: int(folder.name[5:]) for folder in folders}
+        if step not in steps.values() and all(map(self._predates_command, folders)):
+            hint = f"there are checkpoints of the steps {sorted(set(steps.values()))}"
+            raise UsageError(f"checkpoint.load_step: there is no checkpoint of step {step}", hint)
+        for folder in folders:
+            if steps[folder] > step and self._predates_command(folder):
+                aside = folder.parent / f"abandoned-{self._marker.name}"
+                aside.mkdir(exist_ok=True)
+                with contextlib.suppress(FileNotFoundError):  # another replica was first
+                    logger.warning("rolling back to step %d: moved %s", step, folder.rename(aside / folder.name))
+        return [ResumePoint(step, str(folder)) for folder in folders if steps[folder] == step > 0][:1]
+
+    def _predates_command(self, checkpoint: Path) -> bool:
+        """Returns whether the checkpoint is older than this command line's first start. `load_step` and
+        `exclude_from_loading` apply to those only, because restarts and requeues repeat the command line."""
+        try:
+            return checkpoint.stat().st_mtime <= self._marker.stat().st_mtime
+        except FileNotFoundError:
+            return True
+
+    def _excluded(self, point: ResumePoint) -> list[str]:
+        names: list[str] = self._config.exclude_from_loading
+        folder = Path(point.path or f"{self._dcp_folder}/step-{point.step}")
+        return names if names and self._trainer.of_rank_0(lambda: self._predates_command(folder)) == "True" else []
 
     def load(self, point: ResumePoint) -> bool:
         """Returns False if there was nothing to load. The optimizer's hyperparameters remain those of the config."""
         trainer, folder = self._trainer, Path(point.path)
+        excluded = self._excluded(point)
         if not point.path and not self._config.enable:
             return False
         configured = [dict(group) for optimizer in trainer.optimizers for group in optimizer.param_groups]
@@ -87,11 +123,14 @@ class Storage:
             for entry in fragment._outer_optimizer.state.values():
                 own_shard(entry["momentum_buffer"]).zero_()
         if point.path and folder.is_dir() and not (folder / ".metadata").exists():
-            titan_saves.restore(trainer, titan_saves.read(folder, self._place.rank, self._place.ranks), folder)
+            state = titan_saves.read(folder, self._place.rank, self._place.ranks)
+            titan_saves.restore(trainer, state, folder, excluded)
         else:
+            checkpointer = trainer.checkpointer if self._config.enable else self._checkpointer()
+            checkpointer.exclude_from_loading = excluded
             if point.path:
-                (trainer.checkpointer if self._config.enable else self._checkpointer()).load_from(point.path)
-            elif not trainer.checkpointer.load(step=point.step):
+                checkpointer.load_from(point.path)
+            elif not checkpointer.load(step=point.step):
                 return False
             if trainer.manager is not None and trainer.step:  # so that a replica without this state heals
                 syncs = max(trainer.step // trainer.interval, 1)

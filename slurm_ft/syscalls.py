@@ -93,7 +93,8 @@ class ProcessHandle:
         """Returns whether the process has exited within `timeout` seconds. Does not reap it."""
         poll = select.poll()
         poll.register(self, select.POLLIN)
-        return bool(poll.poll(None if timeout is None else max(0.0, timeout) * 1000))
+        longest = 2**31 - 1  # poll takes milliseconds as a C int
+        return bool(poll.poll(None if timeout is None else min(max(0.0, timeout) * 1000, longest)))
 
     def send_signal(self, number: int) -> bool:
         """Returns False if the process no longer exists."""

@@ -95,8 +95,9 @@ class Budget:
     seconds: float
 
     def problems(self, name: str) -> list[Problem]:
+        option = {"in_place": "--restarts-in-place", "step": "--restarts-by-step"}.get(name, f"{name}.restarts")
         return _found(
-            (self.restarts < 0, f"{name}.restarts is {self.restarts}", "0 turns this rung off"),
+            (self.restarts < 0, f"{option} is {self.restarts}", "a number of restarts, or 0 for none"),
             (self.seconds <= 0, f"{name}.seconds is {self.seconds}", "give a time in seconds above 0"),
         )
 
@@ -208,15 +209,15 @@ class Policy:
             "orphan_timeout",
         )  # fmt: skip
         return found + self.lighthouse.problems() + _found(
-            *((getattr(self, name) <= 0, f"{name} is {getattr(self, name)}", "give a time in seconds above 0")
+            *((not getattr(self, name) > 0, f"{name} is {getattr(self, name)}", "give a time in seconds above 0")
               for name in times),
             (self.head_timeout < LEAST_HEAD_TIMEOUT, f"head_timeout is {self.head_timeout}",
              f"{LEAST_HEAD_TIMEOUT:g} s at least: a controller that has crashed is started again in less"),
             (self.launches_at_once < 1, f"launches_at_once is {self.launches_at_once}", "one at least"),
-            (self.hang_after < 0, f"--hang-after is {self.hang_after}", "a time in seconds, or 0 to turn it off"),
+            (not self.hang_after >= 0, f"--hang-after is {self.hang_after}", "a time in seconds, or 0 to turn it off"),
             *((not 0 <= seconds < math.inf, f"--{name}-timeout is {seconds}", "a time in seconds, or 0 to turn it off")
               for name, seconds in (("outage", self.outage_timeout), ("reconnect", self.reconnect_timeout))),
-            (self.slow_after < 0, f"--slow-after is {self.slow_after}", "a time in seconds, or 0 to turn it off"),
+            (not self.slow_after >= 0, f"--slow-after is {self.slow_after}", "a time in seconds, or 0 to turn it off"),
             (self.replace_slow and not self.slow_after, "--replace-slow is given, and --slow-after is 0",
              "leave --slow-after out: slow hosts are replaced when they are found"),
             (self.on_divergence not in ON_DIVERGENCE, f"--on-divergence is `{self.on_divergence}`",

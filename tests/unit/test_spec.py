@@ -51,7 +51,8 @@ def test_one_error_names_everything_that_is_wrong_each_with_a_hint() -> None:
     )
     found = problems(wrong)
     for word in (
-        "no command", "--nodes-per-replica is 0", "--ranks-per-node is -1", "sets SLURM_JOB_ID", "in_place.restarts",
+        "no command", "--nodes-per-replica is 0", "--ranks-per-node is -1", "sets SLURM_JOB_ID",
+        "--restarts-in-place is -1",
         "in_place.seconds", "step.seconds", "backoff is 5.0", "kill_grace is 0.0", "lighthouse.quorum_tick_ms is 0",
         "`my run`", "--replicas is 0", "--spares is -1", "--min-replicas is 0", "`pbs`",
     ):  # fmt: skip
@@ -78,6 +79,12 @@ def test_the_fewest_replicas_lie_between_one_and_all(fewest: int) -> None:
 @pytest.mark.parametrize("name", ["", "a b", "a/b", "x" * 101, "lr=3e-4;bs#1", "a\n"])
 def test_a_name_that_is_no_folder_name_is_refused(name: str) -> None:
     assert any("not fit for a folder" in what for what in problems(dataclasses.replace(GOOD, name=name)))
+
+
+@pytest.mark.parametrize("name", ["hang_after", "slow_after", "save_within", "outage_timeout", "reconnect_timeout"])
+def test_nan_is_not_a_time(name):
+    (problem,) = problems(dataclasses.replace(GOOD, policy=Policy(**{name: float("nan")})))
+    assert "is nan" in problem
 
 
 @pytest.mark.parametrize("restarts", [0, 1, 100])

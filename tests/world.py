@@ -31,6 +31,7 @@ class World:
         launcher_works: bool = True,
         spares: int = 0,
         record: Callable[[Event], None] | None = None,
+        bad_hosts: tuple[str, ...] = (),
     ) -> None:
         self.policy = policy or Policy()
         self.now = 1000.0
@@ -47,7 +48,14 @@ class World:
         self.supervisor = Supervisor(self.policy, self, record or self.recorded.append, lambda: self.now)
         names = [[f"node{r * hosts + h}" for h in range(hosts)] for r in range(replicas)]
         spare_names = [f"spare{number}" for number in range(spares)]
-        self.supervisor.take(Kind.RUN_STARTED, session="s", replicas=names, spares=spare_names, ranks_per_host=ranks)
+        self.supervisor.take(
+            Kind.RUN_STARTED,
+            session="s",
+            replicas=names,
+            spares=spare_names,
+            ranks_per_host=ranks,
+            bad_hosts=list(bad_hosts),
+        )
         self.supervisor.act()
 
     # --- Effects -------------------------------------------------------------------------------------------

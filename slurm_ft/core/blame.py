@@ -13,13 +13,15 @@ def remedy(now: float, r: Replica, state: RunState, policy: Policy) -> tuple[Rem
     """Returns the remedy for the replica's last failure, and the node that a spare would replace."""
     bad = _bad_node(now, r, state, policy) if state.spares else ""
     suspect, times = _suspect(r, state) if state.spares else ("", 0)
+    # Waiting may cure a storage or network error, which is better than moving to a spare that was found bad.
+    can_wait = r.outage and r.failure and r.failure.cause in known_errors.TRANSIENT and not state.good_spare
     situation = Situation(
         r.restarts,
         in_place=r.state in (State.BROKEN, State.READY),
         has_spare=bool(state.spares),
         bad_node=bool(bad),
         one_node=bool(suspect),
-        repeats=0 < policy.same_failures <= times,
+        repeats=0 < policy.same_failures <= times and not can_wait,
         trial_since=r.trials.get(suspect),
         outage=r.outage.seconds if r.outage and r.failure and r.outage.last >= r.failure.t else None,
         progressed=r.progressed,

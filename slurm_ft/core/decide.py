@@ -289,7 +289,7 @@ def _reconnect_deadline(r: Replica, state: RunState, policy: Policy) -> float:
 def _slow_host(r: Replica, state: RunState, policy: Policy) -> str:
     """The slow host of a replica in whose place a spare is to stand now, or ''. A replica that trains leaves it only
     while all its peers train, since it takes its state from them."""
-    if not (policy.replace_slow and state.spares and state.collective):
+    if not (policy.replace_slow and state.good_spare and state.collective):
         return ""
     healthy = all(x.state is State.TRAINING and not x.unreachable for x in state.replicas)
     trained = healthy and len(state.replicas) > 1 and not _writes(r, state)
@@ -299,7 +299,7 @@ def _slow_host(r: Replica, state: RunState, policy: Policy) -> str:
 
 def _leave_slow_host(r: Replica, slow: str, state: RunState, policy: Policy) -> Choice:
     if r.state is State.PENDING:
-        return TakeSpare(r.id, slow, state.spares[0]), f"the spare {state.spares[0]} takes the place of {slow}"
+        return TakeSpare(r.id, slow, state.good_spare), f"the spare {state.good_spare} takes the place of {slow}"
     return EndStep(r.id, State.PENDING, state.slow[slow].what, policy.kill_grace), state.slow[slow].what
 
 
@@ -419,7 +419,7 @@ def _repair(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
     if park:
         return Park(r.id, what), what
     if remedy.rung == SPARE:
-        spare = min(state.spares, key=state.faulty.__contains__)
+        spare = state.good_spare or state.spares[0]
         return TakeSpare(r.id, bad, spare, remedy.trial), f"{what}; the spare {spare} takes the place of {bad}"
     if at > now:
         return _delay(r, at, what), f"{what}; its step is started again in {at - now:.1f} s ({remedy.cost})"

@@ -275,6 +275,11 @@ class RunState:
         )
         return self.faulty.union(self.unfit, replaced)
 
+    @property
+    def good_spare(self) -> str:
+        """The first spare that has not been found bad, or ''."""
+        return next((host for host in self.spares if host not in self.faulty), "")
+
     def has_overcome(self, mark: repeated_failures.PastFailure) -> bool:
         """Returns whether the replica has trained past the step at which it failed."""
         replica = self.replicas[mark.replica]

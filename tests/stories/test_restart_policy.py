@@ -225,3 +225,21 @@ def test_a_replica_that_has_just_finished_is_not_expected_to_save():
     world.up(0), world.up(1)
     world.done(0)
     assert save_request(world.supervisor.state, "stop", 60.0)["replicas"] == [1]
+
+
+@pytest.mark.parametrize(("spares", "expected"), [(1, "node0"), (2, "spare1")])
+def test_a_slow_node_is_not_replaced_by_one_that_an_earlier_job_found_bad(spares, expected):
+    world = training(2, spares=spares, policy=Policy(replace_slow=True), bad_hosts=("spare0",))
+    world.take(Kind.HOST_SLOW, host="node0", what="node0 is slow")
+    if expected != "node0":
+        recover(world)
+    assert not world.asked
+    assert world.replica(0).hosts == (expected,)
+
+
+@pytest.mark.parametrize("bad_hosts", [(), ("spare0",)])
+def test_a_storage_outage_does_not_move_a_replica_to_a_bad_node(bad_hosts):
+    world = training(hosts=2, spares=1, bad_hosts=bad_hosts)
+    for _ in range(6):
+        fail(world, EIO)
+    assert (world.code, world.replica(0).hosts) == (None, ("node0", "node1" if bad_hosts else "spare0"))

@@ -266,8 +266,8 @@ def test_a_daemon_that_fails_is_quoted(short_folder: Path, monkeypatch: pytest.M
         (lambda path: None, "too long"),
     ],
 )
-def test_folders_that_are_refused(tmp_path: Path, make: Callable[[Path], object], words: str) -> None:
-    folder = tmp_path / ("x" * 90 if words == "too long" else "x")
+def test_folders_that_are_refused(short_folder: Path, make: Callable[[Path], object], words: str) -> None:
+    folder = short_folder.parent / ("x" * 90 if words == "too long" else "x")
     make(folder)
     for command in ("up", "down"):
         answer = invoke(command, "--folder", folder)
@@ -275,10 +275,10 @@ def test_folders_that_are_refused(tmp_path: Path, make: Callable[[Path], object]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a folder that belongs to somebody else")
-def test_a_folder_of_somebody_else_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "x").mkdir()
-    os.chown(tmp_path / "x", 65534, 65534)
-    answer = invoke("up", "--folder", tmp_path / "x")
+def test_a_folder_of_somebody_else_is_refused(short_folder: Path) -> None:
+    (short_folder.parent / "x").mkdir()
+    os.chown(short_folder.parent / "x", 65534, 65534)
+    answer = invoke("up", "--folder", short_folder.parent / "x")
     assert answer.exit_code == 2 and "belongs to user 65534" in answer.output
 
 

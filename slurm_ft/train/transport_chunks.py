@@ -115,7 +115,9 @@ class ChunkRow:
         for place, start, size in self.extents(chunk):
             view = self._views[place]
             if view is None:
-                there = self._tensors[place].reshape(-1).view(torch.uint8)[start : start + size]
+                tensor = self._tensors[place]
+                # Not reshape: a tensor of one element is contiguous with any stride, and would keep it.
+                there = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)[start : start + size]
                 staged.append((self._stage.bytes[used : used + size], there))
                 view, start, used = self._stage.view, used, used + size
             views.append(view[start : start + size])

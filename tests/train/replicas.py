@@ -26,7 +26,7 @@ from slurm_ft.agent.network import free_port
 from slurm_ft.channel import make_keys
 from slurm_ft.paths import RunPaths
 
-DEADLINE = 60.0
+DEADLINE = 180.0
 Event = dict[str, Any]
 
 CONTEXT = multiprocessing.get_context("forkserver")

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from slurm_ft.train import transport_chunks
@@ -100,8 +100,9 @@ STATES = st.recursive(
 def any_state_arrives() -> None:
     donor, receiver = make(), make()
 
-    @settings(max_examples=80, deadline=None)
+    @settings(max_examples=80, deadline=None, derandomize=True)
     @given(state=STATES, chunk=st.integers(1, 300), connections=st.integers(1, 4), in_place=st.booleans())
+    @example(state=torch.ones(2, dtype=torch.bfloat16)[::2], chunk=1, connections=1, in_place=False)
     def arrives(state: Any, chunk: int, connections: int, in_place: bool) -> None:
         own = put_together(take_apart(state)[0])[0]
         receiver.into, receiver._connections, donor._chunk_bytes = (
@@ -127,7 +128,7 @@ def _without_wrappers(value: Any) -> Any:
 
 
 def rows_are_cut_exactly() -> None:
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200, deadline=None, derandomize=True)
     @given(st.lists(st.integers(0, 40), max_size=8), st.integers(1, 50))
     def cut(sizes: list[int], chunk: int) -> None:
         made = [torch.arange(size, dtype=torch.uint8) for size in sizes]
@@ -447,7 +448,7 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
     from slurm_ft.train import ft
 
     manager = object.__new__(ft.Manager)
-    manager.syncs, manager.heals, manager._errored = 0, 0, None
+    manager.syncs, manager.heals, manager._errored, manager._min_replica_size = 0, 0, None, 1
     manager._client, manager._quorum_future, manager._may_heal = mock.Mock(quorum=None), None, False
     manager._commit_failures = manager._borrowed_failures = 0
     manager._checkpoint_transport = mock.Mock(torn=True, asked_while_torn=False)

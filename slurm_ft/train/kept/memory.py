@@ -72,7 +72,7 @@ def _plain(value: Any, place: str) -> Any:
         return {TAG: "bytes", "v": base64.b64encode(value).decode()}
     if isinstance(value, torch.Tensor):
         flat = value.detach().cpu().contiguous()
-        raw = flat.reshape(-1).view(torch.uint8).numpy().tobytes() if flat.numel() else b""
+        raw = flat.as_strided((flat.numel(),), (1,)).view(torch.uint8).numpy().tobytes() if flat.numel() else b""
         name = str(flat.dtype).removeprefix("torch.")
         return {TAG: "tensor", "d": name, "s": list(flat.shape), "v": base64.b64encode(raw).decode()}
     if hasattr(value, "item") and hasattr(value, "dtype"):  # a number of numpy's

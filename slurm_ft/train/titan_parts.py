@@ -26,6 +26,7 @@ from torchtitan.components import metrics
 from torchtitan.components.dataloader import BaseDataLoader
 from torchtitan.experiments.torchft.config.job_config import FaultTolerance
 from torchtitan.experiments.torchft.manager import TorchFTManager
+from torchtitan.hf_datasets import text_datasets
 
 from slurm_ft import paths
 from slurm_ft.errors import UsageError
@@ -49,7 +50,16 @@ def patch_streaming_state() -> None:
     datasets.IterableDataset.load_state_dict = load_state_dict
 
 
+def patch_shared_buffers(dataset: Any) -> None:
+    """Have a dataset class return a copy of its state. torchtitan's return their live token buffers, and a loader's
+    worker pickles those in another thread while it appends the next document, which then repeats after a restart."""
+    original = dataset.state_dict
+    dataset.state_dict = functools.wraps(original)(lambda self: {k: copy.copy(v) for k, v in original(self).items()})
+
+
 patch_streaming_state()
+patch_shared_buffers(text_datasets.HuggingFaceTextDataset)
+patch_shared_buffers(text_datasets.ChatDataset)
 
 
 class TextLoader(BaseDataLoader):  # type: ignore[misc]

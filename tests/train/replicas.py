@@ -9,6 +9,7 @@ events and never sleeps.
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import multiprocessing
 import os
@@ -162,6 +163,7 @@ class Run:
 
 
 def _child(environment: dict[str, str], log: str, work: Callable[..., None], arguments: Any) -> None:
+    gc.freeze()  # or each collection scans, and so copies, all that the forkserver has imported
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
     os.dup2(output, 1)
     os.dup2(output, 2)
@@ -196,6 +198,7 @@ def mean_final_loss(events: list[Event], replicas: int, steps: int, last: int = 
 
 def call_and_tell(pipe: Any, function: Callable[..., None], arguments: Any) -> None:
     """In a forked process: run the function and send its traceback, or an empty string."""
+    gc.freeze()
     try:
         function(*arguments)
     except BaseException:

@@ -14,8 +14,8 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.observe import page
+from tests.histories import long_run, write_run
 from tests.local.running import SECONDS, SLURM_FT, Run
-from tests.unit.observe_histories import long_run, write_run
 
 CHROMIUM = shutil.which("chromium")
 MILLISECONDS = 1000 * SECONDS

@@ -1,0 +1,213 @@
+"""Intervals, the completion of checkpoints across hosts, the periodic schedule, and retention."""
+
+import asyncio
+import time
+from dataclasses import replace
+
+import pytest
+
+from slurm_ft import config
+from slurm_ft.controller.checkpoints import Collector, Schedule
+from slurm_ft.controller.retention import Catalog, delete, expired
+from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Checkpoint, Index
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.interval import parse_interval
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from slurm_ft.core.state import Replica, RunState, State
+from slurm_ft.core.transitions import observe
+from slurm_ft.errors import SpecError
+from slurm_ft.paths import RunPaths
+from slurm_ft.submitit_plugin import batch
+from slurm_ft.train import progress
+from slurm_ft.train.save import Saver
+from tests.unit.train.test_save import Store
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [("30m", (1800, 0)), ("1h30m", (5400, 0)), ("1.5 min", (90, 0)), ("500", (0, 500)), ("5steps", (0, 5)),
+     ("off", (0, 0)), ("0", (0, 0))],
+)  # fmt: skip
+def test_interval(text, expected):
+    assert parse_interval(text) == expected
+
+
+@pytest.mark.parametrize("text", ["-5", "1.5", "30ms", "1:30", "often", "nan"])
+def test_bad_interval_is_refused(text):
+    with pytest.raises(SpecError, match="--save-every"):
+        RunSpec("x", ReplicaSpec(("x",)), policy=Policy(save_every=text)).validate()
+
+
+def test_step_count_as_a_number_in_settings_and_submitit():
+    assert config.parse("save_every = 500", "file").values == {"save_every": "500"}
+    spec = RunSpec.from_json(batch.spec({"save_every": 500, "keep_saves": 3}, "python", "/x").to_json())
+    assert (spec.policy.save_every, spec.policy.keep_saves) == ("500", 3)
+    assert not spec.replica.periodic_signal  # submitit's signal ends the task
+
+
+class Cluster:
+    """The controller's checkpoint handling for replicas of two hosts, on a manual clock."""
+
+    def __init__(self, replicas=2):
+        running = tuple(Replica(n, ("a", "b"), state=State.TRAINING, attempt=1) for n in range(replicas))
+        self.state, self.now = RunState(running, collective=True), 0
+        self.events, self.asked, self.index = [], [], Index()
+        self.collector = Collector(lambda: self.state, self.take)
+        spec = RunSpec("x", ReplicaSpec(("x",)))
+        self.schedule = Schedule(spec, self.index, lambda *_: self.asked.append(self.now), pytest.fail)
+
+    def take(self, kind, replica, **data):
+        event = Event(self.now, kind, replica, data)
+        self.events.append(event)
+        self.state = observe(self.state, event)
+        for observer in (self.index, self.collector, self.schedule):
+            observer.observe(event)
+
+    def report(self, replica=0, hosts=(0, 1), id="a", ended=True, own=False, final=False, **result):
+        message = {
+            "attempt": 1,
+            "id": id,
+            "step": 7,
+            "all_ranks": own,
+            "final": final,
+            "files": [],
+            "age": 0,
+            "timed": True,
+        }
+        for host in hosts:
+            results = [{"rank": host, "step": 7, "wrote": True, "error": "", "final": final, **result}]
+            self.collector.report(replica, host, message | ({"results": results} if ended else {}), True, self.now)
+
+    def first_request(self, until):
+        self.asked.clear()
+        while self.now < until and not self.asked:
+            self.now += 1
+            self.schedule.tick(self.state, {"every": "30m"}, self.now)
+        return self.asked[0] if self.asked else None
+
+
+def test_checkpoint_of_1024_replicas_is_two_events():
+    cluster = Cluster(1024)
+    cluster.report(ended=False)
+    for replica in range(1, 1024):
+        cluster.report(replica, wrote=False)
+    cluster.report(hosts=[0])
+    assert cluster.index.newest(SHARED) is None
+    cluster.report(hosts=[1])
+    cluster.report()  # repeated after a reconnect
+    assert cluster.index.newest(SHARED).step == 7 and len(cluster.events) == 2
+
+
+def test_host_without_a_saving_rank_is_awaited_only_for_unrequested_checkpoints():
+    cluster = Cluster()
+    cluster.collector.heartbeat(0, 1, {"attempt": 1})
+    for number in range(MAX_OPEN + 1):
+        cluster.report(hosts=[0], id=f"own-{number}", own=True)
+    [failed] = cluster.events
+    assert "every rank" in failed.data["error"]
+    cluster.report(hosts=[0])
+    assert cluster.events[-1].data["complete"]
+
+
+def test_final_checkpoint_is_missed_when_its_writer_never_began():
+    cluster = Cluster()
+    cluster.report(1, final=True, wrote=False)
+    assert cluster.state.writes.final_error == {SHARED: "no replica wrote it"}
+    cluster.report(0, final=True)
+    assert not cluster.state.writes.final_error
+
+
+def test_schedule_waits_for_a_slow_write_and_backs_off_after_errors():
+    cluster = Cluster()
+    assert cluster.first_request(9000) == 1800
+    assert cluster.first_request(9000) == 1810
+    cluster.report(ended=False)
+    assert cluster.first_request(3000) is None
+    cluster.report(error="full")
+    assert cluster.first_request(9000) == 3020
+    cluster.report(id="b", error="full")
+    assert cluster.first_request(9000) == 3060
+    cluster.report(id="c")
+    assert cluster.first_request(9000) == 3060 + 1800
+
+
+def test_periodic_request_neither_hides_a_stop_nor_causes_a_second_checkpoint():
+    saver = Saver(0, 1)
+    saver.hear({"id": "stop"})
+    saver.hear({"id": "tick", "periodic": True})
+    assert saver.waiting == "stop"
+    saver.begin(1, "stop")
+    assert saver.waiting == ""
+
+
+def test_polling_ranks_agree_on_steps_and_on_divergence(monkeypatch):
+    """Only rank 0 reports steps, and only rank 1 sees the NaN."""
+    store, saves = Store(), {0: [], 1: []}
+    savers = [Saver(rank, 2, lambda: store) for rank in saves]
+    monkeypatch.setattr("slurm_ft.train.weights.optimizers", ())
+    for step in range(103, 135):
+        for rank, saver in enumerate(savers):
+            saver.every_steps = 10
+            loss = float("nan") if step > 125 else 1.0
+            monkeypatch.setattr(progress, "latest", {"loss": loss} if rank else {"step": step})
+            if saver.due():
+                saves[rank].append(step)
+                saver.answer(step, "", True, "")
+    assert saves == {0: [110, 120], 1: [110, 120]}
+
+
+def test_slow_write_of_an_earlier_step_does_not_become_the_resume_point():
+    def ended(step, since, t):
+        return Event(t, Kind.CHECKPOINT_ENDED, 0, {"complete": True, "shared": True, "step": step, "since": since})
+
+    index = Index([ended(20, since=2, t=3), ended(10, since=1, t=4)])
+    assert [entry["step"] for entry in index.to_json()["saves"]] == [10, 20]
+    index.observe(ended(5, since=5, t=6))  # the script has gone back on purpose
+    assert index.newest(SHARED).step == 5
+
+
+def test_leftovers_of_a_killed_writer_are_deleted_but_not_a_checkpoint_it_was_to_replace(tmp_path):
+    catalog = Catalog(RunPaths(tmp_path), RunState, lambda: 2, pytest.fail)
+    for name, files in (("partial", []), ("pretrained", [".metadata"])):
+        begun = written(tmp_path / name, "__0_0.distcp", *files)
+        catalog.observe(Event(begun.since, Kind.CHECKPOINT_STARTED, 0, {"files": begun.files}))
+    catalog.observe(Event(time.time(), Kind.CHECKPOINT_ENDED, 0, {"complete": True, "step": 2}))
+    asyncio.run(catalog.close())
+    assert [file.parent.name for file in tmp_path.glob("*/*.distcp")] == ["pretrained"]
+
+
+def written(folder, *names, **fields):
+    since = time.time()
+    folder.mkdir(parents=True)
+    for name in names:
+        (folder / name).touch()
+    return replace(Checkpoint(1, str(folder), time.time(), since=since, files=(str(folder),)), **fields)
+
+
+def test_retention_spares_final_loading_and_the_newest_that_exist(tmp_path):
+    known = [written(tmp_path / str(n), step=n, t=10.0 * n, final=n == 1) for n in range(1, 7)]
+    (tmp_path / "6").rmdir()
+    known.insert(0, written(tmp_path / "best", step=0, t=0.0))
+    assert [c.step for c in expired({SHARED: known}, 1, loading={1: 35.0})] == [4, 2]
+
+
+@pytest.mark.parametrize("case", ["older file", "newer file", "holds kept", "inside kept", "holds run", "link"])
+def test_folder_that_is_more_than_the_checkpoint_stays(tmp_path, case):
+    folder = tmp_path / "out" / "step"
+    checkpoint = written(folder, "weights")
+    (tmp_path / "link").symlink_to(folder)
+    changes = {
+        "older file": {"since": checkpoint.t + 5},
+        "newer file": {"t": checkpoint.since - 5},
+        "link": {"files": (str(tmp_path / "link"),)},
+    }
+    needed = {"holds kept": [str(tmp_path / "link" / "weights")], "inside kept": [str(folder.parent)]}
+    run = folder / "run" if case == "holds run" else tmp_path
+    assert delete([replace(checkpoint, **changes.get(case, {}))], needed.get(case, []), run)
+    assert (folder / "weights").exists()
+    assert not delete([checkpoint], [], tmp_path) and not folder.exists()
+
+
+def test_only_the_files_of_a_dcp_checkpoint_are_deleted(tmp_path):
+    assert not delete([written(tmp_path / "step", ".metadata", "__0_0.distcp", "notes.txt", dcp=True)], [], tmp_path)
+    assert [file.name for file in (tmp_path / "step").iterdir()] == ["notes.txt"]

@@ -1,0 +1,147 @@
+"""Stalls, from a rank's packets through the real controller to status and metrics, on a simulated clock."""
+
+import math
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from slurm_ft.agent.observed import Observed
+from slurm_ft.controller import loop
+from slurm_ft.controller.agents import Peer
+from slurm_ft.controller.controller import Controller
+from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from slurm_ft.launch.local import LocalLauncher
+from slurm_ft.observe import metrics, status
+from slurm_ft.observe.ledger import Ledger
+from slurm_ft.paths import RunPaths
+from tests.histories import History
+
+
+class Training:
+    def __init__(self, folder, monkeypatch, replicas=1, **policy):
+        history = History(replicas)
+        for replica in range(replicas):
+            history.launch(0.1, replica).ranks(0.5, replica).progressed(1.0, replica)
+        self.events = history.sorted()
+        self.events[0] = replace(self.events[0], data={**self.events[0].data, "session": "s"})
+        self.now = self.events[-1].t
+        clock = SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.now)
+        for module in ("controller.controller", "core.hangs", "core.events", "agent.observed"):
+            monkeypatch.setattr(f"slurm_ft.{module}.time", clock)
+        log = SimpleNamespace(append=self.events.append, settle=lambda seconds: True)
+        monkeypatch.setattr("slurm_ft.controller.controller.EventWriter", lambda _: log)
+        monkeypatch.setattr("slurm_ft.controller.controller.EventLog", lambda _: None)
+        self.paths = RunPaths(folder)
+        self.spec = RunSpec("run", ReplicaSpec(("true",)), replicas, cluster="local", policy=Policy(**policy))
+        self.peers = [Peer(n, 1, 0, "node", 0.0) for n in range(replicas)]
+        self.agents = [Observed(1, lambda message, p=p: self.controller._progress(p, message)) for p in self.peers]
+        self.step = 0
+        self.new_controller()
+
+    def new_controller(self):
+        history = loop.History()
+        for event in self.events:
+            history.take(event)
+        self.controller = Controller(self.paths, self.spec, LocalLauncher(), SimpleNamespace(send=print), "s")
+        self.controller._steps.adopt = lambda *_: None
+        assert self.controller._recover(history)
+        self.controller._adopt()
+
+    def run(self, seconds, stepping=(), loss=None):
+        """Replicas in `stepping` step their optimizer every 10 s. With `loss`, replica 0 calls report()."""
+        for _ in range(seconds // 10):
+            self.now, self.step = self.now + 10, self.step + 1
+            if loss is not None:
+                self.agents[0].packet(0, {"type": "progress", "m": self.now, "step": self.step, "loss": loss})
+            for peer, agent in zip(self.peers, self.agents, strict=True):
+                if peer.replica in stepping:
+                    agent.packet(0, {"type": "optimizer_steps", "count": 1})
+                agent.flush()
+                self.controller._answer(b"agent", peer, {"attempt": 1, "ranks": 1, **agent.sign()})
+            self.controller._look_around(self.now)
+
+    def count(self, flag):
+        return sum(bool(e.data.get(flag)) for e in self.events if e.kind in (Kind.NOTE, Kind.RANK_FAILED))
+
+    @property
+    def problems(self):
+        live, logged = status.from_state(self.controller._snapshot()), status.from_ledger(Ledger(self.events), self.now)
+        assert live.problems == logged.problems
+        assert metrics.is_well(live, None) == (not live.problems)
+        return list(live.problems)
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    return lambda **options: Training(tmp_path, monkeypatch, **options)
+
+
+@pytest.mark.parametrize("policy", [{}, {"hang_after": 0.0}])
+def test_a_stall_without_report_is_reported_once_and_ends_no_rank(start, policy):
+    training = start(**policy)
+    training.run(100, [0])
+    training.run(300)
+    assert training.problems == []
+    training.run(4000)
+    training.new_controller()
+    training.run(4000)
+    assert training.problems == ["the run is stalled: no progress for 8300 s"]
+    training.run(10, [0])
+    assert (training.problems, training.count("still"), training.count("hung")) == ([], 1, 0)
+    training.run(1000)
+    assert training.problems == [], "it has paused for longer before"
+
+
+@pytest.mark.parametrize("policy", [{"hang_after_given": True}, {"hang_after": 200.0}])
+def test_with_hang_after_only_a_stall_ends_the_ranks(start, policy):
+    training = start(**policy)
+    training.run(4000, [0])
+    assert training.count("hung") == 0
+    training.new_controller()
+    training.run(4000)
+    assert training.count("hung") == 1
+
+
+def test_one_stalled_replica_of_a_sweep_is_named(start):
+    training = start(replicas=2)
+    training.run(100, [0, 1])
+    training.run(400, [0])
+    assert training.problems == ["replica 1 is stalled: no progress for 400 s"]
+
+
+def test_optimizer_steps_count_between_rare_reports(start):
+    training = start()
+    training.run(10, [0], loss=1.0)
+    training.run(9000, [0])
+    assert (training.problems, training.count("hung")) == ([], 0)
+
+
+def test_a_new_controller_knows_a_slow_pace(start):
+    training = start()
+    for _ in range(4):
+        training.run(10, loss=1.0)
+        training.run(1000)
+    training.new_controller()
+    training.run(5000)
+    assert training.count("hung") == 0
+    training.run(20_000)
+    assert training.count("hung") == 1
+
+
+@pytest.mark.parametrize("loss", [math.nan, math.inf])
+def test_a_loss_that_is_not_finite_is_reported_once(start, loss):
+    training = start()
+    training.run(100, loss=1.0)
+    training.run(1000, loss=loss)
+    training.new_controller()
+    training.run(1000, loss=loss)
+    assert (training.problems, training.count("bad_loss")) == ([f"the loss of replica 0 is {loss}"], 1)
+    training.run(100, loss=1.0)
+    assert training.problems == []
+
+
+def test_status_says_when_nothing_is_watched():
+    ledger = Ledger(History(1).launch(0.1, 0).ranks(0.5, 0).sorted())
+    assert status.from_ledger(ledger, ledger.last).replicas[0].reason.endswith("not watched for hangs")

@@ -1,0 +1,280 @@
+"""Which host is called slow, what is no alarm, what follows, and how it reads."""
+
+from __future__ import annotations
+
+import json
+import random
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from slurm_ft.agent.observed import Observed
+from slurm_ft.core.decide import EndStep, LaunchStep, TakeSpare, decide
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.slow import NETWORK, WORK, Links, Memory, Paces, Slower, SlowWatch
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import Replica, RunState, State
+from slurm_ft.core.transitions import fold, observe
+from slurm_ft.observe import report, status
+from slurm_ft.observe.ledger import Ledger
+from slurm_ft.train import pace
+from tests.histories import T0, History
+
+SPAN = 60.0
+SECONDS = 90
+Shares = Callable[[int], float]
+"""The share that is told in each second."""
+
+
+def noisy(share: float, seed: int, noise: float = 0.15) -> Shares:
+    numbers = random.Random(seed)
+    return lambda _: max(0.0, min(1.0, share + numbers.uniform(-noise, noise)))
+
+
+def judged(*hosts: Shares, seconds: int = SECONDS, every: int = 1) -> dict[int, Slower | None]:
+    """What is found when these hosts have told their shares for so long."""
+    memory = Memory[int](SPAN)
+    for t in range(0, seconds, every):
+        for host, share in enumerate(hosts):
+            memory.add(host, t + host / 10, share(t))
+    return dict(memory.judge(range(len(hosts)), float(seconds)))
+
+
+def test_a_host_that_works_longer_than_its_peers_is_slow_and_what_that_costs_them_is_known() -> None:
+    found = judged(noisy(0.4, 1), noisy(0.9, 2, 0.05), noisy(0.4, 3))
+    slower = found[1]
+    assert slower is not None and slower.times == pytest.approx(2.2, abs=0.3)
+    assert slower.cost == pytest.approx(0.5, abs=0.1)
+    assert (found[0], found[2]) == (None, None)
+
+
+@pytest.mark.parametrize(
+    "hosts",
+    [
+        [noisy(0.5, 1, 0.3), noisy(0.5, 2, 0.3), noisy(0.5, 3, 0.3)],
+        [noisy(0.4, 1), lambda t: 0.95 if t == 70 else 0.4, noisy(0.4, 3)],
+        [noisy(0.95, 1, 0.05), noisy(0.95, 2, 0.05)],
+        [noisy(0.4, 1), lambda t: 0.95 if 40 < t < 60 else 0.4, noisy(0.4, 3)],
+        [noisy(0.4, 1), lambda t: 0.95 if t > 50 else 0.4, noisy(0.4, 3)],
+        [lambda t: 0.9 if t > 30 else 0.3] * 2,
+        [lambda _: 0.001, lambda _: 0.05],
+    ],
+    ids=["noise", "one slow step", "all are slow", "20 s of a checkpoint", "not for long enough", "all become slow",
+         "worth no word"],
+)  # fmt: skip
+def test_what_is_no_alarm(hosts: Sequence[Shares]) -> None:
+    assert [slower for slower in judged(*hosts).values() if slower] == []
+
+
+def test_of_a_host_that_has_said_little_nothing_is_said() -> None:
+    slow = (lambda _: 0.4), (lambda _: 0.9)
+    assert judged(*slow, seconds=40) == {}
+    assert judged(*slow, seconds=90, every=30) == {}
+    assert judged(*slow, seconds=400, every=30)[1] is not None
+
+
+# --- in a run ------------------------------------------------------------------------------------------------------
+
+
+HOSTS = ("a", "b", "c", "d")
+
+
+def run(hosts: int = 1, seconds: int = SECONDS, **paces: Callable[[int], dict[str, Any]]) -> dict[str, Any]:
+    """What is said of each name when the hosts have told this for so long; `hosts` belong to one replica."""
+    replicas = [Replica(i, HOSTS[i * hosts : (i + 1) * hosts], 1, State.TRAINING) for i in range(len(paces) // hosts)]
+    clock, events = [0.0], list[tuple[Kind, int, dict[str, Any]]]()
+    state = RunState(tuple(replicas))
+
+    def take(kind: Kind, replica: int, **about: Any) -> None:
+        nonlocal state
+        events.append((kind, replica, about))
+        state = observe(state, Event(clock[0], kind, replica, about))
+
+    watch = SlowWatch(SPAN, lambda: clock[0], lambda: state, take)
+    for t in range(seconds):
+        clock[0] = float(t)
+        for r in replicas:
+            for index, host in enumerate(r.hosts):
+                watch.heard(r.id, index, host, paces[host](t))
+        watch.look()
+    return {about["host"]: (kind, replica, about.get("what", "")) for kind, replica, about in events}
+
+
+def works(share: float, **more: Any) -> Callable[[int], dict[str, Any]]:
+    return lambda _: {"work": share, **more}
+
+
+def test_a_slow_replica_is_named_once_and_is_said_to_have_caught_up() -> None:
+    kind, replica, what = run(a=works(0.3), b=works(0.9), c=works(0.3))["b"]
+    assert (kind, replica) == (Kind.HOST_SLOW, 1)
+    assert what.startswith("b takes 3.0 times as long as its peers for its part of a step, ")
+    assert what.endswith("which costs the others 60 % of their time")
+    after = run(a=works(0.3), b=lambda t: {"work": 0.9 if t < 100 else 0.3}, c=works(0.3), seconds=160)
+    assert after == {"b": (Kind.HOST_STEADY, 1, "")}
+
+
+def test_within_a_replica_the_host_is_named_that_never_waits() -> None:
+    fast, slow = works(0.3, runs=0.4), works(0.9, runs=0.4)
+    inside = {"a": fast, "b": fast, "c": slow, "d": works(0.9, runs=0.99)}
+    found = run(hosts=2, **inside)
+    assert {name: kind for name, (kind, *_) in found.items()} == {"d": Kind.HOST_SLOW}
+    alike = {**inside, "d": slow}  # as with accelerators, for which a thread tells nothing
+    assert {name: kind for name, (kind, *_) in run(hosts=2, **alike).items()} == {"one of c, d": Kind.HOST_SLOW}
+    waits = {**inside, "c": works(0.3, runs=0.1), "d": works(0.3, runs=0.5)}  # it writes a log, and holds nobody up
+    assert run(hosts=2, **waits) == {}
+
+
+def test_what_three_real_replicas_have_told() -> None:
+    """On a busy machine: node2 has a tenth of a processor until node4 takes its place, then node3 a network of 1 Mbit a
+    second."""
+    paces, found, hosts = Paces(4.0), dict[str, str](), dict[int, str]()
+    for line in (Path(__file__).parents[2] / "recorded" / "paces.jsonl").read_text().splitlines():
+        told = json.loads(line)
+        if hosts.get(told["replica"]) != told["host"]:
+            hosts[told["replica"]] = told["host"]
+            paces.started(Replica(told["replica"], (told["host"],)))
+        paces.heard(told["replica"], 0, told["host"], told["pace"], told["t"])
+        replicas = [Replica(number, (host,)) for number, host in hosts.items()]
+        found |= {name: what for name, _, what, slower in paces.find(replicas, told["t"]) if slower}
+    assert found == {"node2": WORK, "node3": NETWORK}
+
+
+def ring(*shares: float) -> dict[str, Callable[[int], dict[str, Any]]]:
+    """Each host sends to the next one, and its link is in use for this share of the time."""
+    ends = [f"10.0.0.{i}>10.0.0.{(i + 1) % len(shares)}" for i in range(len(shares))]
+    to_files = [f"10.0.0.{i}>10.9.9.9" for i in range(len(shares))]
+    return {HOSTS[i]: works(0.3, links={ends[i]: shares[i], to_files[i]: 0.9}) for i in range(len(shares))}
+
+
+def test_a_slow_network_is_that_of_the_host_which_has_no_fast_link() -> None:
+    found = run(**ring(0.02, 0.8, 0.8, 0.02))  # from b to c, and from c to d
+    assert {name: kind for name, (kind, *_) in found.items()} == {"c": Kind.HOST_SLOW}
+    assert found["c"][2].startswith("the network of c takes 40 times as long as that of its peers, which costs")
+    assert run(**ring(0.8, 0.8)) == {}, "of two hosts nobody knows which one it is"
+
+
+def test_what_was_told_of_a_link_long_ago_counts_no_more() -> None:
+    links = Links(SPAN)
+    links.add("a", "10.0.0.1", "10.0.0.2", 0.2, 0.0)
+    links.add("b", "10.0.0.2", "10.0.0.1", 0.5, 1.0)
+    assert links.best("a", 2.0) == 0.5, "as the end says that waits longer"
+    assert links.best("a", SPAN + 2.0) is None
+
+
+# --- what follows --------------------------------------------------------------------------------------------------
+
+
+SLOW = {"host": "node2", "since": T0 + 30, "times": 2.1, "cost": 0.4, "what": "node2 takes 2.1 times as long"}
+
+
+def history() -> History:
+    made = History(3)
+    made.events[0] = replace(made.events[0], data={**made.events[0].data, "spares": ["node9"]})
+    for replica in range(3):
+        made.launch(1, replica).ranks(2, replica).joins(3, replica).commit(5, replica, 1).progressed(5, replica)
+    return made.at(90, Kind.HOST_SLOW, 1, **SLOW)
+
+
+def test_a_spare_takes_the_place_of_a_slow_host_where_that_is_wanted() -> None:
+    state, policy = fold(history().sorted()), Policy(replace_slow=True)
+    now = T0 + 100
+    assert decide(now, state, Policy())[0] == []
+    assert decide(now, replace(state, spares=()), policy)[0] == []
+    (end,), _ = decide(now, state, policy)
+    assert end == EndStep(1, State.PENDING, SLOW["what"], policy.kill_grace)
+    state = observe(state, Event(now, Kind.STEP_ENDING, 1, {"step": 1, "then": "PENDING", "why": end.why}))
+    state = observe(state, Event(now, Kind.STEP_EXITED, 1, {"step": 1, "code": 0}))
+    (take,), _ = decide(now, state, policy)
+    assert take == TakeSpare(1, "node2", "node9")
+    state = observe(state, Event(now, Kind.HOST_REPLACED, 1, {"bad": "node2", "spare": "node9"}))
+    assert decide(now, state, policy)[0] == [LaunchStep(1)]
+    assert state.lost["node2"].why == SLOW["what"] and not state.lost["node2"].away
+
+
+def test_it_stays_while_a_peer_is_being_repaired() -> None:
+    state = fold(history().killed(91, 0).sorted())
+    actions, _ = decide(T0 + 100, state, Policy(replace_slow=True))
+    assert [action.replica for action in actions if not isinstance(action, TakeSpare)] == [0]  # type: ignore[union-attr]
+
+
+def test_status_explain_and_report_name_it_and_the_report_remembers_it() -> None:
+    ledger = Ledger(history().sorted())
+    (note,) = status.from_ledger(ledger, ledger.last or 0.0).notes
+    assert note.startswith("since ") and note.endswith("node2 takes 2.1 times as long")
+    assert any("node2 takes 2.1 times" in line for line in report.lines(report.compute(ledger)))
+    after = report.compute(Ledger(history().at(200, Kind.HOST_STEADY, 1, host="node2").sorted()))
+    assert after.snapshot.notes == ()
+    assert [line for line in report.lines(after) if line.startswith("slow host: from ")]
+
+
+# --- what a rank tells ---------------------------------------------------------------------------------------------
+
+
+def test_a_lap_holds_what_is_worked_before_the_first_reduction_without_the_waits() -> None:
+    now = [0.0]
+
+    def work(seconds: float) -> None:
+        now[0] += seconds
+
+    lap = pace.Lap(lambda: now[0], lambda a, b: b - a)
+    lap.next()
+    work(1.0)
+    with lap.waiting():
+        work(10.0)
+        with lap.waiting():
+            work(10.0)
+    work(2.0)
+    lap.pause()
+    with lap.waiting():
+        work(10.0)
+    assert lap.next() == 3.0
+
+
+def test_a_meter_tells_shares_and_a_vote_that_was_not_usual_begins_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+    told: list[Mapping[str, Any]] = []
+    now = [100.0]
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(time, "thread_time", lambda: 0.0)  # a look takes no time, whatever this process has open
+    monkeypatch.setattr(pace, "links", dict)
+    monkeypatch.setattr(pace, "running", lambda: now[0] / 2)
+    meter = pace.Meter(lambda kind, **fields: told.append(fields))
+    for seconds, work in ((0.0, 0.1), (0.6, 0.3), (0.6, 0.3), (5.0, None), (1.0, 0.2)):
+        now[0] += seconds
+        meter.voted(work)
+        meter.stepped()
+    assert told == [{"work": 0.5, "runs": 0.5, "links": {}}, {"work": 0.2, "runs": 0.5, "links": {}}]
+
+
+def test_the_kernel_tells_how_much_has_arrived_at_another_host() -> None:
+    with socket.create_server(("127.0.0.2", 0)) as server:
+        with socket.create_connection(server.getsockname(), source_address=("127.0.0.1", 0)) as client:
+            there, _ = server.accept()
+            before = pace.links()
+            size = 1 << 16
+            client.sendall(bytes(size))
+            left = size
+            while left:
+                left -= len(there.recv(left))
+            after = pace.links()
+            there.close()
+    (link,) = [key for key, (ends, _, _) in after.items() if ends == "127.0.0.1>127.0.0.2"]
+    assert after[link][2] - before[link][2] == size
+
+
+def test_links_count_by_the_time_in_which_they_are_used_and_those_that_carry_little_not_at_all() -> None:
+    before = {"1": ("a>b", 1.0, 1000), "2": ("a>c", 5.0, 0)}
+    after = {"1": ("a>b", 1.5, 9000), "2": ("a>c", 5.9, 10), "3": ("a>b", 0.2, 1000)}
+    assert pace.on_their_way(before, after, 2.0) == {"a>b": 0.25}
+
+
+def test_an_agent_tells_the_most_of_its_ranks_once() -> None:
+    observed = Observed(1, lambda message: None)
+    observed.packet(0, {"type": "pace", "m": 0, "work": 0.2, "runs": 0.9, "links": {"a>b": 0.1}})
+    observed.packet(1, {"type": "pace", "m": 0, "work": 0.3, "runs": 0.5, "links": {"a>b": 0.4, "a>c": 0.2}})
+    assert observed.sign()["pace"] == {"work": 0.3, "runs": 0.9, "links": {"a>b": 0.4, "a>c": 0.2}}
+    assert observed.sign()["pace"] == {}

@@ -1,0 +1,43 @@
+"""scripts/constraints.txt, with which a clone installs the same versions on any day."""
+
+from __future__ import annotations
+
+import configparser
+import re
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def locked() -> dict[str, list[str]]:
+    """Each package with its versions: some differ from one Python to the next."""
+    versions: dict[str, list[str]] = {}
+    for line in (ROOT / "scripts" / "constraints.txt").read_text(encoding="utf-8").splitlines():
+        if not line.startswith("#"):
+            name, version = line.partition(";")[0].strip().split("==")
+            versions.setdefault(name, []).append(version)
+    return versions
+
+
+def required(extras: tuple[str, ...]) -> list[Requirement]:
+    setup = configparser.ConfigParser()
+    setup.read(ROOT / "setup.cfg", encoding="utf-8")
+    lines = setup["options"]["install_requires"].splitlines()
+    for extra in extras:
+        lines += setup["options.extras_require"][extra].splitlines()
+    return [Requirement(line) for line in lines if line.strip() and not line.startswith("#")]
+
+
+@pytest.mark.parametrize("need", required(("train", "plots", "monarch", "dev")), ids=str)
+def test_a_version_is_locked_that_the_metadata_allows(need: Requirement) -> None:
+    versions = locked()[re.sub("[-_.]+", "-", need.name.lower())]
+    assert versions
+    assert all(need.specifier.contains(version) for version in versions), "run scripts/lock"
+
+
+def test_torch_is_locked_without_the_build_of_one_machine() -> None:
+    assert all(re.fullmatch(r"[\d.]+", version) for version in locked()["torch"])
+    assert not [name for name in locked() if name.startswith(("nvidia-", "cuda-"))]

@@ -1,0 +1,299 @@
+"""What Slurm says around a job and in it, and what we make of it. Answers are of 22.05, or made after the manual."""
+
+from __future__ import annotations
+
+import errno
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from slurm_ft import config, env, paths
+from slurm_ft.cli import common
+from slurm_ft.controller.head import HeadPlace
+from slurm_ft.controller.steps import probe_argv
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from slurm_ft.errors import LaunchError, RunFolderError, TryAgain, UsageError
+from slurm_ft.gpus import shared_vni
+from slurm_ft.health import hosts
+from slurm_ft.launch import Allocation
+from slurm_ft.launch.srun import KeeperRequest, head_argv, keeper_argv, srun_argv, step_environment
+from slurm_ft.observe import requests, runs
+from slurm_ft.observe.explain import with_waiting
+from slurm_ft.observe.requests import Patience
+from slurm_ft.observe.status import ReplicaRow, Snapshot
+from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.slurm import formats
+from slurm_ft.slurm.client import SlurmClient, StepView, SubmittedJob
+from slurm_ft.slurm.rows import SEPARATOR
+from slurm_ft.submit import batch_step, sbatch_lines, slurm_job
+from tests.histories import failed_run, write_run
+from tests.unit.submit.test_script import call
+
+STEP = "StepId=12.3 UserId=0 StartTime=2026-01-01T00:00:00 TimeLimit=UNLIMITED State=RUNNING Partition=all NodeList=node2 Nodes=1 CPUs=4 Tasks=1 Name=sft-r0-s1 Network=(null)\n"  # noqa: E501
+OWN = (("batch", "node1"), ("extern", "node[1-2]"))
+JOB = "JobId=12 JobName=x NumNodes=3 {} Nodes=node[1-2] CPU_IDs=0-3 Mem=0 GRES=gpu:a100:2(IDX:0-1) Nodes=node3 CPU_IDs=0 Mem=0 GRES=gpu:1(IDX:0)"  # noqa: E501
+
+
+def slurm(**said: str) -> SlurmClient:
+    """Each command's answer; one that is not named fails."""
+
+    def run(argv: Sequence[str], **_: Any) -> subprocess.CompletedProcess[bytes]:
+        out = said.get(argv[0])
+        return subprocess.CompletedProcess(
+            argv, int(out is None), (out or "").encode(), b"" if out is not None else b"no"
+        )
+
+    return SlurmClient(run)
+
+
+def test_steps_that_a_job_manages_itself_are_found_where_squeue_lists_none() -> None:
+    slurms_own = "".join(f"12.{name}|{hosts}|{name}{SEPARATOR}\n" for name, hosts in OWN)
+    for listed in ("", slurms_own):
+        assert slurm(squeue=listed, scontrol=STEP).steps(12) == [StepView("12.3", "sft-r0-s1", "node2")]
+    assert slurm(squeue="").steps(12) == []
+    assert slurm(squeue=slurms_own).steps(12) == [StepView(f"12.{name}", name, hosts) for name, hosts in OWN]
+
+
+def test_hosts_with_different_numbers_of_gpus_are_one_sentence_before_the_start(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert slurm(scontrol=JOB).gpus_by_host(12) == {"node1": 2, "node2": 2, "node3": 1}
+    where = HeadPlace("12", ("node1", "node2", "node3"), "node1", "::1")
+    monkeypatch.setattr(batch_step, "SlurmClient", lambda: slurm(scontrol=JOB))
+    batch_step.check_gpus(where, {})  # asked for by host: they are alike
+    with pytest.raises(UsageError, match="node2: 2, node3: 1"):
+        batch_step.check_gpus(where, {"SLURM_GPUS": "5"})
+
+
+@pytest.mark.parametrize(
+    ("options", "gpus"),
+    [
+        ("--gres=gpu:4", 4), ("--gres=gpu:a100:2,nvme:1", 2), ("--gres=gpu", 1), ("--gres=nvme:1", None),
+        ("--gpus=8 -N2", 4), ("--gpus=7 -N2", None), ("--gpus-per-task=2 --ntasks-per-node=3", 6),
+        ("-N2 --ntasks=8 --gpus-per-task=1", 4), ("-N2 --gpus=8 --gpus-per-task=2", 4),
+        ("--gpus-per-node=h100:8", 8), ("--tres-per-task=cpu:2,gres/gpu:1", 1), ("-N2", None),
+    ],
+)  # fmt: skip
+def test_gpus_are_counted_by_whatever_option_asks_for_them(options: str, gpus: int | None) -> None:
+    assert sbatch_lines.gpus_per_node(sbatch_lines.options(options.split())) == gpus
+
+
+def test_ranks_follow_the_gpus_that_the_job_asks_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "slurm-ft.toml").write_text("gpus_per_node = 8\n")
+    made: list[RunSpec] = []
+    monkeypatch.setattr("slurm_ft.cli.submit._submit_slurm", lambda options, spec: made.append(spec))
+    for options in (
+        (),
+        ("--sbatch-arg=--gres=gpu:a100:2",),
+        ("--gpus-per-node=4",),
+        ("--sbatch-arg=--gpus=6", "--replicas=2"),
+    ):
+        assert call("submit", "--dry-run", *options, "--", "true").exit_code == 0
+    assert [spec.replica.ranks_per_host for spec in made] == [8, 2, 4, 3]
+
+
+def test_where_slurm_is_reaches_every_step_also_without_a_file_of_settings() -> None:
+    kept = {"SLURM_CONF_SERVER": "ctl:6817", "SLURM_HET_SIZE": "2", "SLURM_JOB_ID": "12"}
+    assert kept.items() <= step_environment({**kept, "SLURM_MEM_PER_NODE": "4"}, "r").items()
+
+
+def test_a_sites_options_reach_every_srun(tmp_path: Path) -> None:
+    allocation = Allocation("12", 4, 2, ("--gpu-bind=none",))
+    keepers = KeeperRequest.of(RunPaths(tmp_path), ("node1",), 1, 1.0)
+    for argv in (
+        srun_argv(allocation, "n", ["node1"], ["true"]),
+        probe_argv(allocation, "node1"),
+        head_argv("node1", 2, allocation, ["true"]),
+        keeper_argv(keepers, allocation),
+    ):
+        assert "--gpu-bind=none" in argv
+
+
+# --- Slingshot ------------------------------------------------------------------------------------------------
+
+
+def test_the_profiles_ask_for_a_vni_of_the_job_and_a_sites_own_word_is_kept(tmp_path: Path) -> None:
+    spec = RunSpec("x", ReplicaSpec(("true",)), 2)
+    settings = config.combine([config.profile("lumi-g")], {})
+
+    def options(**surroundings: str) -> tuple[str, ...]:
+        return slurm_job.prepare(spec, tmp_path, None, {}, (), (), settings, surroundings).options
+
+    assert options() == ("--network=disable_rdzv_get,job_vni,single_node_vni",)
+    assert options(SBATCH_NETWORK="job_vni") == ()
+
+
+def test_steps_without_a_common_vni_are_told_with_the_line_to_write() -> None:
+    assert hosts.fault({"a": "", "b": ""}) == hosts.fault({"a": "3,9", "b": "4,9"}) == ""
+    assert "--network=job_vni,single_node_vni" in hosts.fault({"a": "3", "b": "4"})
+    assert "b: none" in hosts.fault({"a": "3", "b": ""})
+    assert shared_vni({"SLINGSHOT_VNIS": "3,9"}) == {"SLINGSHOT_VNIS": "9,3"}
+    assert shared_vni({"SLINGSHOT_VNIS": "3"}) == shared_vni({}) == {}
+
+
+# --- the warning ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("text", "read"),
+    [("B:USR1@300", (10, 300, True)), ("SIGUSR1@90", (10, 90, False)), ("10", (10, 60, False)),
+     ("RB:term@5", (15, 5, True)), ("0@120", (0, 120, False)), ("", None), ("B:NOPE", None)],
+)  # fmt: skip
+def test_a_signal_option_is_read(text: str, read: tuple[int, int, bool] | None) -> None:
+    assert formats.read(text) == read
+
+
+def test_programs_are_asked_to_save_by_the_signal_that_slurm_would_send_them() -> None:
+    asked = {text: formats.to_save({env.SIGNAL: text}) for text in ("USR1@90", "B:USR1@90", "TERM@90", "0@120", "")}
+    assert asked == {"USR1@90": "SIGUSR1", "B:USR1@90": "", "TERM@90": "", "0@120": "", "": ""}
+
+
+def test_a_run_is_over_before_a_warning_that_would_end_it() -> None:
+    asked, early = formats.JobSignal(12, 300, True), formats.JobSignal(10, 90, False)
+    assert batch_step.lead_seconds(Policy(), asked, deadly=False) == 300
+    assert batch_step.lead_seconds(Policy(), asked, deadly=True) == 300 + 60 + 120
+    assert batch_step.lead_seconds(Policy(save_within=600), early, deadly=False) == 660
+
+
+def test_a_job_that_asked_for_no_warning_is_not_warned() -> None:
+    warn_in, number = batch_step.alarm(Policy(), "12", {"SLURM_JOB_ID": "12"})
+    assert (warn_in(), number) == (None, 0)
+
+
+# --- answers --------------------------------------------------------------------------------------------------
+
+
+def test_a_refusal_is_what_sbatch_says_and_not_what_its_test_said() -> None:
+    done = subprocess.CompletedProcess([], 1, "", "sbatch: error: Batch job submission failed: Invalid qos\n")
+    assert slurm_job.refusal(done) == "Invalid qos"
+    assert isinstance(slurm_job.refused("Invalid qos", "Invalid qos", ""), UsageError)
+    assert isinstance(slurm_job.refused("Invalid qos", "", ""), LaunchError)
+    assert isinstance(slurm_job.refused("Unable to contact slurm controller", "", ""), TryAgain)
+
+
+def test_a_job_whose_number_was_swallowed_is_found_by_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    jobs = ((7, "x"), (8, "x"), (9, "y"))
+    said = "".join(f"{job}|{job}|PENDING|None|1||1:00|1:00|0|1|0|{name}{SEPARATOR}\n" for job, name in jobs)
+    monkeypatch.setattr(slurm_job, "SlurmClient", lambda: slurm(squeue=said))
+    assert slurm_job.job_in("Welcome to the cluster!\n12;north\nYour quota is fine.\n", "x") == SubmittedJob(
+        "12", "north"
+    )
+    assert slurm_job.job_in("", "x") == SubmittedJob("8")
+    with pytest.raises(LaunchError, match="gave no job id"):
+        slurm_job.job_in("", "z")
+
+
+def test_a_job_whose_output_could_not_be_opened_says_so() -> None:
+    row = "7|7|FAILED|RaisedSignal:53(Real-time_signal_19)|1|node1|1:00|0:59|0|1|53|\n"
+    assert "--output" in slurm(squeue=row).job(7).end_words  # type: ignore[union-attr]
+
+
+def test_a_stopped_run_has_its_job_cancelled_if_it_is_the_batch_script_itself(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    cancelled: list[str] = []
+    monkeypatch.setattr(batch_step.signal, "signal", lambda *_: None)
+    monkeypatch.setattr(SlurmClient, "cancel", lambda self, job: cancelled.append(job))
+    above = tmp_path / str(os.getppid())
+    above.mkdir()
+    (above / "comm").write_text("bash\n")
+    batch_step.show_as_stopped(143, {"SLURM_JOB_ID": "12"}, tmp_path)
+    (above / "comm").write_text("slurmstepd\n")
+    batch_step.show_as_stopped(1, {"SLURM_JOB_ID": "12"}, tmp_path)
+    batch_step.show_as_stopped(143, {"SLURM_JOB_ID": "12", "SLURM_STEP_ID": "0"}, tmp_path)
+    assert cancelled == []
+    batch_step.show_as_stopped(143, {"SLURM_JOB_ID": "12"}, tmp_path)
+    array = {"SLURM_JOB_ID": "13", "SLURM_ARRAY_JOB_ID": "12", "SLURM_ARRAY_TASK_ID": "4"}
+    batch_step.show_as_stopped(130, array, tmp_path)
+    assert cancelled == ["12", "12_4"]
+
+
+# --- runs -----------------------------------------------------------------------------------------------------
+
+
+def test_without_a_name_the_run_of_a_submitted_script_is_meant(tmp_path: Path) -> None:
+    old, new = RunPaths(tmp_path / "a-6"), RunPaths(tmp_path / "b-7")
+    for run in (old, new):
+        run.create()
+    write_json(old.spec, RunSpec("a", ReplicaSpec(("true",)), 1).to_json())
+    write_json(new.submitted, {"job_id": "7", "name": "b"})
+    os.utime(old.spec, (1, 1))
+    found = runs.find(None, tmp_path, {})
+    assert found.root == new.root
+    snapshot = runs.read(found, time.time()).snapshot
+    assert (snapshot.name, requests.job_of(found, snapshot)) == ("b", "7")
+
+
+def test_a_run_that_has_ended_is_not_what_one_waits_for(tmp_path: Path) -> None:
+    write_run(tmp_path / "a-6", failed_run())
+    calls = iter(range(9))
+
+    def wait(seconds: float) -> None:
+        if next(calls) == 2:
+            new = RunPaths(tmp_path / "a-7")
+            new.create()
+            write_json(new.spec, RunSpec("a", ReplicaSpec(("true",)), 1).to_json())
+
+    found = requests.await_run(None, str(tmp_path), Patience(60.0, wait, lambda: 0.0))
+    assert found.root.name == "a-7"
+
+
+def test_a_step_that_slurm_does_not_create_yet_says_why_while_it_waits(tmp_path: Path) -> None:
+    paths = RunPaths(tmp_path)
+    paths.step_log(0, 1).parent.mkdir(parents=True)
+    snapshot = Snapshot(t=1.0, replicas=(ReplicaRow(0, "LAUNCHING"), ReplicaRow(1, "TRAINING")))
+    busy = "srun: Job 7 step creation temporarily disabled, retrying (Requested nodes are busy)\n"
+    paths.step_log(0, 9).write_text("")
+    paths.step_log(0, 10).write_text(busy)
+    assert (
+        with_waiting(snapshot, paths).replicas[0].reason.endswith("not create its step yet: Requested nodes are busy")
+    )
+    paths.step_log(0, 10).write_text(f"{busy}srun: Step created for job 7\n")
+    assert with_waiting(snapshot, paths) == snapshot
+
+
+@pytest.mark.parametrize(
+    ("number", "says"), [(errno.ENOSPC, "is full"), (errno.EROFS, "read-only"), (errno.EACCES, "is this run yours?")]
+)
+def test_a_folder_that_cannot_be_written_is_called_what_it_is(tmp_path: Path, number: int, says: str) -> None:
+    error = requests.not_written(tmp_path, OSError(number, os.strerror(number)))
+    assert isinstance(error, RunFolderError) and says in error.hint
+
+
+def test_values_of_env_do_not_stand_in_the_process_list() -> None:
+    words = [b"slurm-ft", b"run", b"--env=A=one", b"--env", b"B=two=3", b"--", b"--env=C=kept"]
+    line = b"\0".join(words)
+    assert [line[a:b] for a, b in common.secrets(words)] == [b"one", b"two=3"]
+    code = (
+        "import sys; from slurm_ft.cli.common import hide_secrets; hide_secrets(); "
+        "print(open('/proc/self/cmdline').read(), sys.argv)"
+    )
+    out = subprocess.run([sys.executable, "-c", code, "--env", "KEY=secret"], capture_output=True, text=True).stdout
+    assert "KEY=xxxxxx" in out.partition("[")[0] and "KEY=secret" in out.partition("[")[2]
+
+
+# --- files ----------------------------------------------------------------------------------------------------
+
+
+def test_settings_are_read_however_they_were_saved(tmp_path: Path) -> None:
+    file, text = tmp_path / "c.toml", '# ours\npartition = "gr\u00f6\u00dfer"\n'
+    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le"):
+        for line_end in ("\n", "\r\n", "\r"):
+            for blank in (" ", "\u00a0", "\t"):
+                file.write_bytes(text.replace("\n", line_end).replace(" = ", f"{blank}={blank}").encode(encoding))
+                assert paths.read(file).splitlines()[0] == "# ours"
+                assert config.read(file).values == {"partition": "gr\u00f6\u00dfer"}
+    file.write_bytes(text.encode("cp1252"))
+    with pytest.raises(UsageError, match=r"c\.toml, line 2: the byte 0xf6 is no letter in UTF-8"):
+        config.read(file)
+
+
+def test_a_no_break_space_within_a_setting_stays(tmp_path: Path) -> None:
+    assert config.parse("setup = [\"a\u00a0b\", 'c\u00a0d']\n", "x").values == {"setup": ["a\u00a0b", "c\u00a0d"]}

@@ -28,7 +28,7 @@ from typing import Any
 
 from slurm_ft.channel import Message
 from slurm_ft.core.commits import Commits
-from slurm_ft.train.progress import KEPT_PACKETS, PACKET_BYTES
+from slurm_ft.train.progress import MAX_QUEUED_PACKETS, PACKET_BYTES
 
 MOST = 100_000
 """Messages that are kept. A run without a controller for so long that there are more loses the oldest."""
@@ -93,7 +93,7 @@ class RankSocket:
         for connection in list(self._connections.get(rank, ())):
             poller = select.poll()
             poller.register(connection, select.POLLIN)
-            for _ in range(KEPT_PACKETS):  # bounded: a child of the rank may still be sending
+            for _ in range(MAX_QUEUED_PACKETS):  # bounded: a child of the rank may still be sending
                 if connection.fileno() < 0 or not poller.poll(0):
                     break
                 self._read(connection, {"rank": rank})

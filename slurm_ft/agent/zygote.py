@@ -184,7 +184,7 @@ def main() -> None:
         return
     bootstrap = _load("_slurm_ft_bootstrap", bootstrap_path)
     bootstrap.OWN_FILES.add(__file__)
-    bootstrap.enter_folder(program)
+    bootstrap.set_import_path(program)
     bootstrap.find_own_package()
     _preload(modules.split(","))
     request = _Zygote(agent).serve()

@@ -1,7 +1,7 @@
 """Which host is slower than its peers: judged by what ranks work themselves, not by how long their steps take.
 
 Where all wait for each other, everybody's steps take as long as the slowest one's. So ranks tell in which share of the
-time they work and do not wait (train/pace.py), and three things are compared:
+time they work and do not wait (train/utilization.py), and three things are compared:
 
 - between replicas, the time until each first reduces something with the others;
 - between the hosts of a replica, the time in which the thread that trains runs, or wants to;

@@ -123,7 +123,7 @@ def _abort_communication() -> None:
     """Break the connections of each torchft Manager's group, or abort torch's default group where there is none."""
     survivors = sys.modules.get("slurm_ft.train.survivors")
     distributed = sys.modules.get("torch.distributed")
-    if survivors is not None and survivors.cut_off():
+    if survivors is not None and survivors.abort_all():
         return
     if distributed is not None and distributed.is_initialized():
         distributed.distributed_c10d._abort_process_group()

@@ -12,7 +12,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from slurm_ft.train.progress import report, report_phase
-from slurm_ft.train.save import LastSave, last_save, on_save, save_requested, saved
+from slurm_ft.train.saver import LastSave, last_save, on_save, save_requested, saved
 
 if TYPE_CHECKING:
     from slurm_ft.train.kept import Kept

@@ -144,7 +144,7 @@ def _watch_optimizers(channel: Any) -> None:
     _after_import("torch", weights.watch_loading)
     watch = weights.Watch(report)
     _after_import("torch.optim.optimizer", watch.watch_optimizers)
-    _after_import("torch.optim.optimizer", functools.partial(_own_module("pace").watch, channel.send))
+    _after_import("torch.optim.optimizer", functools.partial(_own_module("utilization").watch, channel.send))
     _after_import("torch.nn.parallel.distributed", watch.watch_parallel)
 
 
@@ -169,7 +169,7 @@ def _excepthook(kind: type[BaseException], value: BaseException, trace: Tracebac
         _leave_error_file(value, text)
 
 
-def enter_folder(arguments: list[str]) -> None:
+def set_import_path(arguments: list[str]) -> None:
     """Put the place that this program may import its own modules from in front, as Python itself would."""
     if getattr(sys.flags, "safe_path", sys.flags.isolated):  # python -P or -I: there is none
         return
@@ -193,7 +193,7 @@ def _absolute(path: str) -> str:
 
 def _run(arguments: list[str]) -> None:
     first = arguments[0]
-    enter_folder(arguments)
+    set_import_path(arguments)
     sys.argv = ["-c", *arguments[2:]] if first == "-c" else arguments[first == "-m" :]
     if first == "-m" or (first != "-c" and _has_main(first)):
         name = arguments[1] if first == "-m" else "__main__"

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
-from slurm_ft.train.save import describe
+from slurm_ft.train.saver import describe
 
 POLL_INTERVAL = 0.05
 

@@ -30,7 +30,8 @@ from torch.distributed.tensor import DTensor
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.train import fencing, pace, save, survivors
+from slurm_ft.train import fencing, survivors, utilization
+from slurm_ft.train import saver as save
 from slurm_ft.train.progress import report_phase
 from slurm_ft.train.reductions import Reductions
 from slurm_ft.train.transport import PeerTransport as PeerTransport
@@ -157,7 +158,7 @@ class Manager(torchft.Manager):  # type: ignore[misc]
         self._left: object = None
         self._may_heal = True
         self._votes_before_save = 0
-        self._lap = pace.Lap(_moment, _between)
+        self._lap = utilization.WorkTimer(_moment, _between)
         name_is_kept = _place(os.environ)
         if name_is_kept:
             address = own_address(os.environ)  # torchft gives the host's own name, which peers may not know
@@ -276,10 +277,10 @@ class Manager(torchft.Manager):  # type: ignore[misc]
 
     def _tell_pace(self, usual: bool) -> None:
         """Tell what this rank has worked since the last vote. torchft has waited for the accelerator."""
-        if pace.meter is not None:
+        if utilization.meter is not None:
             with contextlib.suppress(RuntimeError, AttributeError, TypeError):  # an accelerator that tells no times
                 work = self._lap.next()
-                pace.meter.voted(work if usual else None)
+                utilization.meter.on_vote(work if usual else None)
 
     def _check_step(self) -> None:
         """torchft asks for a quorum with the step of one rank of the replica, whichever asks last. When one rank was

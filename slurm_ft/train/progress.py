@@ -30,7 +30,7 @@ STACKS_SIGNAL = signal.SIGRTMIN + 5
 """Has an observed rank write the stacks of all its threads into its log. Not SIGUSR1 or SIGUSR2: programs
 and libraries have their own uses for these."""
 PACKET_BYTES = 60_000
-KEPT_PACKETS = 10_000
+MAX_QUEUED_PACKETS = 10_000
 COMMANDS: dict[str, Callable[[Mapping[str, Any]], None]] = {}
 """What to do with a packet of this type from the agent; called in the channel's own thread."""
 
@@ -47,7 +47,7 @@ class Channel:
     """This rank's connection to its agent. Never raises: observing must not end a training."""
 
     def __init__(self, name: str) -> None:
-        self._waiting: deque[bytes] = deque(maxlen=KEPT_PACKETS)
+        self._waiting: deque[bytes] = deque(maxlen=MAX_QUEUED_PACKETS)
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
         with contextlib.suppress(OSError):
@@ -112,7 +112,7 @@ def _faults() -> Any:
 
 _channel: Channel | None = None
 at_step: Callable[[int], None] | None = None
-"""What `report(step)` calls in the training's own thread; see slurm_ft.train.save."""
+"""What `report(step)` calls in the training's own thread; see slurm_ft.train.saver."""
 latest: dict[str, Any] = {}
 """The `step` and `loss` that this rank has reported last."""
 

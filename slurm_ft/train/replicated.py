@@ -49,7 +49,7 @@ from slurm_ft.train.kept.state import (
     parameters_of,
 )
 from slurm_ft.train.progress import report_phase
-from slurm_ft.train.save import NOT_FINITE, absolute, local_saver
+from slurm_ft.train.saver import NOT_FINITE, absolute, local_saver
 
 BUNDLE_BYTES = 32 << 20
 """Small gradients are averaged together up to this size: each reduction costs a round trip."""

@@ -31,7 +31,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any
 
-VARIABLES = {
+TIMEOUT_VARIABLES = {
     "timeout": "TORCHFT_TIMEOUT_SEC",
     "quorum_timeout": "TORCHFT_QUORUM_TIMEOUT_SEC",
     "connect_timeout": "TORCHFT_CONNECT_TIMEOUT_SEC",
@@ -205,7 +205,7 @@ def leave(member: str) -> int:
     return sum(watched.leave(member) for watched in list(_managers.values()))
 
 
-def cut_off() -> int:
+def abort_all() -> int:
     """Free all Managers of this process from their groups (a fault on purpose); gives how many there are."""
     watched = list(_managers.values())
     for item in watched:
@@ -239,7 +239,7 @@ def install(module: Any, given_out: Mapping[str, float], report: Report) -> None
     @functools.wraps(original)
     def __init__(self: Any, *args: Any, **kwargs: Any) -> None:
         given = signature.bind_partial(self, *args, **kwargs).arguments
-        for name, variable in VARIABLES.items():
+        for name, variable in TIMEOUT_VARIABLES.items():
             known = name in given_out and name in signature.parameters
             if known and name not in given and variable not in os.environ:
                 kwargs[name] = timedelta(seconds=given_out[name])
@@ -315,6 +315,6 @@ def watch(manager: Any, report: Report) -> None:
 
 def timeouts(manager: Any) -> dict[str, float]:
     """A Manager's time-outs in seconds, by the names of their arguments, and its group's."""
-    values = {name: getattr(manager, f"_{name}", None) for name in VARIABLES}
+    values = {name: getattr(manager, f"_{name}", None) for name in TIMEOUT_VARIABLES}
     values["process_group"] = getattr(manager._pg, "_timeout", None)
     return {name: value.total_seconds() for name, value in values.items() if isinstance(value, timedelta)}

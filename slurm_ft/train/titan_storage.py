@@ -22,11 +22,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft.errors import RunFailed, UsageError
-from slurm_ft.train import ft, save, survivors, titan_export, titan_saves
+from slurm_ft.train import ft, survivors, titan_export, titan_saves
+from slurm_ft.train import saver as save
 from slurm_ft.train.finite import all_finite
 from slurm_ft.train.kept.state import State, fragments, own_shard
 from slurm_ft.train.progress import report_phase
-from slurm_ft.train.save import NOT_FINITE, describe
+from slurm_ft.train.saver import NOT_FINITE, describe
 from slurm_ft.train.titan_dcp import Checkpointer
 from slurm_ft.train.titan_state import is_over, mark_end
 

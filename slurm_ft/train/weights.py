@@ -6,7 +6,7 @@ to, the average that LocalSGD has just taken, or for DiLoCo, whose outer optimiz
 last synchronisation. The numbers are SUMS sums of all elements, each with signs of its own that depend on the element's
 place alone: how far those of two ranks lie apart tells how far their weights do (core/divergence.py).
 
-That is one pass over the parameters, and it is made as seldom as it must be to cost less than SHARE of the time: every
+That is one pass over the parameters, and it is made as seldom as it must be to cost less than MAX_OVERHEAD of the time: every
 n-th commit, where n is a power of two, so that ranks which choose differently meet again and again.
 
 It also tells that the program trains at all, and whether it has loaded a checkpoint before. Like bootstrap.py this file
@@ -25,7 +25,7 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
-SHARE = 0.0005
+MAX_OVERHEAD = 0.0005
 FREE = 0.02
 """Seconds that a start of a program may spend on looks beyond its share: a short run is looked at too."""
 SUMS = 8
@@ -44,15 +44,15 @@ class Vote(NamedTuple):
     step: int
 
 
-def every(cost: float, step_seconds: float) -> int:
+def sampling_interval(cost: float, step_seconds: float) -> int:
     """With a look at the weights that takes `cost` seconds: look at each so many-th commit."""
     if step_seconds <= 0:
         return 1
-    wanted = cost / (SHARE * step_seconds)
+    wanted = cost / (MAX_OVERHEAD * step_seconds)
     return 1 << max(0, int(wanted)).bit_length()
 
 
-class Rhythm:
+class SamplingSchedule:
     """When to look. Times are in seconds. The first two commits are always looked at: the first look is slow and tells
     nothing of the next ones. Where a look takes next to nothing, so is each whose number is a power of two."""
 
@@ -69,9 +69,9 @@ class Rhythm:
             return True
         self._commits += 1
         early = self._spent < FREE and step & (step - 1) == 0
-        return early or step % every(self.cost, (now - self._first) / self._commits) == 0
+        return early or step % sampling_interval(self.cost, (now - self._first) / self._commits) == 0
 
-    def looked(self, seconds: float) -> None:
+    def record_cost(self, seconds: float) -> None:
         """What the last look took."""
         if self._warm:
             self.cost = seconds
@@ -132,7 +132,7 @@ class Watch(logging.Handler):
         self._trains = False
         self._vote: Vote | None = None
         self._looks = True
-        self._rhythm = Rhythm()
+        self._rhythm = SamplingSchedule()
         self._signs: Any = None
         self._on_its_way: tuple[dict[str, Any], Reading] | None = None
         self._parallel: list[weakref.ref[Any]] = []
@@ -209,13 +209,13 @@ class Watch(logging.Handler):
             self._tell(about, take().tolist())
         else:
             self._on_its_way = about, Reading(self._torch, device, take)
-        self._rhythm.looked(time.thread_time() - began)
+        self._rhythm.record_cost(time.thread_time() - began)
 
     def _fetch(self, about: dict[str, Any], reading: Reading) -> None:
         found = reading.there()
         if found:
             self._on_its_way = None
-            self._rhythm.looked(max(self._rhythm.cost, found[1]))
+            self._rhythm.record_cost(max(self._rhythm.cost, found[1]))
             self._tell(about, found[0])
 
     def _tell(self, about: dict[str, Any], found: list[float]) -> None:

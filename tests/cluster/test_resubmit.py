@@ -8,7 +8,7 @@ import pytest
 
 import slurm_ft
 from slurm_ft.core.events import Kind
-from slurm_ft.train.save import last_save
+from slurm_ft.train import last_save
 from tests.cluster.test_training import PROGRAMS, submit
 
 __all__ = ["submit"]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.train.save import last_save
+from slurm_ft.train import last_save
 from tests.cluster.test_training import submit  # noqa: F401
 
 PAGE = (Path(__file__).parents[2] / "docs" / "titan.md").read_text()

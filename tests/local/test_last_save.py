@@ -7,7 +7,7 @@ import pytest
 
 from slurm_ft.controller.lighthouse import extension_path
 from slurm_ft.core.events import Kind
-from slurm_ft.train.save import last_save
+from slurm_ft.train import last_save
 
 PROGRAM = """
 import os, sys, time, torch

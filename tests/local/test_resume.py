@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.train.save import last_save
+from slurm_ft.train import last_save
 from tests.local.running import PYTHON
 from tests.waiting import wait_until
 

@@ -59,7 +59,7 @@ def clean() -> Iterator[None]:
 
 @pytest.fixture
 def each_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(weights, "every", lambda cost, seconds: 1)
+    monkeypatch.setattr(weights, "sampling_interval", lambda cost, seconds: 1)
 
 
 def test_weights_are_told_after_a_vote_that_committed_and_before_the_next_step(each_step: None) -> None:

@@ -13,7 +13,7 @@ from slurm_ft import storage
 from slurm_ft.controller import requests, requeue
 from slurm_ft.core.events import Event, EventLog, Kind, read
 from slurm_ft.paths import RunPaths
-from slurm_ft.train.save import last_save
+from slurm_ft.train import last_save
 
 EVENTS = [Event(float(number), Kind.NOTE, None, {"text": "x"}) for number in range(4)]
 

@@ -9,7 +9,8 @@ import threading
 import time
 from pathlib import Path
 
-from slurm_ft.train import last_save, on_save, progress, report, save, saved
+from slurm_ft.train import last_save, on_save, progress, report, saved
+from slurm_ft.train import saver as save
 
 MODE = sys.argv[1]
 REPLICA, RANK = os.environ["SLURM_FT_REPLICA"], os.environ["RANK"]

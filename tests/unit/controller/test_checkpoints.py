@@ -19,7 +19,7 @@ from slurm_ft.errors import SpecError
 from slurm_ft.paths import RunPaths
 from slurm_ft.submitit_plugin import batch
 from slurm_ft.train import progress
-from slurm_ft.train.save import Saver
+from slurm_ft.train.saver import Saver
 from tests.unit.train.test_save import Store
 
 
@@ -133,8 +133,8 @@ def test_schedule_waits_for_a_slow_write_and_backs_off_after_errors():
 
 def test_periodic_request_neither_hides_a_stop_nor_causes_a_second_checkpoint():
     saver = Saver(0, 1)
-    saver.hear({"id": "stop"})
-    saver.hear({"id": "tick", "periodic": True})
+    saver.receive_request({"id": "stop"})
+    saver.receive_request({"id": "tick", "periodic": True})
     assert saver.waiting == "stop"
     saver.begin(1, "stop")
     assert saver.waiting == ""

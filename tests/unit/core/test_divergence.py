@@ -23,7 +23,7 @@ from slurm_ft.observe import report, runs, status
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.text import Narrator
 from slurm_ft.paths import RunPaths
-from slurm_ft.train.weights import SHARE, Rhythm, every
+from slurm_ft.train.weights import MAX_OVERHEAD, SamplingSchedule, sampling_interval
 from tests.histories import History, write_run
 
 A, B, C = (Look(100, True, 10.0, (x, -x)) for x in (1.0, 1.5, -4.0))
@@ -177,27 +177,27 @@ def test_it_is_said_once_with_the_last_equal_step_and_again_when_it_is_over() ->
 def test_looking_takes_less_than_its_share_and_ranks_that_differ_in_speed_meet(seed: int) -> None:
     chance = random.Random(seed)
     cost, step_seconds = 10 ** chance.uniform(-5, 0), 10 ** chance.uniform(-3, 2)
-    seldom = every(cost, step_seconds)
-    assert cost / (seldom * step_seconds) <= SHARE
-    other = every(cost * 3, step_seconds)
+    seldom = sampling_interval(cost, step_seconds)
+    assert cost / (seldom * step_seconds) <= MAX_OVERHEAD
+    other = sampling_interval(cost * 3, step_seconds)
     assert other % seldom == 0 and other <= 8 * seldom
 
 
 def test_the_first_two_commits_of_an_attempt_are_looked_at() -> None:
-    rhythm = Rhythm()
+    rhythm = SamplingSchedule()
     for step in (36, 37):
         assert rhythm.due(step, 63.0 + step)
-        rhythm.looked(0.03)  # against steps of a second: each 64th
+        rhythm.record_cost(0.03)  # against steps of a second: each 64th
     assert [step for step in range(38, 200) if rhythm.due(step, 100.0 + step - 37)] == [64, 128, 192]
 
 
 def test_a_short_run_with_quick_looks_is_looked_at_too() -> None:
-    rhythm = Rhythm()
+    rhythm = SamplingSchedule()
     looked = []
     for step in range(40):
         if rhythm.due(step, step * 1e-3):
             looked.append(step)
-            rhythm.looked(1.0 if step == 0 else 1e-3)  # the first one is slow
+            rhythm.record_cost(1.0 if step == 0 else 1e-3)  # the first one is slow
     assert looked == [0, 1, 2, 4, 8, 16, 32]
 
 

@@ -22,7 +22,7 @@ from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.transitions import fold, observe
 from slurm_ft.observe import report, status
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.train import pace
+from slurm_ft.train import utilization
 from tests.histories import T0, History
 
 SPAN = 60.0
@@ -221,7 +221,7 @@ def test_a_lap_holds_what_is_worked_before_the_first_reduction_without_the_waits
     def work(seconds: float) -> None:
         now[0] += seconds
 
-    lap = pace.Lap(lambda: now[0], lambda a, b: b - a)
+    lap = utilization.WorkTimer(lambda: now[0], lambda a, b: b - a)
     lap.next()
     work(1.0)
     with lap.waiting():
@@ -240,13 +240,13 @@ def test_a_meter_tells_shares_and_a_vote_that_was_not_usual_begins_anew(monkeypa
     now = [100.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     monkeypatch.setattr(time, "thread_time", lambda: 0.0)  # a look takes no time, whatever this process has open
-    monkeypatch.setattr(pace, "links", dict)
-    monkeypatch.setattr(pace, "running", lambda: now[0] / 2)
-    meter = pace.Meter(lambda kind, **fields: told.append(fields))
+    monkeypatch.setattr(utilization, "links", dict)
+    monkeypatch.setattr(utilization, "runnable_seconds", lambda: now[0] / 2)
+    meter = utilization.Meter(lambda kind, **fields: told.append(fields))
     for seconds, work in ((0.0, 0.1), (0.6, 0.3), (0.6, 0.3), (5.0, None), (1.0, 0.2)):
         now[0] += seconds
-        meter.voted(work)
-        meter.stepped()
+        meter.on_vote(work)
+        meter.on_optimizer_step()
     assert told == [{"work": 0.5, "runs": 0.5, "links": {}}, {"work": 0.2, "runs": 0.5, "links": {}}]
 
 
@@ -254,13 +254,13 @@ def test_the_kernel_tells_how_much_has_arrived_at_another_host() -> None:
     with socket.create_server(("127.0.0.2", 0)) as server:
         with socket.create_connection(server.getsockname(), source_address=("127.0.0.1", 0)) as client:
             there, _ = server.accept()
-            before = pace.links()
+            before = utilization.links()
             size = 1 << 16
             client.sendall(bytes(size))
             left = size
             while left:
                 left -= len(there.recv(left))
-            after = pace.links()
+            after = utilization.links()
             there.close()
     (link,) = [key for key, (ends, _, _) in after.items() if ends == "127.0.0.1>127.0.0.2"]
     assert after[link][2] - before[link][2] == size
@@ -269,7 +269,7 @@ def test_the_kernel_tells_how_much_has_arrived_at_another_host() -> None:
 def test_links_count_by_the_time_in_which_they_are_used_and_those_that_carry_little_not_at_all() -> None:
     before = {"1": ("a>b", 1.0, 1000), "2": ("a>c", 5.0, 0)}
     after = {"1": ("a>b", 1.5, 9000), "2": ("a>c", 5.9, 10), "3": ("a>b", 0.2, 1000)}
-    assert pace.on_their_way(before, after, 2.0) == {"a>b": 0.25}
+    assert utilization.link_utilization(before, after, 2.0) == {"a>b": 0.25}
 
 
 def test_an_agent_tells_the_most_of_its_ranks_once() -> None:

@@ -69,7 +69,7 @@ def test_the_bootstrap_reads_what_the_agent_writes_and_has_a_variable_for_most()
     defaults = timeouts.torchft_defaults(IN_A_JOB)
     assert json.loads(timeouts.encode(defaults)) == defaults
 
-    assert set(survivors.VARIABLES) < set(defaults)
+    assert set(survivors.TIMEOUT_VARIABLES) < set(defaults)
 
 
 @given(hosts=st.integers(1, 5000), start=st.floats(1e9, 2e9), late=st.floats(0.0, 0.05))

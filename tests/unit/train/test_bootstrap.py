@@ -392,7 +392,7 @@ def test_a_slurm_ft_of_the_programs_own_python_wins(folder: Path) -> None:
 
 def test_a_python_that_is_too_old_for_our_package_is_observed_all_the_same(folder: Path) -> None:
     write(folder / "old" / "sitecustomize.py", "import dataclasses; del dataclasses.dataclass")
-    code = "import sys; assert 'slurm_ft.train.save' not in sys.modules\n" + textwrap.dedent(TORCHFT)
+    code = "import sys; assert 'slurm_ft.train.saver' not in sys.modules\n" + textwrap.dedent(TORCHFT)
     packets, out = observed(folder, code, PYTHONPATH=f"{folder}/old")
     assert len(packets) == 5, out
 

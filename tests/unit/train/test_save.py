@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from slurm_ft.train import last_save, progress
-from slurm_ft.train.save import ERROR_LETTERS, STEPS_AHEAD, Saver
+from slurm_ft.train.saver import ERROR_LETTERS, STEPS_AHEAD, Saver
 
 
 class Store:
@@ -51,9 +51,9 @@ def test_a_rank_alone_saves_at_its_next_step_and_answers_once(wire: Wire) -> Non
     saver, steps = Saver(0, 1), []
     saver.callback = lambda step: steps.append(step) or f"/ckpt/{step}"
     saver.at_step(1)
-    saver.hear({"id": "a"})
+    saver.receive_request({"id": "a"})
     saver.at_step(2)
-    saver.hear({"id": "a"})  # said again by a controller that has not got the answer
+    saver.receive_request({"id": "a"})  # said again by a controller that has not got the answer
     saver.at_step(3)
     assert steps == [2]
     assert wire.sent == [{"type": "saved", "id": "a", "step": 2, "path": "/ckpt/2", "wrote": True, "error": ""}]
@@ -70,7 +70,7 @@ def test_whatever_a_save_raises_is_told_in_so_many_words(wire: Wire, failure: Ba
 
     saver = Saver(0, 1)
     saver.callback = save
-    saver.hear({"id": "a"})
+    saver.receive_request({"id": "a"})
     saver.at_step(1)
     assert wire.sent[0]["error"].startswith(f"{type(failure).__name__}: full")
     assert len(wire.sent[0]["error"]) <= ERROR_LETTERS
@@ -79,7 +79,7 @@ def test_whatever_a_save_raises_is_told_in_so_many_words(wire: Wire, failure: Ba
 def test_what_is_no_path_is_a_save_all_the_same(wire: Wire) -> None:
     saver = Saver(0, 1)
     saver.callback = lambda step: object()  # type: ignore[assignment, return-value]  # as dcp.save gives Metadata
-    saver.hear({"id": "a"})
+    saver.receive_request({"id": "a"})
     saver.at_step(1)
     assert (wire.sent[0]["path"], wire.sent[0]["wrote"]) == ("", True)
 
@@ -113,7 +113,7 @@ def test_a_save_that_fails_is_told_and_does_not_end_the_training(wire: Wire) -> 
 
     saver = Saver(0, 1)
     saver.callback = full
-    saver.hear({"id": "a"})
+    saver.receive_request({"id": "a"})
     saver.at_step(5)
     assert wire.sent[0]["error"] == "OSError: no space" and not wire.sent[0]["wrote"]
 
@@ -126,9 +126,9 @@ def test_ranks_of_a_replica_save_in_the_same_step_whenever_they_hear_of_it(wire:
     saves: dict[int, list[int]] = {0: [], 1: []}
     for step in range(1, 12):
         if step in (3, 8):
-            ranks[0].hear({"id": f"s{step}"})
+            ranks[0].receive_request({"id": f"s{step}"})
         if step in (4, 9):
-            ranks[1].hear({"id": f"s{step - 1}"})
+            ranks[1].receive_request({"id": f"s{step - 1}"})
         for rank in (first, 1 - first):
             if ranks[rank].due():
                 saves[rank].append(step)

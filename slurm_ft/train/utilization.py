@@ -32,7 +32,7 @@ and in which the receiver had no room for more."""
 M = TypeVar("M")
 
 
-class Lap(Generic[M]):
+class WorkTimer(Generic[M]):
     """Measures what a rank works itself between two votes. `moment()` gives a mark, and `between(a, b)` the seconds
     from one to another."""
 
@@ -77,12 +77,12 @@ class Meter:
         self._every = EVERY
         self._begun: tuple[float, float, dict[str, Link]] | None = None
 
-    def stepped(self) -> None:
+    def on_optimizer_step(self) -> None:
         """An optimizer steps: the end of a period in a program without votes."""
         if not self._votes:
             self._tell({})
 
-    def voted(self, work: float | None) -> None:
+    def on_vote(self, work: float | None) -> None:
         """A vote of torchft's is over, before which it worked for so many seconds. None: this time was no usual one."""
         self._votes = True
         if work is None:
@@ -93,7 +93,7 @@ class Meter:
 
     def _begin(self) -> None:
         spent = time.thread_time()  # not what others on a busy host have taken meanwhile
-        self._begun, self._work = (time.monotonic(), running(), links()), 0.0
+        self._begun, self._work = (time.monotonic(), runnable_seconds(), links()), 0.0
         self._every = max(EVERY, (time.thread_time() - spent) / SHARE)
 
     def _tell(self, seconds: dict[str, float]) -> None:
@@ -106,14 +106,14 @@ class Meter:
         self._begin()
         seconds["runs"] = self._begun[1] - ran
         shares = {name: round(min(1.0, value / (now - since)), 4) for name, value in seconds.items()}
-        self._report("pace", **shares, links=on_their_way(before, self._begun[2], now - since))
+        self._report("pace", **shares, links=link_utilization(before, self._begun[2], now - since))
 
 
 meter: Meter | None = None
 """This rank's; None outside a run."""
 
 
-def running() -> float:
+def runnable_seconds() -> float:
     """The seconds in which this thread has run, or was ready to: also when its quota was used up."""
     try:
         with open("/proc/thread-self/schedstat", encoding="ascii") as file:
@@ -150,7 +150,7 @@ def _link(connection: socket.socket) -> Link | None:
     return f"{here}>{there}", max(0, busy - limited) / 1e6, acked
 
 
-def on_their_way(before: dict[str, Link], after: dict[str, Link], seconds: float) -> dict[str, float]:
+def link_utilization(before: dict[str, Link], after: dict[str, Link], seconds: float) -> dict[str, float]:
     """The share of these seconds in which each link was in use, of those that carry the most."""
     shares: dict[str, float] = {}
     sizes: dict[str, int] = {}
@@ -171,7 +171,7 @@ def watch(report: Callable[..., None], module: Any) -> None:
     def step(*_: Any) -> None:
         nonlocal count, sent
         if not module.torch.compiler.is_compiling():  # a compiled step is none of ours to trace
-            here.stepped()
+            here.on_optimizer_step()
             count += 1
             if time.monotonic() - sent >= STEPS_INTERVAL:
                 report("optimizer_steps", count=count)

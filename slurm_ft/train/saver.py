@@ -146,10 +146,10 @@ class Saver:
         channel = progress.channel()
         if channel is not None and (not self._registered or every or keep):
             self._registered, self.every_steps = True, interval_steps(every)
-            progress.COMMANDS["save"] = self.hear
+            progress.COMMANDS["save"] = self.receive_request
             channel.send("can_save", every=every, keep=keep)
 
-    def hear(self, command: Mapping[str, Any]) -> None:
+    def receive_request(self, command: Mapping[str, Any]) -> None:
         if not command.get("periodic"):
             self._heard = str(command.get("id", ""))
         elif self._current is None:

@@ -10,8 +10,8 @@ import time
 from typing import Any
 
 from slurm_ft.native import NativeError
-from slurm_ft.native.device import Region, region_of
-from slurm_ft.native.fabric import Piece, Port
+from slurm_ft.native.fabric import Port, WriteSegment
+from slurm_ft.native.region import Region, region_of
 
 BYTES = 32 << 20
 SECONDS = 0.3
@@ -42,7 +42,7 @@ def measure(answer: str, node: str) -> str:
             region = _memory()
             port.lend(region.address, BYTES)
             peer = port.connect(bytes.fromhex(told["address"]))
-            pieces = [Piece(region.address, BYTES, *told["place"])]
+            pieces = [WriteSegment(region.address, BYTES, *told["place"])]
             port.write(peer, pieces, LIMIT)  # the first one makes the connection
             begun, count = time.monotonic(), 0
             while (spent := time.monotonic() - begun) < SECONDS:

@@ -32,7 +32,7 @@ from slurm_ft.channel import HEARTBEAT
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 from slurm_ft.gpus import all_gpus, rank_surroundings, split_cpus, visibility
 from slurm_ft.mesh.framing import Framed, Header, serve_framed
-from slurm_ft.mesh.state import mesh_file, worker_log
+from slurm_ft.mesh.host_step import mesh_file, worker_log
 from slurm_ft.mesh.wire import HostEnd
 from slurm_ft.paths import RunPaths, forgive, read_json
 from slurm_ft.peer_stream import address_towards

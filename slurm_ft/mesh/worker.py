@@ -23,10 +23,11 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.mesh.actor import Context, MeshView, enter
+from slurm_ft.mesh.errors import MeshError
 from slurm_ft.mesh.extent import Extent, Region
-from slurm_ft.mesh.failures import MeshError
-from slurm_ft.mesh.framing import LIMIT, Framed, Header, WorkerConnection, dump
+from slurm_ft.mesh.framing import Framed, Header, WorkerConnection
+from slurm_ft.mesh.serialization import LIMIT, dump
+from slurm_ft.mesh.worker_context import Context, MeshView, enter
 
 INTERRUPT = signal.SIGRTMIN + 5
 """The signal to the main thread; the C library keeps the first few real-time signals to itself."""

@@ -15,7 +15,7 @@ from slurm_ft.launch import Launcher, local
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.launch.srun import SrunLauncher, site_allocation
 from slurm_ft.monarch.slots import Slot, Slots
-from slurm_ft.monarch.worker import hand_over, prepare_client
+from slurm_ft.monarch.tls import hand_over, prepare_client
 from slurm_ft.paths import RunPaths
 from slurm_ft.submit.batch_step import LOOPBACK, allocation_place
 

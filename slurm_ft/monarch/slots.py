@@ -2,7 +2,7 @@
 
 A thread with an asyncio loop does all of it; the methods of `Slots` and `Slot` may be called from any other thread. A
 slot is lost when its step ends, or when its loop has been silent for `silence` seconds. What is done then is what is
-done about a lost host of a mesh: `slurm_ft.mesh.failures` says it.
+done about a lost host of a mesh: `slurm_ft.mesh.decisions` says it.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from slurm_ft.channel import Message, Server, make_keys
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import LaunchError, RunFailed
 from slurm_ft.launch import Launcher, StepHandle
-from slurm_ft.mesh.failures import Action, Loss, Repair, decide
-from slurm_ft.mesh.state import HostStep
+from slurm_ft.mesh.decisions import Action, Loss, Repair, decide
+from slurm_ft.mesh.host_step import HostStep
 from slurm_ft.paths import RunPaths
 
 POLICY = Policy(step=Budget(5, 600.0), backoff=0.5)

@@ -6,12 +6,10 @@ and `report()` says what there is. See docs/native.md.
 
 from __future__ import annotations
 
-from slurm_ft.native.device import Communicator, DmaBuf, Memory, Region, dma_buf, unique_id
-from slurm_ft.native.library import (
+from slurm_ft.native.communicator import Communicator, unique_id
+from slurm_ft.native.errors import (
     Aborted,
-    Feature,
     InvalidUse,
-    Library,
     NativeError,
     OutOfMemory,
     PeerLost,
@@ -19,10 +17,10 @@ from slurm_ft.native.library import (
     TimedOut,
     Unavailable,
     Unsupported,
-    Versions,
-    built,
-    load,
 )
+from slurm_ft.native.library import Feature, Library, Versions, built, load
+from slurm_ft.native.memory import DmaBuf, Memory, dma_buf
+from slurm_ft.native.region import Region
 from slurm_ft.native.report import Report, faults, report
 
 __all__ = [

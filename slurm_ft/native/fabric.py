@@ -2,7 +2,7 @@
 
     receiver   port = Port(node=host); place = port.expose(address, size)     tells port.provider, port.address, place
     donor      port = Port(provider, host); port.lend(address, size); peer = port.connect(address of the receiver)
-               port.write(peer, [Piece(from, size, place.address, place.key)], seconds)
+               port.write(peer, [WriteSegment(from, size, place.address, place.key)], seconds)
 
 libfabric is opened when the first port is. Without it, or without a provider that can do this, `Port` raises
 `Unavailable`. Closing a port ends all that is under way, so use it in a `with` block.
@@ -18,7 +18,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from slurm_ft.native.library import Library, Status, Unavailable, path_of
+from slurm_ft.native.errors import Status, Unavailable
+from slurm_ft.native.library import Library, path_of
 
 if TYPE_CHECKING:
     from typing import Self  # newer than the Python of some images
@@ -35,7 +36,7 @@ class Place(ctypes.Structure):
     _fields_ = (("address", _u64), ("key", _u64))
 
 
-class Piece(ctypes.Structure):
+class WriteSegment(ctypes.Structure):
     """`sft_fabric_piece`: bytes that lie together at both ends."""
 
     _fields_ = (("source", _u64), ("bytes", _u64), ("address", _u64), ("key", _u64))
@@ -48,7 +49,7 @@ SIGNATURES: dict[str, tuple[Any, ...]] = {
     "sft_fabric_expose": (_u64, _u64, _u64, _int, _int, ctypes.POINTER(Place)),
     "sft_fabric_lend": (_u64, _u64, _u64, _int, _int),
     "sft_fabric_connect": (_u64, _text, _size, _pu64),
-    "sft_fabric_write": (_u64, _u64, ctypes.POINTER(Piece), _int, _int),
+    "sft_fabric_write": (_u64, _u64, ctypes.POINTER(WriteSegment), _int, _int),
     "sft_fabric_close": (_u64,),
 }
 
@@ -107,10 +108,10 @@ class Port:
         self._library.call("sft_fabric_connect", self._handle, address, len(address), ctypes.byref(peer))
         return peer.value
 
-    def write(self, peer: int, pieces: Sequence[Piece], seconds: float) -> None:
+    def write(self, peer: int, pieces: Sequence[WriteSegment], seconds: float) -> None:
         """Returns when all is in the peer's memory. Raises PeerLost, or TimedOut: then some may still arrive, until
         this port is closed."""
-        row = (Piece * len(pieces))(*pieces)
+        row = (WriteSegment * len(pieces))(*pieces)
         self._library.call("sft_fabric_write", self._handle, peer, row, len(row), int(seconds * 1000))
 
     def close(self) -> None:

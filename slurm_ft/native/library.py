@@ -13,85 +13,16 @@ import ctypes
 import os
 import re
 from collections.abc import Mapping
-from enum import IntEnum, IntFlag
+from enum import IntFlag
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from slurm_ft.errors import SlurmFTError
-
-
-class Status(IntEnum):
-    """The statuses of `slurm_ft_native.h`."""
-
-    OK = 0
-    IN_PROGRESS = 1
-    INVALID = 2
-    BAD_HANDLE = 3
-    UNSUPPORTED = 4
-    ABSENT = 5
-    NO_MEMORY = 6
-    TIMEOUT = 7
-    REMOTE = 8
-    ABORTED = 9
-    SYSTEM = 10
-    DRIVER = 11
-    COLLECTIVE = 12
-    INTERNAL = 13
-
-
-class NativeError(SlurmFTError):
-    """A call of the native library failed."""
-
-    def __init__(self, message: str, status: Status = Status.INTERNAL, hint: str = "") -> None:
-        super().__init__(message, hint)
-        self.status = status
-
-
-class Unavailable(NativeError):
-    """There is no such library, driver or device here."""
-
-
-class Unsupported(NativeError):
-    """This library, driver or device cannot do it."""
-
-
-class InvalidUse(NativeError):
-    """A wrong argument, or something that is closed already."""
-
-
-class OutOfMemory(NativeError):
-    """There is not enough memory."""
-
-
-class TimedOut(NativeError):
-    """Not finished within the time given. It still runs."""
-
-
-class PeerLost(NativeError):
-    """A peer died, left or aborted."""
-
-
-class Aborted(NativeError):
-    """This communicator was aborted or closed here."""
-
-
-CLASSES: dict[Status, type[NativeError]] = {
-    Status.ABSENT: Unavailable,
-    Status.UNSUPPORTED: Unsupported,
-    Status.INVALID: InvalidUse,
-    Status.BAD_HANDLE: InvalidUse,
-    Status.NO_MEMORY: OutOfMemory,
-    Status.TIMEOUT: TimedOut,
-    Status.REMOTE: PeerLost,
-    Status.ABORTED: Aborted,
-}
-
-
-def error_of(status: int, text: str) -> NativeError:
-    """The error for a status that a library gave."""
-    known = Status(status) if status in Status._value2member_map_ else Status.INTERNAL
-    return CLASSES.get(known, NativeError)(text, known)
-
+from slurm_ft.native.errors import (
+    NativeError,
+    Status,
+    Unavailable,
+    error_of,
+)
 
 ABI = 1
 PLATFORMS = ("rocm", "cuda", "host")

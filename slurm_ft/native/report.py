@@ -11,7 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from slurm_ft.gpus import Gpu, Holder, Plugin, all_gpus, bus_id, holders, network_plugins
-from slurm_ft.native.library import PLATFORMS, DeviceInfo, Feature, Library, NativeError, allowed, built, load
+from slurm_ft.native.errors import NativeError
+from slurm_ft.native.library import PLATFORMS, DeviceInfo, Feature, Library, allowed, built, load
 
 GIB = 1 << 30
 NOTHING = Feature(0)

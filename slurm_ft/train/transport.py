@@ -35,7 +35,7 @@ from torchft.checkpointing.transport import CheckpointTransport
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.native.library import NativeError
+from slurm_ft.native.errors import NativeError
 from slurm_ft.train import transport_wire as wire
 from slurm_ft.train.transport_chunks import CHUNK_BYTES, ChunkRow
 from slurm_ft.train.transport_fabric import Landing, Sender, Target, open_landing

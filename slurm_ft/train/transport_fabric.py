@@ -13,8 +13,8 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from slurm_ft.native.fabric import Piece, Port
-from slurm_ft.native.library import NativeError
+from slurm_ft.native.errors import NativeError
+from slurm_ft.native.fabric import Port, WriteSegment
 from slurm_ft.train.transport_chunks import ChunkRow
 from slurm_ft.train.transport_wire import Refused
 
@@ -95,5 +95,5 @@ class Target:
         pieces = []
         for number, offset, size in self._row.extents(chunk):
             address, key = self._places[number]
-            pieces.append(Piece(self._row.memory[number].address + offset, size, address + offset, key))
+            pieces.append(WriteSegment(self._row.memory[number].address + offset, size, address + offset, key))
         self._port.write(self._peer, pieces, seconds)

@@ -15,7 +15,7 @@ import pytest
 
 from slurm_ft.errors import UsageError
 from slurm_ft.mesh import Actor, ProcessMesh, context, endpoint
-from slurm_ft.mesh.failures import MeshError
+from slurm_ft.mesh.errors import MeshError
 from tests.mesh.conftest import MakeMesh
 from tests.waiting import wait_until
 

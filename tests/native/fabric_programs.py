@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable
 
 from slurm_ft.native import InvalidUse, NativeError, PeerLost, Unavailable
-from slurm_ft.native.fabric import Piece, Port
+from slurm_ft.native.fabric import Port, WriteSegment
 
 SIZE = 3 << 20
 HERE = "127.0.0.1"
@@ -23,15 +23,19 @@ def writes_where_it_may_and_nowhere_else(provider: str) -> None:
         place = receiver.expose(ctypes.addressof(target), SIZE)
         donor.lend(ctypes.addressof(source), SIZE)
         peer, start = donor.connect(receiver.address), ctypes.addressof(source)
-        donor.write(peer, [Piece(start, 5, place.address, place.key), Piece(start, 7, place.address + 9, place.key)], 9)
+        donor.write(
+            peer,
+            [WriteSegment(start, 5, place.address, place.key), WriteSegment(start, 7, place.address + 9, place.key)],
+            9,
+        )
         assert bytes(target[:17]) == bytes([1] * 5 + [2] * 4 + [1] * 7 + [2])
-        donor.write(peer, [Piece(start, SIZE, place.address, place.key)], 9)
+        donor.write(peer, [WriteSegment(start, SIZE, place.address, place.key)], 9)
         assert bytes(target) == bytes(source)
         source = memory(4)
-        refuses(InvalidUse, lambda: donor.write(peer, [Piece(8, 5, place.address, place.key)], 9))
+        refuses(InvalidUse, lambda: donor.write(peer, [WriteSegment(8, 5, place.address, place.key)], 9))
         donor.lend(ctypes.addressof(source), SIZE)
         start = ctypes.addressof(source)
-        refuses(PeerLost, lambda: donor.write(peer, [Piece(start, 5, place.address, place.key ^ 1)], 9))
+        refuses(PeerLost, lambda: donor.write(peer, [WriteSegment(start, 5, place.address, place.key ^ 1)], 9))
         assert 4 not in bytes(target) and bytes(other) == bytes(memory(3))
 
 
@@ -42,7 +46,7 @@ def writes_nothing_behind_the_end(provider: str) -> None:
         donor.lend(ctypes.addressof(source), SIZE)
         peer, start = donor.connect(receiver.address), ctypes.addressof(source)
         behind = place.address + SIZE // 2
-        refuses(PeerLost, lambda: donor.write(peer, [Piece(start, 5, behind, place.key)], 9))
+        refuses(PeerLost, lambda: donor.write(peer, [WriteSegment(start, 5, behind, place.key)], 9))
         assert bytes(target) == bytes(memory(2))
 
 
@@ -53,7 +57,7 @@ def writes_nothing_when_closed(provider: str) -> None:
         with Port(donor.provider, HERE) as receiver:
             place = receiver.expose(ctypes.addressof(target), SIZE)
             peer = donor.connect(receiver.address)
-        piece = Piece(ctypes.addressof(source), 5, place.address, place.key)
+        piece = WriteSegment(ctypes.addressof(source), 5, place.address, place.key)
         refuses(NativeError, lambda: donor.write(peer, [piece], 1))
         assert bytes(target) == bytes(memory(2))
     refuses(InvalidUse, lambda: donor.write(peer, [piece], 1))

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from slurm_ft.native import InvalidUse, Library, Memory, OutOfMemory, Unsupported, dma_buf
-from slurm_ft.native.library import Status
+from slurm_ft.native.errors import Status
 from slurm_ft.syscalls import memfd_create
 from tests.native import workshop
 

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.native import InvalidUse, Library, NativeError, Status, Unavailable, load
-from slurm_ft.native.library import CLASSES, SIGNATURES, allowed, error_of
+from slurm_ft.native.errors import CLASSES, error_of
+from slurm_ft.native.library import SIGNATURES, allowed
 from tests.native import workshop
 
 

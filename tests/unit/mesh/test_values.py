@@ -10,10 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from slurm_ft.mesh.errors import MeshError
 from slurm_ft.mesh.extent import Extent
-from slurm_ft.mesh.failures import MeshError
-from slurm_ft.mesh.framing import dump
-from slurm_ft.mesh.values import Future, ValueMesh
+from slurm_ft.mesh.future import Future
+from slurm_ft.mesh.serialization import dump
+from slurm_ft.mesh.values import ValueMesh
 from slurm_ft.mesh.wire import pack, unpack
 
 EXTENT = Extent(("replica", "host", "gpu"), (1, 2, 2))

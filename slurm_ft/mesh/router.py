@@ -13,10 +13,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from slurm_ft.errors import UsageError
+from slurm_ft.mesh.call import Call, ProcessAnswer
+from slurm_ft.mesh.errors import CallTimeout, MeshFailure, SupervisionError
 from slurm_ft.mesh.extent import Region
-from slurm_ft.mesh.failures import CallTimeout, MeshFailure, SupervisionError
 from slurm_ft.mesh.framing import Header
-from slurm_ft.mesh.state import GIVEN_UP, Call, Crew, MeshProcess, MeshSlot, ProcessAnswer, ProcessState
+from slurm_ft.mesh.state import GIVEN_UP, Crew, MeshProcess, MeshSlot, ProcessState
 from slurm_ft.mesh.values import log
 
 NONE = b"\x80\x05N."

@@ -1,6 +1,6 @@
 """Hosts and processes: started, watched, and repaired when they are lost.
 
-`slurm_ft.mesh.failures` says what is to be done about a loss, after the owner's handlers were asked;
+`slurm_ft.mesh.decisions` says what is to be done about a loss, after the owner's handlers were asked;
 this does it. Used in the mesh's loop only.
 """
 
@@ -18,11 +18,13 @@ from typing import Any
 
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch import Launcher, StepHandle
+from slurm_ft.mesh.decisions import Action, Decision, Loss, decide, follow
+from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Region
-from slurm_ft.mesh.failures import Action, Decision, Loss, MeshFailure, decide, follow
 from slurm_ft.mesh.framing import Header
-from slurm_ft.mesh.state import GIVEN_UP, Crew, Handler, HostStep, MeshProcess, MeshSlot, ProcessState, worker_log
-from slurm_ft.mesh.switchboard import Switchboard
+from slurm_ft.mesh.host_step import HostStep, worker_log
+from slurm_ft.mesh.router import Switchboard
+from slurm_ft.mesh.state import GIVEN_UP, Crew, Handler, MeshProcess, MeshSlot, ProcessState
 from slurm_ft.mesh.values import log
 from slurm_ft.processes import signal_name
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from slurm_ft.core.spec import Budget, Policy
-from slurm_ft.mesh.failures import Action, Decision, Loss, Repair, decide, follow
+from slurm_ft.mesh.decisions import Action, Decision, Loss, Repair, decide, follow
 
 POLICY = Policy(in_place=Budget(2, 100.0), step=Budget(1, 1000.0), backoff=1.0, backoff_max=8.0)
 PROCESS, HOST, SILENT = Loss(0, 3), Loss(0), Loss(0, None, silent=True)

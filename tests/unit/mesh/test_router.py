@@ -12,11 +12,13 @@ import pytest
 
 from slurm_ft.core.spec import Policy
 from slurm_ft.launch import assign
+from slurm_ft.mesh.call import Call, value_mesh
+from slurm_ft.mesh.decisions import Action, Loss
+from slurm_ft.mesh.errors import MeshFailure, SupervisionError
 from slurm_ft.mesh.extent import Extent
-from slurm_ft.mesh.failures import Action, Loss, MeshFailure, SupervisionError
-from slurm_ft.mesh.repairs import Repairs
-from slurm_ft.mesh.state import GIVEN_UP, Call, Crew, MeshProcess, ProcessState, value_mesh
-from slurm_ft.mesh.switchboard import ActorRecord, Switchboard
+from slurm_ft.mesh.router import ActorRecord, Switchboard
+from slurm_ft.mesh.state import GIVEN_UP, Crew, MeshProcess, ProcessState
+from slurm_ft.mesh.supervisor import Repairs
 from slurm_ft.paths import RunPaths
 
 HOSTS, PER_HOST = 2, 2

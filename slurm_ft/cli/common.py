@@ -91,6 +91,7 @@ def _complete_run(ctx: click.Context, parameter: click.Parameter, incomplete: st
 
 RUNS_HELP = f"The folder that holds run folders (or ${env.RUNS})."
 DRY_RUN_HELP = "Print what would be done and do nothing."
+VERBOSE_HELP = "Also print routine events, such as job steps starting, quorum changes and each rank's exit."
 
 
 def runs_option(function: F) -> F:
@@ -230,6 +231,7 @@ _OPTIONS = (
     click.option("--env", "environment", multiple=True, metavar="NAME=VALUE", help="Set in every rank; repeatable."),
     click.option("--tail", default="", metavar="REPLICA[/RANK]",
                  help="Write this rank's output into the job's log, too."),
+    click.option("--verbose", "-v", is_flag=True, help=VERBOSE_HELP),
     click.option("--dry-run", is_flag=True, help=DRY_RUN_HELP),
     click.argument("command", nargs=-1, type=click.UNPROCESSED),
 )  # fmt: skip

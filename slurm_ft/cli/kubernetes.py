@@ -70,6 +70,7 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
         options["setup"],
         options["tail"],
         options["service_account"] or "",
+        options["verbose"],
     )
     if options["dry_run"]:
         click.echo(kubernetes.as_yaml(request.manifests(options["namespace"] or usual_namespace())), nl=False)

@@ -119,7 +119,7 @@ def run_command(**options: Any) -> None:
             click.echo(f"note: this job has used {root} already; this is a new run, without its checkpoints", err=True)
         elif not options["run_dir"]:
             warn_of_namesake(runs, spec.name)
-    sys.exit(_look_after(paths, spec, place, options["tail"], local))
+    sys.exit(_look_after(paths, spec, place, options["tail"], local, options["verbose"]))
 
 
 def _spec(options: dict[str, Any], place: HeadPlace | None) -> RunSpec:
@@ -134,7 +134,7 @@ def _spec(options: dict[str, Any], place: HeadPlace | None) -> RunSpec:
     return make_spec(options, options["cluster"], replicas, ranks)
 
 
-def _look_after(paths: RunPaths, spec: RunSpec, place: HeadPlace, tail: str, local: bool) -> int:
+def _look_after(paths: RunPaths, spec: RunSpec, place: HeadPlace, tail: str, local: bool, verbose: bool) -> int:
     """Look after the run until it is over; gives its exit code."""
     if not local and (over := is_over(paths, os.environ)):
         click.echo(over, err=True)
@@ -146,7 +146,7 @@ def _look_after(paths: RunPaths, spec: RunSpec, place: HeadPlace, tail: str, loc
         for words in doubts(os.environ):
             click.echo(f"warning: {words}", err=True)
     click.echo(f"run folder: {paths.root}", err=True)
-    with telling(paths, tail):
+    with telling(paths, tail, verbose):
         code = look_after(paths, place, *(() if local else alarm(spec.policy, place.job_id)), spec=spec)
     for line in last_words(paths, code):
         click.echo(line, err=True)

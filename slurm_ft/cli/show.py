@@ -63,6 +63,7 @@ HISTORY = 10
 @common.run_argument
 @click.argument("replicas", required=False, metavar="[REPLICAS]")
 @click.option("-f", "--follow", "following", is_flag=True, help="Keep showing the run until it ends.")
+@click.option("--verbose", "-v", is_flag=True, help="With --follow, also print routine events, such as rank exits.")
 @click.option("--format", "columns", metavar="COL,...",
               help="Columns to show; +COL,... adds TOKENS, PHASE, QUORUM or TIME to the usual ones.")  # fmt: skip
 @click.option("--noheader", is_flag=True, help="Print neither the line about the run nor the column names.")
@@ -74,6 +75,7 @@ def status_command(
     replicas: str | None,
     runs_folder: str,
     following: bool,
+    verbose: bool,
     columns: str | None,
     noheader: bool,
     as_json: bool,
@@ -86,7 +88,7 @@ def status_command(
     run, replicas = runs.split_arguments(run, replicas, runs_folder)
     paths = runs.find(run, runs_folder)
     if following:
-        ctx.exit(_follow(paths))
+        ctx.exit(_follow(paths, verbose))
     _print(paths, replicas, columns, noheader, as_json)
 
 
@@ -111,10 +113,12 @@ def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader:
         click.echo(line)
 
 
-def _follow(paths: RunPaths) -> int:
+def _follow(paths: RunPaths, verbose: bool) -> int:
     """Show the run until it ends; 1 when nobody looks after it any more."""
     policy, _ = runs.policy_of(paths)
-    code = follow(paths, sys.stdout, sys.stdout.isatty(), runs.Gone(paths), history=HISTORY, policy=policy)
+    code = follow(
+        paths, sys.stdout, sys.stdout.isatty(), runs.Gone(paths), history=HISTORY, policy=policy, verbose=verbose
+    )
     if code is None:
         common.say(f"nobody looks after the run in `{paths.root}` any more, and it has not ended in order")
         return 1

@@ -338,7 +338,7 @@ def _show(
     click.echo(f"run folder: {paths.root}", err=True)
     if options["no_wait"]:
         return
-    code = _wait(paths, job_id, cluster, where, since)
+    code = _wait(paths, job_id, cluster, where, since, options["verbose"])
     if 0 < code < 128 and cluster == "slurm":  # a setup line may have failed without ending the script
         for log in SlurmClient(cluster=where).log_files(job_id)[-1:]:
             click.echo(f"job log: {log}", err=True)
@@ -389,7 +389,11 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
         click.echo(f"warning: {short}", err=True)
     settings = config.settings(os.environ, Path.cwd())
     runs, extra, setup = Path(options["runs"]), options["sbatch_args"], options["setup"]
-    request = replace(prepare(spec, runs, options["run_dir"], named, extra, setup, settings), tail=options["tail"])
+    request = replace(
+        prepare(spec, runs, options["run_dir"], named, extra, setup, settings),
+        tail=options["tail"],
+        verbose=options["verbose"],
+    )
     announce(spec, runs, options["run_dir"])
     if options["dry_run"]:
         click.echo(f"# sbatch {request.folder}/submission_file_<id>.sh")
@@ -398,7 +402,7 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     return to_slurm(request, options["local_run_dir"], options["chain"])
 
 
-def _wait(paths: RunPaths, job_id: str, cluster: str, where: str = "", since: int = 0) -> int:
+def _wait(paths: RunPaths, job_id: str, cluster: str, where: str = "", since: int = 0, verbose: bool = False) -> int:
     """Show the run until it ends; gives its exit code. What stands before the byte `since` of its log is not its."""
     gone: Callable[[], bool] = _watch(paths, job_id, where) if cluster == "slurm" else runs.Gone(paths)
     terminal = sys.stderr.isatty() and sys.stdin.isatty()
@@ -406,7 +410,7 @@ def _wait(paths: RunPaths, job_id: str, cluster: str, where: str = "", since: in
     while True:
         try:
             since = _await_start(paths, since, gone) if since else 0
-            code = follow(paths, sys.stdout, sys.stdout.isatty(), gone, history=history, since=since)
+            code = follow(paths, sys.stdout, sys.stdout.isatty(), gone, history=history, since=since, verbose=verbose)
             following = _following(paths, job_id, code, where, since) if cluster == "slurm" else ""
         except KeyboardInterrupt:
             history = 0  # what was shown is not shown again

@@ -367,13 +367,14 @@ def follow(
     history: int | None = None,
     policy: Policy | None = None,
     since: int = 0,
+    verbose: bool = False,
 ) -> int | None:
     """Show a run until it ends and return its exit code, or None once `until` says so.
 
     A log that does not exist yet is waited for. `history` bounds how many of the events that are already
     there are told; None tells them all. What stands before the byte `since` is of earlier sessions: it is passed over.
     """
-    view = View(paths, out, is_tty, now, size, policy)
+    view = View(paths, out, is_tty, now, size, policy, verbose)
     source = Follower(paths.events, since) if history is None or since else view.catch_up(history)
     while True:
         # Asked before reading: what was written up to the moment it said yes is still shown.
@@ -395,11 +396,12 @@ class View:
         now: Callable[[], float],
         size: Callable[[], os.terminal_size],
         policy: Policy | None,
+        verbose: bool,
     ) -> None:
         self._paths, self._out, self._is_tty = paths, out, is_tty
         self._colour = is_tty and not os.environ.get("NO_COLOR")
         self._now, self._size, self._policy = now, size, policy
-        self._ledger, self._narrator = Ledger(), Narrator()
+        self._ledger, self._narrator = Ledger(), Narrator(verbose)
         self._drawn, self._drawn_at = 0, float("-inf")
         self.ended: int | None = None
 

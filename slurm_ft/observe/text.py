@@ -238,7 +238,8 @@ class Narrator:
     when it is the first of an attempt, when it failed for the first time, or when another try of it succeeded.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, verbose: bool = False) -> None:
+        self._verbose = verbose
         self.start: float | None = None
         self._told: dict[int, float] = {}
         self._quorum: Any = None
@@ -261,6 +262,8 @@ class Narrator:
 
     def _words(self, event: Event) -> str | None:
         kind, data = event.kind, event.data
+        if kind is Kind.RANK_DONE and not self._verbose:
+            return None
         if kind is Kind.COMMIT:
             return self._commit(event)
         if kind is Kind.COMMITS:

@@ -185,7 +185,7 @@ LAST_LINES_WITHIN = 5.0
 
 
 @contextlib.contextmanager
-def telling(paths: RunPaths, rank: str = "") -> Iterator[None]:
+def telling(paths: RunPaths, rank: str = "", verbose: bool = False) -> Iterator[None]:
     """For as long as the run goes on here, write its events to stderr, and what `rank` prints: a selector as
     `slurm-ft logs` takes it. What earlier sessions have told is not told again. Raises UsageError for the selector.
 
@@ -201,7 +201,7 @@ def telling(paths: RunPaths, rank: str = "") -> Iterator[None]:
 
     def events() -> None:
         since = begins.pop() if begins else written(paths.events)
-        status.follow(paths, out, False, over.is_set, wait=pause, since=since)
+        status.follow(paths, out, False, over.is_set, wait=pause, since=since, verbose=verbose)
 
     work = [events]
     if rank:

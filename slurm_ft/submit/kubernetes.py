@@ -101,6 +101,7 @@ def prepare(
     setup: Sequence[str] = (),
     tail: str = "",
     account: str = "",
+    verbose: bool = False,
 ) -> Request:
     """The objects of a run. Raises UsageError."""
     run = f"{object_name(spec.name)}-{secrets.token_hex(3)}"
@@ -127,6 +128,7 @@ def prepare(
     }
     encoded = {name: base64.b64encode(content).decode() for name, content in files.items()}
     argv = ["/bin/sh", f"{MOUNTED}/{HEAD_SCRIPT}", __version__, str(place), str(folder), run, tail]
+    argv += ["--verbose"] if verbose else []
     job = head_job(wanted, run, account or OURS, argv)
     return Request(run, str(folder), job, secret(run, encoded), account)
 
@@ -294,7 +296,8 @@ def _show_log(api: Api, pod: str, shown: dict[str, int], show: Callable[[str], N
 
 def main() -> None:
     """The Job's head, or with an epoch and a host as further words the one that an agent has started."""
-    run_dir, run, tail, *claimed = sys.argv[1:]
+    verbose = "--verbose" in sys.argv
+    run_dir, run, tail, *claimed = (arg for arg in sys.argv[1:] if arg != "--verbose")
     paths = RunPaths(run_dir)
     try:
         spec = RunSpec.from_json(read_json(Path(MOUNTED, SPEC_FILE)))
@@ -303,7 +306,7 @@ def main() -> None:
             with contextlib.suppress(FileExistsError):
                 (paths.secret / name).symlink_to(Path(KEYS, name))  # so the keys are on no volume
         address = os.environ[env.ADDRESS]
-        with telling(paths, tail):
+        with telling(paths, tail, verbose):
             if claimed:
                 code = take_over(paths, int(claimed[0]), claimed[1], address)
             else:

@@ -138,6 +138,7 @@ class JobRequest:
     network: tuple[tuple[str, str], ...] = ()
     chain: int = 0
     tail: str = ""
+    verbose: bool = False
 
 
 @dataclass(frozen=True)
@@ -149,6 +150,7 @@ class LookAfter:
     run_dir: str
     signal: str = ""
     tail: str = ""
+    verbose: bool = False
 
     def __call__(self) -> None:
         from slurm_ft.observe.explain import last_words
@@ -167,7 +169,7 @@ class LookAfter:
             open_run(paths, spec)
             for words in doubts():
                 print(f"warning: {words}", file=sys.stderr)
-            with telling(paths, self.tail):
+            with telling(paths, self.tail, self.verbose):
                 code = look_after(paths, place, *alarm(spec.policy, place.job_id), spec=spec)
             print(*last_words(paths, code), sep="\n", file=sys.stderr)
         except SlurmFTError as error:
@@ -252,7 +254,7 @@ def submit(request: JobRequest) -> SubmittedJob:
             executor = Executor(folder=request.folder, max_num_timeout=0)
             executor.update_parameters(nodes=request.spec.hosts, use_srun=False)
             signal = sbatch_lines.options(request.options).get("signal", "")
-            executor.submit(LookAfter(request.spec.to_json(), request.run_dir, signal, request.tail))
+            executor.submit(LookAfter(request.spec.to_json(), request.run_dir, signal, request.tail, request.verbose))
         except submitit.core.utils.FailedJobError as error:
             raise refused(_refusal(str(error)), doubt, _what_was_asked(request)) from None
     if doubt and request.chain < 2:

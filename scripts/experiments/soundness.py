@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.observe.ledger import HEAD, Incident
+from slurm_ft.observe.incidents import HEAD, Incident
 
 
 def commits(events: Iterable[Event]) -> list[Event]:

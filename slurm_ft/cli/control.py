@@ -11,15 +11,18 @@ from typing import Any
 
 import click
 
-from slurm_ft import faults
+from slurm_ft import control, faults
+from slurm_ft.campaign import InjectionResult, request_injector, run_campaign
 from slurm_ft.cli import common
+from slurm_ft.control import Deadline
 from slurm_ft.core.events import Follower
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFailed, UsageError
 from slurm_ft.faults import FAULTS, Target
-from slurm_ft.observe import requests, runs
-from slurm_ft.observe.requests import Blow, Patience, RunWatch
+from slurm_ft.observe import liveness, runs
+from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.text import exit_meaning
+from slurm_ft.observe.watch import RunWatch
 from slurm_ft.paths import RunPaths, read_json
 
 
@@ -32,15 +35,15 @@ def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
     To let the ranks save first, use `slurm-ft stop`.
     """
     paths = runs.find(run, runs_folder)
-    snapshot = requests.settled(paths, requests.Patience(requests.SETTLES_FOR_CANCEL))
-    if snapshot.ended is not None and not requests.waits_in(paths, snapshot):
+    snapshot = control.await_settled(paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
+    if snapshot.ended is not None and not control.pending_job(paths, snapshot):
         common.say(f"run {paths.root.name} has ended already, with exit code {snapshot.ended}")
         return
-    plan = requests.plan_cancel(paths, snapshot)
+    plan = control.plan_cancel(paths, snapshot)
     if dry_run:
         click.echo(str(plan))
         return
-    common.say(f"run {paths.root.name}: {requests.cancel(paths, plan)}")
+    common.say(f"run {paths.root.name}: {control.cancel(paths, plan)}")
 
 
 @common.command("stop", examples=("slurm-ft stop", "slurm-ft stop titan-4711 --no-wait"))
@@ -56,10 +59,10 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     if dry_run:
         click.echo(f"touch {paths.stop}")
         return
-    snapshot = requests.settled(paths, requests.Patience(requests.SETTLES_WITHIN))
-    waits_in = requests.waits_in(paths, snapshot)
+    snapshot = control.await_settled(paths, control.Deadline(control.SETTLE_TIMEOUT))
+    waits_in = control.pending_job(paths, snapshot)
     if waits_in:
-        requests.stop(paths)
+        control.stop(paths)
         common.say(
             f"run {paths.root.name} waits in job {waits_in}, and stops as soon as that begins;"
             " `slurm-ft cancel` takes the job out of the queue"
@@ -68,14 +71,14 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     if snapshot.ended is not None:
         common.say(f"run {paths.root.name} has ended already, with exit code {snapshot.ended}")
         return
-    if snapshot.started is not None and runs.is_alive(paths, snapshot, time.time()) is False:
+    if snapshot.started is not None and liveness.is_alive(paths, snapshot, time.time()) is False:
         raise RunFailed(f"nobody looks after run {paths.root.name} any more", "there is nothing to stop")
-    requests.stop(paths)
+    control.stop(paths)
     common.say(f"run {paths.root.name} is asked to stop")
     if no_wait:
         return
-    code = requests.await_end(paths, runs.Gone(paths))
-    if code is None and "cancelled" in requests.in_queue(paths, snapshot).lower():
+    code = control.await_end(paths, liveness.AbandonedCheck(paths))
+    if code is None and "cancelled" in describe_job(paths, snapshot).lower():
         common.say(f"run {paths.root.name} was cancelled meanwhile")
         return
     if code is None:
@@ -101,14 +104,14 @@ def save_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     snapshot = runs.read(paths, now).snapshot
     if snapshot.ended is not None:
         raise RunFailed(f"run {paths.root.name} has ended, with exit code {snapshot.ended}", "nothing can save")
-    if snapshot.started is not None and runs.is_alive(paths, snapshot, now) is False:
+    if snapshot.started is not None and liveness.is_alive(paths, snapshot, now) is False:
         raise RunFailed(f"nobody looks after run {paths.root.name} any more", "nothing can save")
     follower = Follower.from_now(paths.events)
-    requests.ask_to_save(paths)
+    control.request_save(paths)
     common.say(f"run {paths.root.name} is asked to save")
     if no_wait:
         return
-    ended = requests.await_save(follower, runs.Gone(paths))
+    ended = control.await_save(follower, liveness.AbandonedCheck(paths))
     if ended is None:
         raise RunFailed(f"run {paths.root.name} ended before it had saved", "see `slurm-ft status`")
     if not ended.data.get("complete"):
@@ -190,10 +193,10 @@ def inject_command(
 
     It does not wait for the repair. With --every it strikes replicas at random, but never the last healthy one.
     """
-    patience = Patience(wait if wait is not None else WAIT_SECONDS if at_step is not None else 0.0)
+    patience = Deadline(wait if wait is not None else WAIT_SECONDS if at_step is not None else 0.0)
     if every is None:
-        request = requests.injection(replica, rank, _checked_once(kinds, replica), seconds)
-        _once(requests.await_run(run, runs_folder, patience), request, at_step, patience, dry_run)
+        request = control.injection_request(replica, rank, _checked_once(kinds, replica), seconds)
+        _once(control.await_run(run, runs_folder, patience), request, at_step, patience, dry_run)
         return
     if replica is not None or at_step is not None or seconds is not None:
         raise UsageError("--every strikes replicas at random", "leave out --replica, --rank, --at-step and --seconds")
@@ -204,11 +207,11 @@ def inject_command(
         for strike in strikes:
             click.echo(f"{strike.at:8.1f} s  {strike.kind}")
         return
-    paths = requests.await_run(run, runs_folder, patience)
+    paths = control.await_run(run, runs_folder, patience)
     watch = RunWatch(paths)
-    requests.await_step(watch, None, None, patience)
+    control.await_step(watch, None, None, patience)
     each = RunSpec.from_json(read_json(paths.spec)).replica
-    requests.campaign(strikes, watch, each.ranks, each.hosts, requests.asking(paths, watch), _tell)
+    run_campaign(strikes, watch, each.ranks, each.hosts, request_injector(paths, watch), _tell)
 
 
 def _checked_once(kinds: tuple[str, ...], replica: int | None) -> str:
@@ -220,16 +223,16 @@ def _checked_once(kinds: tuple[str, ...], replica: int | None) -> str:
     return kinds[0]
 
 
-def _once(paths: RunPaths, request: dict[str, Any], at_step: int | None, patience: Patience, dry_run: bool) -> None:
+def _once(paths: RunPaths, request: dict[str, Any], at_step: int | None, patience: Deadline, dry_run: bool) -> None:
     if dry_run:
-        common.say(f"would write {requests.request_path(paths, request)}:")
+        common.say(f"would write {control.request_path(paths, request)}:")
         click.echo(json.dumps(request))
         return
     watch = RunWatch(paths)
-    requests.await_step(watch, request["replica"], at_step, patience)
+    control.await_step(watch, request["replica"], at_step, patience)
     kind = request["kind"]
     lasts = request.get("seconds", faults.parse(kind)[0].lasts or 0.0)
-    requests.inject(paths, request, watch, Patience(requests.ANSWER_SECONDS + lasts))
+    control.inject(paths, request, watch, Deadline(control.RESPONSE_TIMEOUT + lasts))
     whom = _whom(kind, request["replica"], request["rank"])
     common.say(f"{kind}: {whom} of run {paths.root.name} was struck")
 
@@ -241,10 +244,10 @@ def _whom(kind: str, replica: int | None, rank: int) -> str:
     return f"rank {rank} of replica {replica}" if target is Target.RANK else f"a host of replica {replica}"
 
 
-def _tell(blow: Blow) -> None:
-    where = _whom(blow.strike.kind, blow.replica, blow.rank) if blow.replica is not None else "the run"
-    outcome = f"not struck: {blow.why_not}" if blow.why_not else f"struck {where}"
-    common.say(f"{blow.strike.at:8.1f} s  {blow.strike.kind}: {outcome}")
+def _tell(blow: InjectionResult) -> None:
+    where = _whom(blow.fault.kind, blow.replica, blow.rank) if blow.replica is not None else "the run"
+    outcome = f"not struck: {blow.error}" if blow.error else f"struck {where}"
+    common.say(f"{blow.fault.at:8.1f} s  {blow.fault.kind}: {outcome}")
 
 
 inject_command.help = f"{inspect.cleandoc(inject_command.help or '')}\n\n{_fault_list()}"

@@ -21,7 +21,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.launch import StepRequest, assign
 from slurm_ft.launch.srun import allocation_from, step_argv
-from slurm_ft.observe.explain import last_words
+from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm import formats
 from slurm_ft.staging import copy_of, start_argv
@@ -148,7 +148,7 @@ def _look_after(paths: RunPaths, spec: RunSpec, place: HeadPlace, tail: str, loc
     click.echo(f"run folder: {paths.root}", err=True)
     with telling(paths, tail, verbose):
         code = look_after(paths, place, *(() if local else alarm(spec.policy, place.job_id)), spec=spec)
-    for line in last_words(paths, code):
+    for line in exit_summary(paths, code):
         click.echo(line, err=True)
     if not local:
         show_as_stopped(code, os.environ)

@@ -17,9 +17,12 @@ import click
 from slurm_ft.cli import common
 from slurm_ft.core import events
 from slurm_ft.errors import RunFolderError, UsageError
-from slurm_ft.observe import accounting, explain, logs, metrics, report, requests, runs, status, text
+from slurm_ft.observe import accounting, explain, listing, liveness, logs, metrics, report, runs, status, text
+from slurm_ft.observe.comparison import comparison
+from slurm_ft.observe.explain import unhealthy_node_lines
+from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.ledger import ledger_of
-from slurm_ft.observe.status import follow
+from slurm_ft.observe.live import follow
 from slurm_ft.paths import RunPaths, write_atomic
 from slurm_ft.slurm.client import cluster_of
 
@@ -37,15 +40,15 @@ def list_command(runs_folder: str, noheader: bool, as_json: bool) -> None:
     folder, now = Path(runs_folder), time.time()
     if not folder.is_dir():
         raise RunFolderError(f"there is no folder `{folder}`", "name the folder of all runs with --runs")
-    found = runs.entries(folder, now)
-    _warn(*(trouble for entry in found for trouble in entry.troubles))
+    found = listing.entries(folder, now)
+    _warn(*(trouble for entry in found for trouble in entry.warnings))
     if as_json:
-        common.print_json(runs.to_json(found, now))
+        common.print_json(listing.to_json(found, now))
         return
     if not found:
         common.say(f"there are no runs in `{folder}`")
         return
-    for line in runs.lines(found, now, not noheader):
+    for line in listing.lines(found, now, not noheader):
         click.echo(line)
 
 
@@ -95,8 +98,8 @@ def status_command(
 def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader: bool, as_json: bool) -> None:
     now = time.time()
     reading = runs.read(paths, now)
-    alive = runs.is_alive(paths, reading.snapshot, now)
-    _warn(*reading.troubles, runs.late_news(paths, reading.snapshot, now, alive))
+    alive = liveness.is_alive(paths, reading.snapshot, now)
+    _warn(*reading.warnings, liveness.stale_warning(paths, reading.snapshot, now, alive))
     snapshot = status.select(reading.snapshot, replicas)
     if as_json:
         common.print_json(status.to_json(snapshot, now, alive, str(paths.root)))
@@ -104,9 +107,9 @@ def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader:
     lines = status.table(snapshot.replicas, now, text.pick(status.COLUMNS, columns), not noheader)
     if not noheader:
         top = status.headline(reading.snapshot, now, alive)
-        click.echo(text.paint(top, status.colour(snapshot.state(alive)), common.coloured()))
+        click.echo(text.paint(top, status.color(snapshot.state(alive)), common.coloured()))
         lines = status.note_lines(reading.snapshot) + lines
-        queue = "" if snapshot.started is not None else requests.in_queue(paths, snapshot)
+        queue = "" if snapshot.started is not None else describe_job(paths, snapshot)
         if queue:
             click.echo(f"the run has not started: {queue}")
     for line in lines:
@@ -117,7 +120,13 @@ def _follow(paths: RunPaths, verbose: bool) -> int:
     """Show the run until it ends; 1 when nobody looks after it any more."""
     policy, _ = runs.policy_of(paths)
     code = follow(
-        paths, sys.stdout, sys.stdout.isatty(), runs.Gone(paths), history=HISTORY, policy=policy, verbose=verbose
+        paths,
+        sys.stdout,
+        sys.stdout.isatty(),
+        liveness.AbandonedCheck(paths),
+        history=HISTORY,
+        policy=policy,
+        verbose=verbose,
     )
     if code is None:
         common.say(f"nobody looks after the run in `{paths.root}` any more, and it has not ended in order")
@@ -152,7 +161,7 @@ def logs_command(
         logs.show(logs.find(paths, target), out, lines)
         return
     lines = FOLLOWED_LINES if lines is None else lines
-    logs.follow(paths, target, out, runs.Over(paths), lines=lines, say=common.say)
+    logs.follow(paths, target, out, liveness.EndedCheck(paths), lines=lines, say=common.say)
 
 
 @common.command("explain", examples=("slurm-ft explain", "slurm-ft explain titan-4711 2 --json"))
@@ -169,19 +178,19 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, as_
     now = time.time()
     reading, ledger = runs.read(paths, now), ledger_of(paths)
     policy, trouble = runs.policy_of(paths)
-    _warn(*reading.troubles, trouble)
+    _warn(*reading.warnings, trouble)
     snapshot = status.select(reading.snapshot, replicas)
-    alive = runs.is_alive(paths, reading.snapshot, now)
+    alive = liveness.is_alive(paths, reading.snapshot, now)
     moment = snapshot.t if alive is False and snapshot.t is not None else now  # a run that was left ends with its news
     explained = explain.explain(snapshot, ledger, moment, policy, alive)
     if as_json:
         about = status.to_json(snapshot, now, alive, str(paths.root))
-        told = {**explain.to_json(explained, policy), **explain.ladder_json(policy, ledger)}
+        told = {**explain.to_json(explained, policy), **explain.timeouts_json(policy, ledger)}
         common.print_json({"schema": about["schema"], "run": about["run"], **told})
         return
     click.echo(status.headline(reading.snapshot, now, alive))
-    queue = "" if snapshot.started is not None else requests.in_queue(paths, snapshot)
-    shown = explain.lines(explained, reading.snapshot, policy, alive, queue) + text.unfit_lines(ledger.state.unfit)
+    queue = "" if snapshot.started is not None else describe_job(paths, snapshot)
+    shown = explain.lines(explained, reading.snapshot, policy, alive, queue) + unhealthy_node_lines(ledger.state.unfit)
     for line in (*shown, *explain.lost_host_lines(ledger.state.lost), *explain.timeout_lines(policy, ledger)):
         click.echo(line)
 
@@ -267,22 +276,22 @@ def _write_page(paths: RunPaths, file: Path) -> None:
 
 def _compare(paths: Sequence[RunPaths], as_json: bool) -> None:
     found, now = [report.of_run(one) for one in paths], time.time()
-    alive = [runs.is_alive(one, computed.snapshot, now) for one, computed in zip(paths, found, strict=True)]
+    alive = [liveness.is_alive(one, computed.snapshot, now) for one, computed in zip(paths, found, strict=True)]
     if as_json:
         common.print_json({"schema": 1, "runs": list(map(report.to_json, found, alive))})
         return
-    for line in report.comparison(found, alive):
+    for line in comparison(found, alive):
         click.echo(line)
 
 
 def _report(paths: RunPaths, as_json: bool, sacct: bool, clusters: str) -> None:
     computed = report.of_run(paths)
-    alive = runs.is_alive(paths, computed.snapshot, time.time())
+    alive = liveness.is_alive(paths, computed.snapshot, time.time())
     _warn("" if computed.sessions else f"`{paths.events}` holds no event yet: the run has not started")
     accounts = None
     if sacct:
         told = list(events.read(paths.events))
-        found = accounting.ask(told, clusters or cluster_of(os.environ))
+        found = accounting.query(told, clusters or cluster_of(os.environ))
         accounts = accounting.reconcile(told, computed.incidents, found, computed.snapshot.ended)
     if as_json:
         value = report.to_json(computed, alive)
@@ -315,8 +324,9 @@ def top_command(run: str | None, runs_folder: str) -> None:
         hint = f'pip install "slurm-ft[top]"; {INSTEAD}'
         raise UsageError("`slurm-ft top` needs textual, which is not installed", hint) from None
     from slurm_ft.observe import top
+    from slurm_ft.observe.top_data import Watch
 
-    top.Top(top.Watch(paths)).run(mouse=False)  # with the mouse people copy from their terminal
+    top.Top(Watch(paths)).run(mouse=False)  # with the mouse people copy from their terminal
 
 
 @common.command("dashboard", examples=("slurm-ft dashboard", "slurm-ft dashboard titan-4711 --port 8123"))
@@ -374,7 +384,7 @@ def metrics_command(
         common.say(endpoint.url)
         endpoint.thread.join()
     elif file is not None:
-        _write(found, file, every, runs.Gone(paths))
+        _write(found, file, every, liveness.AbandonedCheck(paths))
     else:
         click.echo(metrics.text(found.read(time.time())), nl=False)
 

@@ -22,7 +22,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from slurm_ft import config
+from slurm_ft import config, control
 from slurm_ft.agent.command import check_launcher
 from slurm_ft.cli import run
 from slurm_ft.cli.common import Configured, check_image, check_program, folder_name, make_spec, spec_options, was_typed
@@ -34,11 +34,11 @@ from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.events import written
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, UsageError
-from slurm_ft.observe import requests, runs
-from slurm_ft.observe.explain import last_words
+from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.job_failure import diagnose
-from slurm_ft.observe.runs import JobWatch
-from slurm_ft.observe.status import POLL_SECONDS, follow
+from slurm_ft.observe.jobs import JobWatch
+from slurm_ft.observe.live import POLL_SECONDS, follow
+from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
 from slurm_ft.submit import launch_line, local_run, sbatch_lines, slurm_job
@@ -404,7 +404,7 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
 
 def _wait(paths: RunPaths, job_id: str, cluster: str, where: str = "", since: int = 0, verbose: bool = False) -> int:
     """Show the run until it ends; gives its exit code. What stands before the byte `since` of its log is not its."""
-    gone: Callable[[], bool] = _watch(paths, job_id, where) if cluster == "slurm" else runs.Gone(paths)
+    gone: Callable[[], bool] = _watch(paths, job_id, where) if cluster == "slurm" else liveness.AbandonedCheck(paths)
     terminal = sys.stderr.isatty() and sys.stdin.isatty()
     history: int | None = None
     while True:
@@ -419,7 +419,7 @@ def _wait(paths: RunPaths, job_id: str, cluster: str, where: str = "", since: in
             if answer == "watch":
                 continue
             if answer == "stop":
-                requests.stop(paths)
+                control.stop(paths)
                 continue
             click.echo(f"{DETACHED}; come back with `slurm-ft status {paths.root} --follow`", err=True)
             return 128 + signal.SIGINT
@@ -428,17 +428,17 @@ def _wait(paths: RunPaths, job_id: str, cluster: str, where: str = "", since: in
             continue
         if code is None:
             raise diagnose(paths, job_id, since, SlurmClient(cluster=where) if cluster == "slurm" else None)
-        for line in last_words(paths, code):
+        for line in exit_summary(paths, code):
             click.echo(line, err=True)
         return code
 
 
 def _await_start(paths: RunPaths, since: int, gone: Callable[[], bool]) -> int:
     """Returns where the new job's events begin, or the end of the log if the job is gone without any."""
-    while (start := runs.session_start(paths, since)) is None:
+    while (start := liveness.session_start(paths, since)) is None:
         end = written(paths.events)
         if gone():
-            return runs.session_start(paths, since) or end
+            return liveness.session_start(paths, since) or end
         time.sleep(POLL_SECONDS)
     return start
 

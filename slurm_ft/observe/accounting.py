@@ -20,7 +20,7 @@ from typing import Any
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.observe import text
-from slurm_ft.observe.ledger import Incident
+from slurm_ft.observe.incidents import Incident
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.slurm.states import AccountRow, ExitCode, NoAccounting, Phase, Unreachable
 
@@ -66,7 +66,7 @@ def job_ids(events: Iterable[Event]) -> list[str]:
     return list(dict.fromkeys(job for job in ids if job and not job.startswith("L")))
 
 
-def ask(events: Sequence[Event], cluster: str = "", client: SlurmClient | None = None) -> list[AccountRow]:
+def query(events: Sequence[Event], cluster: str = "", client: SlurmClient | None = None) -> list[AccountRow]:
     """Slurm's rows for all jobs of a run.
 
     Raises UsageError for a run that was no Slurm job and on a cluster that keeps no accounting, TryAgain where the

@@ -183,7 +183,7 @@ class Visit(BaseHTTPRequestHandler):
     def _page(self) -> None:
         board, nonce = self.server.board, secrets.token_urlsafe(16)
         board.renew()
-        words = page.whole(board.values, board.content, nonce)
+        words = page.document(board.values, board.content, nonce)
         self._send(HTTPStatus.OK, words, "text/html", {"Content-Security-Policy": POLICY.format(nonce)})
 
     def _events(self, seen: str) -> None:

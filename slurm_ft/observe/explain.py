@@ -6,22 +6,19 @@ for the state that the events lead to. Nothing is guessed here.
 
 from __future__ import annotations
 
-import contextlib
-import re
+import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from slurm_ft.core import timeouts
 from slurm_ft.core.restart_policy import used
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, LostHost, Replica, RunState, State
-from slurm_ft.errors import EXIT_PERMANENT
-from slurm_ft.observe import results, text
-from slurm_ft.observe.ledger import Ledger, ledger_of
+from slurm_ft.observe import text
+from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import Snapshot, explain_all, note_lines
 from slurm_ft.observe.text import exit_meaning
-from slurm_ft.paths import RunPaths
 
 TRACEBACK_LINES = 40
 
@@ -102,43 +99,6 @@ def _repair(now: float, r: Replica, policy: Policy, state: RunState) -> str:
     return f"{'a spare takes the place of its host' if spared else 'it is given up'}: all restarts are used up"
 
 
-# --- a step that Slurm does not create yet -------------------------------------------------------------------------
-
-
-LAUNCHING = "LAUNCHING"
-SAYS = re.compile(
-    r"^srun: (?:Job \d+ step creation (?:temporarily|still) disabled, retrying \((.+)\)|Step created)", re.M
-)
-LOG_BYTES = 1 << 16
-
-
-def with_waiting(snapshot: Snapshot, paths: RunPaths) -> Snapshot:
-    """The snapshot with srun's own words for each replica whose step is awaited."""
-    rows = tuple(
-        replace(row, reason=f"Slurm does not create its step yet: {words}")
-        if row.state == LAUNCHING and (words := step_waits(paths, row.id))
-        else row
-        for row in snapshot.replicas
-    )
-    return replace(snapshot, replicas=rows)
-
-
-def step_waits(paths: RunPaths, replica: int) -> str:
-    """What the srun of the replica's newest step says last; '' when it waits for nothing."""
-    steps = list(paths.step_log(replica, 0).parent.glob("step_*.log"))
-    newest = max(steps, key=lambda path: int(path.stem.partition("_")[2] or 0), default=None)
-    with contextlib.suppress(OSError):
-        if newest is not None:
-            with newest.open("rb") as file:
-                file.seek(max(0, newest.stat().st_size - LOG_BYTES))
-                found = SAYS.findall(file.read().decode(errors="replace"))
-                return str(found[-1]) if found else ""
-    return ""
-
-
-# --- text ------------------------------------------------------------------------------------------------------
-
-
 def failure_lines(replica: int, failure: Failure) -> list[str]:
     """The first failure of a replica: what, where, the log, and the traceback."""
     where = f" on {failure.host}" if failure.host else ""
@@ -191,7 +151,7 @@ def timeout_rungs(policy: Policy, ledger: Ledger) -> tuple[list[timeouts.Rung], 
     Where the replicas' programs have told their own values (they all run the same), those stand.
     """
     own = next((known.timeouts for known in ledger.training.replicas.values() if known.timeouts), None)
-    rungs = timeouts.ladder(policy, own, in_a_job=ledger.about.get("cluster") != "local")
+    rungs = timeouts.ladder(policy, own, in_a_job=ledger.run_info.get("cluster") != "local")
     return rungs, timeouts.troubles(rungs)
 
 
@@ -233,7 +193,7 @@ def to_json(explained: list[Explained], policy: Policy) -> dict[str, Any]:
     }
 
 
-def ladder_json(policy: Policy, ledger: Ledger) -> dict[str, Any]:
+def timeouts_json(policy: Policy, ledger: Ledger) -> dict[str, Any]:
     """Time-outs and lost hosts, for `slurm-ft explain --json`."""
     rungs, troubles = timeout_rungs(policy, ledger)
     return {
@@ -257,34 +217,14 @@ def failure_json(failure: Failure | None) -> dict[str, Any] | None:
     }
 
 
-# --- the end of a run that failed --------------------------------------------------------------------------------
-
-
-MOST_REPLICAS = 3
-LOG_LINES = 12
-
-
-def last_words(paths: RunPaths, code: int) -> list[str]:
-    """The lines to show for a run that ended with this exit code. From the events; from the controller's log
-    when the run did not get as far."""
-    if not code:
-        return results.lines(ledger_of(paths).checkpoints.results()) if paths.events.exists() else []
-    ledger = ledger_of(paths)
-    if ledger.state.ended != code:  # no end was recorded, or only that of an earlier job
-        try:
-            tail = paths.controller_log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_LINES:]
-        except OSError as error:
-            tail = [str(error)]
-        return [
-            f"the controller exited with code {code} before the run finished; the end of {paths.controller_log}:",
-            *tail,
+def unhealthy_node_lines(unfit: Mapping[str, str]) -> list[str]:
+    """Nothing, or a block about hosts that are unfit as far as the run knows. The command that drains one is shown and
+    never run: only administrators may."""
+    shown = ["", "unfit hosts; tell your administrators, who may want to drain them:"] if unfit else []
+    for host, what in sorted(unfit.items()):
+        reason = shlex.quote(text.clean(f"slurm-ft: {what}"))  # an administrator sees whose finding it is
+        shown += [
+            f"  {text.clean(f'{host}: {what}')}",
+            f"      scontrol update NodeName={host} State=DRAIN Reason={reason}",
         ]
-    lines = [f"run ended with exit code {ledger.state.ended}: {ledger.end_reason}"]
-    lines += results.lines(ledger.checkpoints.results())
-    shown = (State.FAILED, State.STOPPED) if code == EXIT_PERMANENT else (State.FAILED,)
-    failed = [(r.id, r.first_failure) for r in ledger.state.replicas if r.state in shown and r.first_failure]
-    for replica, failure in failed[:MOST_REPLICAS]:
-        lines += ["", *failure_lines(replica, failure)]
-    if len(failed) > MOST_REPLICAS:
-        lines.append(f"... and {len(failed) - MOST_REPLICAS} more replicas; see `slurm-ft report`")
-    return lines
+    return shown

@@ -37,7 +37,8 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from slurm_ft.core.commits import WAITS, Commits
-from slurm_ft.observe.ledger import Attempt, Ledger, SessionLedger, Vote
+from slurm_ft.observe.incidents import Vote
+from slurm_ft.observe.ledger import Attempt, Ledger, SessionLedger
 
 FEWEST_PIECES = 5
 """With fewer pieces than this nothing can be called usual."""
@@ -205,18 +206,18 @@ def _from_commits(
     """`since` is when the replica's attempt before it had ended."""
     if attempt.first is None:
         return
-    votes, at = sorted(attempt.votes, key=attrgetter("told.ended")), attempt.first
+    votes, at = sorted(attempt.votes, key=attrgetter("commits.ended")), attempt.first
     if any(vote.again for vote in votes):  # the same work is voted on once more, and that vote decides
         votes = [vote for vote, later in zip_longest(votes, votes[1:]) if later is None or not later.again]
-    begins = bool(votes) and votes[0].told.first > mark.committed and max(at, since) <= votes[0].told.ended
+    begins = bool(votes) and votes[0].commits.first > mark.committed and max(at, since) <= votes[0].commits.ended
     shared = begins and common.take(votes)
     for vote in votes[:1] if shared else votes:
-        yield from _of_vote(at, vote.told, mark.committed)
-        at = max(at, vote.told.ended)
-        mark.committed = max(mark.committed, vote.told.last) if vote.told.committed else mark.committed
+        yield from _of_vote(at, vote.commits, mark.committed)
+        at = max(at, vote.commits.ended)
+        mark.committed = max(mark.committed, vote.commits.last) if vote.commits.committed else mark.committed
     if shared:
-        at = votes[-1].told.ended
-        mark.committed = next((vote.told.last for vote in reversed(votes) if vote.told.committed), mark.committed)
+        at = votes[-1].commits.ended
+        mark.committed = next((vote.commits.last for vote in reversed(votes) if vote.commits.committed), mark.committed)
     # The step that a running attempt is at is not lost yet; what is beyond the usual time is waiting.
     yield Piece(at, _end(attempt, session), 1.0, 1.0) if running else Piece(at, _end(attempt, session), 0.0)
 
@@ -250,14 +251,14 @@ class CommonVotes:
 
     def pieces(self) -> Iterator[tuple[Piece, int]]:
         for (before, vote), count in self._counts.items():
-            for piece in _of_vote(before.told.ended, vote.told, -1):
+            for piece in _of_vote(before.commits.ended, vote.commits, -1):
                 yield piece, count
 
 
 def _follows(before: Vote, vote: Vote) -> bool:
     """Is the second vote on steps that come after those of the first, or on those that it did not commit?"""
-    newest = before.told.last if before.told.committed else before.told.first - 1
-    return newest < vote.told.first and before.told.ended <= vote.told.began
+    newest = before.commits.last if before.commits.committed else before.commits.first - 1
+    return newest < vote.commits.first and before.commits.ended <= vote.commits.began
 
 
 def _from_progress(attempt: Attempt, session: SessionLedger, mark: HighMark) -> Iterator[Piece]:

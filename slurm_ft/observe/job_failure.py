@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from slurm_ft.errors import RunFailed
-from slurm_ft.observe import runs, text
+from slurm_ft.observe import liveness, text
 from slurm_ft.paths import RunPaths
 from slurm_ft.processes import tail
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown
@@ -14,7 +14,7 @@ from slurm_ft.slurm.client import JobView, SlurmClient, Unknown
 
 def diagnose(paths: RunPaths, job_id: str, since: int, slurm: SlurmClient | None) -> RunFailed:
     """Returns the error to show. The job's events begin at byte `since`; `slurm` is None for a local run."""
-    started = runs.session_start(paths, since) is not None
+    started = liveness.session_start(paths, since) is not None
     if slurm is None:
         cause, logs = "its head process was killed or has crashed", [paths.head_log, paths.controller_log]
     else:

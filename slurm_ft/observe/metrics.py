@@ -19,9 +19,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from slurm_ft.core.events import number
 from slurm_ft.core.state import BY_STEP, IN_PLACE, RANKS_RUN, SPARE, State
 from slurm_ft.errors import RunFolderError, UsageError
-from slurm_ft.observe import ledger, runs, status
+from slurm_ft.observe import ledger, liveness, runs, status
 from slurm_ft.observe.goodput import measure
-from slurm_ft.observe.ledger import Incident, Ledger
+from slurm_ft.observe.incidents import Incident
+from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.paths import RunPaths, read_json
 
@@ -99,7 +100,7 @@ class RunMetrics:
         with contextlib.suppress(RunFolderError):
             state = read_json(self._paths.state)
         snapshot = self._snapshot(now, status.from_state(state))
-        alive = runs.is_alive(self._paths, snapshot, now)
+        alive = liveness.is_alive(self._paths, snapshot, now)
         yield from _plain(_of_run(snapshot, alive))
         yield from _plain(_of_training(snapshot, self._ledger))
         yield from _plain(_of_incidents(self._ledger.incidents.all))
@@ -117,7 +118,7 @@ class RunMetrics:
         if not self._ledger.sessions:
             return runs.read(self._paths, now).snapshot
         snapshot = status.with_measured(status.from_ledger(self._ledger, now, self._policy), state)
-        return runs.named_by_spec(snapshot, self._paths)
+        return runs.with_name(snapshot, self._paths)
 
 
 def _utf8(text: str) -> str:
@@ -129,19 +130,19 @@ def _plain(samples: Iterable[Sample]) -> Iterator[tuple[str, Sample]]:
     return ((sample.name, sample) for sample in samples)
 
 
-def is_well(snapshot: Snapshot, alive: bool | None) -> bool:
+def is_healthy(snapshot: Snapshot, alive: bool | None) -> bool:
     """Is there nothing to see to? `alive` is None as long as there are fresh news (runs.is_alive). A run that has ended
     was well when it ended with 0 and a finite loss."""
     if snapshot.ended is not None:
         return snapshot.ended == 0 and not snapshot.bad_loss
-    replicas = all(status.colour(row.state) == "good" for row in snapshot.replicas)
+    replicas = all(status.color(row.state) == "good" for row in snapshot.replicas)
     return alive is None and snapshot.state() == "RUNNING" and replicas and not snapshot.problems
 
 
 def _of_run(snapshot: Snapshot, alive: bool | None) -> Iterator[Sample]:
     about = {"name": snapshot.name, "job_id": snapshot.job_id, "cluster": snapshot.cluster}
     yield Sample("slurm_ft_run_info", about, 1)
-    yield Sample("slurm_ft_run_well", {}, is_well(snapshot, alive))
+    yield Sample("slurm_ft_run_well", {}, is_healthy(snapshot, alive))
     now_in = snapshot.state(alive).partition(":")[0]
     yield from (Sample("slurm_ft_run_state", {"state": state}, state == now_in) for state in RUN_STATES)
     if snapshot.t is not None:

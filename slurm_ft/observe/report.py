@@ -6,22 +6,21 @@ It is computed from the events alone, as plain data first (`compute`) and then a
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
-from statistics import mean, median
 from typing import Any
 
 from slurm_ft.core.checkpoints import Checkpoint
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, State
-from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.observe import ledger, results, runs, text
-from slurm_ft.observe.explain import failure_json, failure_lines
+from slurm_ft.observe.advice import advise
+from slurm_ft.observe.explain import failure_json, failure_lines, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
-from slurm_ft.observe.ledger import OUTCOMES, STAGES, Incident, Ledger, SessionLedger
+from slurm_ft.observe.incidents import OUTCOMES, STAGES, Incident
+from slurm_ft.observe.ledger import Ledger, SessionLedger
 from slurm_ft.observe.status import RIGHT, Snapshot, from_ledger, headline, note_lines, row_json, values
 from slurm_ft.observe.text import exit_meaning
 from slurm_ft.paths import RunPaths
@@ -31,7 +30,6 @@ OF_A_REPLICA = ("replica", "state", "hosts", "attempt", "restarts", "step", "los
 SHARES = ("useful", "waiting", "lost", "finished", "away")
 TIMES = ("possible", *SHARES, "startup", "shutdown")
 MOST_ADVICE = 3
-GOOD_ENOUGH = 95.0
 
 
 @dataclass(frozen=True)
@@ -82,7 +80,7 @@ def of_run(paths: RunPaths) -> Report:
 def of_ledger(ledger: Ledger, paths: RunPaths, damaged: int) -> Report:
     """The same from what was read already; so many lines could not be."""
     computed = compute(ledger, runs.policy_of(paths)[0])
-    return replace(computed, snapshot=runs.named_by_spec(computed.snapshot, paths), damaged=damaged)
+    return replace(computed, snapshot=runs.with_name(computed.snapshot, paths), damaged=damaged)
 
 
 def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
@@ -109,7 +107,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
 
 def _steps(sessions: Iterable[SessionLedger]) -> StepTotals | None:
     attempts = [attempt for session in sessions for attempt in session.attempts.values()]
-    votes = [vote.told for vote in {vote for attempt in attempts for vote in attempt.votes}]  # most are of many
+    votes = [vote.commits for vote in {vote for attempt in attempts for vote in attempt.votes}]  # most are of many
     if not votes:
         return None
     trained = [told for told in votes if told.train]
@@ -123,81 +121,6 @@ def _steps(sessions: Iterable[SessionLedger]) -> StepTotals | None:
     samples = [step for attempt in attempts for _, step in attempt.samples]
     newest = max((told.train[1] for told in trained if told.train and told.committed), default=0)
     return StepTotals(newest, max(*samples, *(told.train[1] for told in trained if told.train), 0), "training")
-
-
-# --- advice ----------------------------------------------------------------------------------------------------
-
-
-def advise(incidents: tuple[Incident, ...], goodput: Goodput, snapshot: Snapshot) -> list[str]:
-    """What would have helped, the most useful first."""
-    again = "the run can go on: requeue it, or submit it again with the same --run-dir"
-    found = [_same_host(incidents, snapshot), _given_up(incidents), _no_start(incidents)]
-    found += [again] if snapshot.ended == EXIT_TRY_AGAIN else []
-    # What was done on purpose needs no advice, and a replica that was given up has its own.
-    if any(not incident.injected for incident in incidents) and not _given_up(incidents):
-        found.append(_time(goodput, max((len(row.hosts) for row in snapshot.replicas), default=1)))
-    return [words for words in found if words]
-
-
-def _same_host(incidents: tuple[Incident, ...], snapshot: Snapshot) -> str:
-    if snapshot.cluster == "local" or len({host for row in snapshot.replicas for host in row.hosts}) < 2:
-        return ""  # there is no other host
-    hosts = Counter(incident.host for incident in incidents if incident.host and not incident.injected)
-    if len(incidents) < 3 or not hosts:
-        return ""
-    host, count = hosts.most_common(1)[0]
-    if count < 3 or count * 2 <= len(incidents):
-        return ""
-    return f"{count} of {len(incidents)} incidents were on {host}: leave it out with sbatch's --exclude={host}"
-
-
-def _given_up(incidents: tuple[Incident, ...]) -> str:
-    lost = next((incident for incident in incidents if incident.outcome == "given up"), None)
-    if lost is None:
-        return ""
-    same = [incident for incident in incidents if incident.replica == lost.replica]
-    its_own = lost.cause.startswith("exit ")  # though it may have got on for a while in between
-    if len({incident.cause for incident in same}) == 1 and (its_own or not any(i.outcome == "healed" for i in same)):
-        return f"replica {lost.replica} failed in the same way each time: see `slurm-ft logs {lost.replica}`"
-    return f"replica {lost.replica} was given up: --restarts-in-place and --restarts-by-step allow more repairs"
-
-
-def _no_start(incidents: tuple[Incident, ...]) -> str:
-    """A repair that waits for imports can be seen in its time line."""
-    shares = []
-    for incident in incidents:
-        end = incident.repaired_after
-        imported, launched = incident.stages.get("imported"), incident.stages.get("relaunched")
-        if end and imported is not None and launched is not None:
-            shares.append((imported - launched) / end)
-    if not shares or max(shares) < 0.5:
-        return ""
-    return (
-        f"importing took up to {100 * max(shares):.0f} % of a repair: keep the environment on the hosts' own disks "
-        "(sbatch's --bcast, or sbcast)"
-    )
-
-
-def _time(goodput: Goodput, hosts: int) -> str:
-    """`hosts` is how many a replica has."""
-    percent = goodput.percent
-    if percent is None or percent >= GOOD_ENOUGH:
-        return ""
-    most = max(goodput.away, goodput.waiting, goodput.lost)
-    share = f"{100.0 * most / goodput.possible:.0f} % of the time"
-    if most == goodput.away:
-        smaller = "smaller ones (--nodes-per-replica) lose fewer hosts with each failure"
-        return f"{share} replicas were away: {smaller}" if hosts > 1 else ""
-    if most == goodput.waiting:
-        return f"{share} healthy replicas waited: see `slurm-ft explain` for the time-outs"
-    commits = "commit more often (with DiLoCo, a smaller sync_steps)"
-    return (
-        f"{share} went into work that did not last: "
-        f"{commits if goodput.basis == 'commits' else 'save checkpoints more often'}"
-    )
-
-
-# --- text ------------------------------------------------------------------------------------------------------
 
 
 def lines(report: Report, alive: bool | None = None) -> list[str]:
@@ -222,7 +145,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     shown += [_goodput_line(report), *_time_lines(report.goodput, report.sessions)]
     for replica, failure in report.failures:
         shown += ["", *failure_lines(replica, failure)]
-    shown += text.unfit_lines(report.unfit)
+    shown += unhealthy_node_lines(report.unfit)
     if report.damaged:
         shown += ["", f"{text.plural(report.damaged, 'line')} of events.jsonl cannot be read: what it told is missing"]
     if report.advice:
@@ -273,53 +196,6 @@ def _time_lines(goodput: Goodput, sessions: int) -> list[str]:
     if sessions > 1:
         edges.append(f"sessions {sessions}")
     return [f"replica-seconds: {spent}", "  ".join(edges)]
-
-
-# --- two runs side by side -------------------------------------------------------------------------------------
-
-
-def comparison(reports: Sequence[Report], alive: Sequence[bool | None]) -> list[str]:
-    """A line for each measure, with the figures of all these runs. `alive` is as in `Snapshot.state`."""
-    causes = Counter(incident.cause for report in reports for incident in report.incidents)
-    found = [_measures(report, lives, list(causes)) for report, lives in zip(reports, alive, strict=True)]
-    rows = [(name, *(measures[name] or text.NOTHING for measures in found)) for name in found[0]]
-    names = [_name(report) for report in reports]
-    return text.table(("", *names), [row for row in rows if set(row[1:]) != {text.NOTHING}], names)
-
-
-def _name(report: Report) -> str:
-    snapshot = report.snapshot
-    return text.clean(" ".join(filter(None, (snapshot.name or "run", snapshot.job_id))))
-
-
-def _measures(report: Report, alive: bool | None, all_causes: Sequence[str]) -> dict[str, str]:
-    """What runs can be compared by; '' for what was not measured."""
-    snapshot, goodput, steps = report.snapshot, report.goodput, report.steps
-    elapsed = snapshot.elapsed(snapshot.t or 0.0)
-    repairs = [took for incident in report.incidents if (took := incident.repaired_after) is not None]
-    causes = Counter(incident.cause for incident in report.incidents)
-    losses = [row.loss for row in snapshot.replicas if row.loss is not None]
-    shares = {name: getattr(goodput, name) / goodput.possible if goodput.possible else None for name in SHARES}
-    return {
-        "state": snapshot.state(alive),
-        "replicas": str(len(snapshot.replicas)),
-        "elapsed": text.elapsed(elapsed),
-        "sessions": str(report.sessions),
-        "incidents": str(len(report.incidents)),
-        **{f"  {cause}": str(causes[cause]) for cause in all_causes},
-        "repaired within, median": text.short(median(repairs)) if repairs else "",
-        "repaired within, longest": text.short(max(repairs)) if repairs else "",
-        "steps lost by survivors": str(sum(incident.lost for incident in report.incidents)),
-        "goodput": "" if goodput.percent is None else f"{goodput.percent:.1f} %",
-        **{f"  {name}": "" if share is None else f"{100 * share:.1f} %" for name, share in shares.items()},
-        "committed steps": "" if steps is None else f"{steps.committed}/{steps.tried}",
-        "tokens": str(report.tokens or ""),
-        "tokens a second": f"{report.tokens / elapsed:.0f}" if report.tokens and elapsed else "",
-        "loss": f"{mean(losses):.4f}" if losses else "",
-    }
-
-
-# --- JSON ------------------------------------------------------------------------------------------------------
 
 
 def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:

@@ -6,15 +6,11 @@ system is. What comes from files is shown as `rich` text or cleaned: neither mar
 
 from __future__ import annotations
 
-import contextlib
 import io
-import math
-import os
 import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 from typing import ClassVar
 
 from rich.text import Text
@@ -24,220 +20,16 @@ from textual.coordinate import Coordinate
 from textual.screen import Screen
 from textual.widgets import DataTable, Footer, Log, Static
 
-from slurm_ft.core import events
-from slurm_ft.core.commits import of_record
-from slurm_ft.core.events import Event, Kind, happened, number, whole
-from slurm_ft.errors import RunFolderError, SlurmFTError
-from slurm_ft.observe import explain, ledger, logs, requests, runs, status, text
-from slurm_ft.observe.goodput import measure
-from slurm_ft.observe.ledger import OUTCOMES, Incident
-from slurm_ft.observe.status import Snapshot
-from slurm_ft.paths import RunPaths, read_json
-from slurm_ft.slurm.client import JobView, SlurmClient, cluster_of
+from slurm_ft.errors import SlurmFTError
+from slurm_ft.observe import logs, status, text
+from slurm_ft.observe.incidents import OUTCOMES, Incident
+from slurm_ft.observe.stacks import NO_STACKS, newest_stacks
+from slurm_ft.observe.top_data import KEPT, View, Watch
 
 LOOK_SECONDS = 1.0
 LOOK_SHARE = 10
 """A look that is much work, in a large run, is followed by a pause of so many times that."""
-ASK_SECONDS = 60.0
-"""Between two questions to Slurm."""
-RATE_SECONDS = 60
-KEPT = 5000
-SHOWN_INCIDENTS = 4
 
-# --- what is read --------------------------------------------------------------------------------------------------
-
-
-class Trend:
-    """Steps and tokens by second, and losses by step: of what a log ends with, and of what comes."""
-
-    def __init__(self) -> None:
-        self.steps: dict[int, float] = {}
-        self.tokens: dict[int, float] = {}
-        self._losses: dict[int, tuple[float, int]] = {}
-        self._known: dict[int, int] = {}
-        self._sum = 0
-
-    @property
-    def losses(self) -> tuple[tuple[int, float], ...]:
-        """The mean of each step."""
-        return tuple((step, total / count) for step, (total, count) in sorted(self._losses.items()))
-
-    def take(self, news: Iterable[Event]) -> None:
-        for event in news:
-            for replicas, t, step, loss, tokens in _told(event):
-                self.add(t, step, loss, dict.fromkeys(replicas, tokens))
-
-    def add(self, t: float, step: int | None, loss: float | None, tokens: Mapping[int, int | None]) -> None:
-        """What these replicas had reached at a time."""
-        second = int(t)
-        if step is not None:
-            self.steps[second] = max(step, self.steps.get(second, 0))
-            if loss is not None and math.isfinite(loss):
-                total, count = self._losses.get(step, (0.0, 0))
-                self._losses[step] = total + loss, count + 1
-        known = {replica: count for replica, count in tokens.items() if count is not None}
-        self._sum += sum(max(0, count - self._known.get(replica, count)) for replica, count in known.items())
-        self._known |= known
-        if known:
-            self.tokens[second] = self._sum
-        for series in (self.steps, self.tokens, self._losses):
-            if len(series) > KEPT:
-                del series[next(iter(series))]
-
-
-def _told(event: Event) -> Iterator[tuple[tuple[int, ...], float, int | None, float | None, int | None]]:
-    """Replicas, time, training step, loss and tokens."""
-    data = event.data
-    if event.kind is Kind.COMMITS:
-        for replicas, told in of_record(event):
-            first, last = told.train or (None, None)
-            yield replicas, told.began, first, None, None
-            yield replicas, told.ended, last, told.loss, told.tokens
-    elif event.kind in (Kind.COMMIT, Kind.PROGRESS) and event.replica is not None:
-        step = whole(data, "train_step" if event.kind is Kind.COMMIT else "step")
-        yield (event.replica,), happened(event), step, number(data, "loss"), whole(data, "tokens")
-
-
-def rate(points: Mapping[int, float]) -> float | None:
-    """How much more there was a second, of late; None where too little is known."""
-    newest = max(points, default=0)
-    first = min((second for second in points if second >= newest - RATE_SECONDS), default=newest)
-    return max(0.0, points[newest] - points[first]) / (newest - first) if newest > first else None
-
-
-@dataclass(frozen=True)
-class View:
-    """All that the screen shows, as it was at one moment."""
-
-    now: float
-    snapshot: Snapshot
-    alive: bool | None = None
-    time_left: float | None = None
-    goodput: float | None = None
-    steps_a_second: float | None = None
-    tokens_a_second: float | None = None
-    losses: tuple[tuple[int, float], ...] = ()
-    incidents: tuple[Incident, ...] = ()
-    notes: tuple[str, ...] = ()
-
-
-class Watch:
-    """Reads on in a run folder. One thread at a time."""
-
-    def __init__(self, paths: RunPaths, now: Callable[[], float] = time.time) -> None:
-        self.paths, self._now = paths, now
-        self._policy, _ = runs.policy_of(paths)
-        self._trend = Trend()
-        self._log: events.Follower | None = None
-        self._asked, self._ends, self._queue = -math.inf, math.inf, ""
-        self._lock = threading.Lock()
-
-    def look(self) -> View:
-        with self._lock:
-            now = self._now()
-            self._read_on()
-            snapshot = self._snapshot(now)
-            alive = runs.is_alive(self.paths, snapshot, now)
-            self._ask_slurm(snapshot, now)
-            late = runs.late_news(self.paths, snapshot, now, alive)
-            return View(
-                now=now,
-                snapshot=snapshot,
-                alive=alive,
-                time_left=self._ends - now if snapshot.ended is None and self._ends < math.inf else None,
-                goodput=measure(self._ledger).percent,
-                steps_a_second=rate(self._trend.steps),
-                tokens_a_second=rate(self._trend.tokens),
-                losses=self._trend.losses,
-                incidents=tuple(self._ledger.incidents.all[-SHOWN_INCIDENTS:]),
-                notes=tuple(filter(None, (self._queue, late, *snapshot.problems))),
-            )
-
-    def _read_on(self) -> None:
-        if self._log is None:
-            self._ledger, self._log = ledger.read(self.paths)
-            self._trend.take(events.before(self.paths.events, self._log.position))
-        news = self._log.news()
-        self._ledger.take(news)
-        self._trend.take(news)
-
-    def _snapshot(self, now: float) -> Snapshot:
-        """What the events lead to, with the figures of `state.json`: while all goes well an event comes each minute."""
-        found = status.from_ledger(self._ledger, now, self._policy)
-        with contextlib.suppress(RunFolderError):
-            newest = status.from_state(read_json(self.paths.state))
-            found = status.with_measured(found, newest)
-            if newest.t is not None and newest.ended is None:
-                at_newest = [row.loss for row in newest.replicas if row.loss is not None and row.step == newest.step]
-                loss = sum(at_newest) / len(at_newest) if at_newest else None
-                self._trend.add(newest.t, newest.step, loss, {row.id: row.tokens for row in newest.replicas})
-        return explain.with_waiting(runs.named_by_spec(found, self.paths), self.paths)
-
-    def _ask_slurm(self, snapshot: Snapshot, now: float) -> None:
-        """For how long the job has time, or why it waits."""
-        if snapshot.ended is not None or now - self._asked < ASK_SECONDS:
-            return
-        self._asked, self._queue = now, ""
-        if snapshot.started is None:
-            self._queue = requests.in_queue(self.paths, snapshot)
-        elif job := requests.job_of(self.paths, snapshot):
-            answer = SlurmClient(cluster=cluster_of(os.environ)).job(job)
-            if isinstance(answer, JobView) and isinstance(answer.time_left, int):
-                self._ends = now + answer.time_left
-
-    def explain(self, replica: int) -> list[str]:
-        """What `slurm-ft explain` says of a replica."""
-        with self._lock:
-            now = self._now()
-            snapshot = self._snapshot(now)
-            alive = runs.is_alive(self.paths, snapshot, now)
-            one = status.select(snapshot, str(replica))
-            explained = explain.explain(one, self._ledger, now, self._policy, alive)
-            return explain.lines(explained, one, self._policy, alive)
-
-
-# --- stacks --------------------------------------------------------------------------------------------------------
-
-NO_STACKS = (
-    "None of its ranks has written any. They do so when slurm-ft finds that they",
-    "hang, and when Python itself crashes.",
-    "",
-    "What a rank does at this moment, on its host: py-spy dump --pid PID",
-)
-STACK_BEGINS = re.compile(r"(Current thread|Thread) (0x)?[0-9a-f]+ .*|Process \d+: .*|Python v\d.*")
-"""A thread's or a process's head, as Python's faulthandler and py-spy write it."""
-LOOKED_AT = 1 << 20
-
-
-def newest_stacks(paths: RunPaths, replica: int) -> list[str]:
-    """What the ranks of a replica have last written of their stacks, each with the name of its log; [] where none has.
-    Ranks do so when they are found to hang, and when Python itself crashes."""
-    found: dict[int, list[str]] = {}
-    for log in reversed([log for log in logs.available(paths) if log.replica == replica]):
-        if log.rank not in found and (lines := last_stacks(_tail(log))):
-            found[log.rank] = [f"rank {log.rank}, attempt {log.attempt}:", *lines, ""]
-    return [line for rank in sorted(found) for line in found[rank]]
-
-
-def _tail(log: logs.Log) -> list[str]:
-    with contextlib.suppress(OSError), log.path.open("rb") as file:
-        file.seek(max(0, file.seek(0, 2) - LOOKED_AT))
-        return file.read().decode(errors="replace").splitlines()
-    return []
-
-
-def last_stacks(lines: Sequence[str]) -> list[str]:
-    """The last block of stacks in these lines."""
-    last, block = list[str](), list[str]()
-    for line in lines:
-        if STACK_BEGINS.fullmatch(line) or (block and (not line or line.startswith("  "))):
-            block.append(line)
-        elif block:
-            last, block = block, []
-    return block or last
-
-
-# --- words ---------------------------------------------------------------------------------------------------------
 
 BARS = "▁▂▃▄▅▆▇█"
 COLOURS = {"good": "green", "warn": "yellow", "bad": "red"}
@@ -298,7 +90,7 @@ def below(view: View) -> list[str]:
 
 def styled(column: str, cell: str, cells: int) -> Text:
     """A cell of the table, cut to so many cells."""
-    style = COLOURS[status.colour(cell)] if column == "STATE" else ""
+    style = COLOURS[status.color(cell)] if column == "STATE" else ""
     return Text(text.fit(text.clean(cell), cells), style, justify="right" if column in status.RIGHT else "left")
 
 
@@ -312,8 +104,6 @@ def incident_line(incident: Incident, now: float) -> str:
         f"{text.elapsed(now - incident.failed)} ago  {incident.label} {incident.cause}{where}{asked}:{outcome}"
     )
 
-
-# --- the screen ----------------------------------------------------------------------------------------------------
 
 COLUMNS = ("REPLICA", "STATE", "HOSTS", "STEP", "RESTARTS", "LOSS", "REASON")
 WIDEST_HOSTS = 16
@@ -448,7 +238,7 @@ class Top(App[None]):
         cells = self.size.width
         state = view.snapshot.state(view.alive)
         top = Text(text.fit(status.headline(view.snapshot, view.now, view.alive), cells))
-        top.highlight_words([state], COLOURS[status.colour(state)])
+        top.highlight_words([state], COLOURS[status.color(state)])
         lines = {
             "headline": top,
             "figures": Text(text.fit(figures(view), cells)),

@@ -370,7 +370,7 @@ def draw(found: Plan, file: Path) -> None:
 
     Raises UsageError.
     """
-    figures.drawn(file, HEIGHT, lambda axes: _fill(axes, found))
+    figures.save_figure(file, HEIGHT, lambda axes: _fill(axes, found))
 
 
 def _fill(axes: Axes, found: Plan) -> None:

@@ -15,7 +15,8 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import BY_STEP, IN_PLACE, SPARE
 from slurm_ft.errors import UsageError
 from slurm_ft.observe.goodput import measure
-from slurm_ft.observe.ledger import Incident, Ledger, SessionLedger, ledger_of
+from slurm_ft.observe.incidents import Incident
+from slurm_ft.observe.ledger import Ledger, SessionLedger, ledger_of
 from slurm_ft.observe.text import plural
 from slurm_ft.paths import RunPaths, read_json
 from slurm_ft.plan.simulate import Cause, Recovery
@@ -127,7 +128,7 @@ def _pace(ledger: Ledger, paths: RunPaths) -> tuple[float, int]:
 def _paces(session: SessionLedger) -> Iterable[tuple[float, float]]:
     """For each attempt the seconds and the training steps of a commit."""
     for attempt in session.attempts.values():
-        told = sorted((vote.told for vote in attempt.votes if vote.told.committed), key=lambda one: one.first)
+        told = sorted((vote.commits for vote in attempt.votes if vote.commits.committed), key=lambda one: one.first)
         if told and told[-1].last > told[0].first:
             commits, trained = told[-1].last - told[0].first, 1.0
             if told[0].train and told[-1].train:

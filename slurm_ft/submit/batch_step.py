@@ -41,7 +41,7 @@ from slurm_ft.core.spec import Policy, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, SlurmFTError, TryAgain, UsageError
 from slurm_ft.launch import Session, local
 from slurm_ft.launch.srun import array_task
-from slurm_ft.observe import logs, status
+from slurm_ft.observe import live, logs
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.paths import RunPaths, read_json
 from slurm_ft.slurm import formats
@@ -201,7 +201,7 @@ def telling(paths: RunPaths, rank: str = "", verbose: bool = False) -> Iterator[
 
     def events() -> None:
         since = begins.pop() if begins else written(paths.events)
-        status.follow(paths, out, False, over.is_set, wait=pause, since=since, verbose=verbose)
+        live.follow(paths, out, False, over.is_set, wait=pause, since=since, verbose=verbose)
 
     work = [events]
     if rank:
@@ -336,7 +336,7 @@ def _was_interrupted(paths: RunPaths, spec: RunSpec) -> bool:
     """Whether this job ran the same program here until a requeue or a Ctrl-C. Then `spec` resumes it and is not the
     script's next stage: the node count, or an argument such as a date, may differ after a requeue."""
     ledger, previous = ledger_of(paths), RunSpec.from_json(read_json(paths.spec))
-    requeued = ledger.about.get("restart", 0) < int(os.environ.get("SLURM_RESTART_COUNT") or 0)
+    requeued = ledger.run_info.get("restart", 0) < int(os.environ.get("SLURM_RESTART_COUNT") or 0)
     interrupted = (requeued and ledger.state.ended not in FINISHED) or ledger.state.ended == 128 + signal.SIGINT
     return interrupted and program_of(previous.replica.command) == program_of(spec.replica.command)
 

@@ -64,7 +64,7 @@ from slurm_ft.launch.kubernetes.manifests import (
 from slurm_ft.launch.kubernetes.template import misshapen, without_nulls
 from slurm_ft.launch.kubernetes.words import end, no_head, trouble
 from slurm_ft.lease import RENEW
-from slurm_ft.observe.explain import last_words
+from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths, read, read_json
 from slurm_ft.submit.batch_step import telling
 from slurm_ft.submit.takeover import take_over
@@ -311,7 +311,7 @@ def main() -> None:
                 code = take_over(paths, int(claimed[0]), claimed[1], address)
             else:
                 code = _until_its_end(paths, HeadPlace(run, tuple(hosts(spec.hosts)), "head", address), spec)
-        print(*last_words(paths, code), sep="\n", flush=True)
+        print(*exit_summary(paths, code), sep="\n", flush=True)
         if claimed:
             finish_job(Api(), run)
     except SlurmFTError as error:

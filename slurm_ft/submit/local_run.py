@@ -15,12 +15,12 @@ import threading
 import time
 from pathlib import Path
 
+from slurm_ft.control import clear_stop
 from slurm_ft.controller.head import look_after, open_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError, SlurmFTError
-from slurm_ft.observe.explain import last_words
-from slurm_ft.observe.requests import forget_stop
-from slurm_ft.observe.runs import session_start
+from slurm_ft.observe.liveness import session_start
+from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths, read_json
 from slurm_ft.submit.batch_step import local_place
 from slurm_ft.submit.slurm_job import Submitted
@@ -42,7 +42,7 @@ def start(spec: RunSpec, place: Submitted) -> Submitted:
     Raises LaunchError, with the head's own words, when it ends before that.
     """
     paths = place.paths
-    forget_stop(paths)
+    clear_stop(paths)
     open_run(paths, spec)
     size = paths.events.stat().st_size if paths.events.exists() else 0
     with open(paths.head_log, "ab") as log, tempfile.TemporaryFile("w+") as request:
@@ -77,7 +77,7 @@ def main() -> None:
         request = sys.stdin.read()
         spec = RunSpec.from_json(json.loads(request) if request else read_json(paths.spec))
         code = look_after(paths, local_place(spec, sys.argv[2]), spec=spec)
-        for line in last_words(paths, code):
+        for line in exit_summary(paths, code):
             print(line, file=sys.stderr)
         sys.exit(code)
     except SlurmFTError as error:

@@ -33,12 +33,12 @@ import jinja2
 from slurm_ft import __version__, env
 from slurm_ft.agent.environ import submission_environment
 from slurm_ft.config import Settings
+from slurm_ft.control import clear_stop
 from slurm_ft.controller import exclusion
 from slurm_ft.controller.head import look_after, open_run
 from slurm_ft.controller.requeue import is_over
 from slurm_ft.core.spec import Policy, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, SlurmFTError, TryAgain, UsageError
-from slurm_ft.observe.requests import forget_stop
 from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable, read_submission
 from slurm_ft.slurm.formats import parse_time
@@ -153,7 +153,7 @@ class LookAfter:
     verbose: bool = False
 
     def __call__(self) -> None:
-        from slurm_ft.observe.explain import last_words
+        from slurm_ft.observe.summary import exit_summary
         from slurm_ft.submit.batch_step import alarm, allocation_place, check_gpus, doubts, show_as_stopped, telling
 
         spec = RunSpec.from_json(self.spec)
@@ -171,7 +171,7 @@ class LookAfter:
                 print(f"warning: {words}", file=sys.stderr)
             with telling(paths, self.tail, self.verbose):
                 code = look_after(paths, place, *alarm(spec.policy, place.job_id), spec=spec)
-            print(*last_words(paths, code), sep="\n", file=sys.stderr)
+            print(*exit_summary(paths, code), sep="\n", file=sys.stderr)
         except SlurmFTError as error:
             error.show()
             code = error.exit_code
@@ -442,7 +442,7 @@ def folder_for(run_dir: str, spec: RunSpec | None = None) -> Iterator[None]:
     paths.create()
     if spec is not None and paths.spec.exists():
         open_run(paths, spec)
-    forget_stop(paths)
+    clear_stop(paths)
     try:
         yield
     except BaseException:

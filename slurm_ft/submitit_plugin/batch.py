@@ -35,7 +35,7 @@ from slurm_ft.core.state import State
 from slurm_ft.core.transitions import fold
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, SlurmFTError, UsageError
 from slurm_ft.launch import Session
-from slurm_ft.observe.explain import last_words
+from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.submit.batch_step import allocation_place
@@ -176,7 +176,7 @@ def main() -> None:
 def finish(paths: RunPaths, spec: RunSpec, folder: str, job_id: str, code: int) -> int:
     """Put the job back into the queue, or hand in what its tasks have not; gives the job's exit code. A head that has
     taken over calls it too."""
-    words = "\n".join(last_words(paths, code))
+    words = "\n".join(exit_summary(paths, code))
     if words:
         print(words, file=sys.stderr, flush=True)
     if code == EXIT_TRY_AGAIN or _lacks_a_host(paths, code):

@@ -114,10 +114,10 @@ class SlurmFTJob(SlurmJob):  # type: ignore[misc]
         return "FAILED" if found.ended else "COMPLETED"
 
     def _is_looked_after(self) -> bool:
-        from slurm_ft.observe.runs import Gone
+        from slurm_ft.observe.liveness import AbandonedCheck
 
         paths = self.run.paths
-        return paths.events.exists() and not Gone(paths)()
+        return paths.events.exists() and not AbandonedCheck(paths)()
 
     def done(self, force_check: bool = False) -> bool:
         if self._sub_jobs:

@@ -12,7 +12,7 @@ import pytest
 
 import slurm_ft
 from slurm_ft import ReplicaSpec, Run, RunSpec
-from slurm_ft.api import _sbatch_words
+from slurm_ft.api.cluster import _sbatch_options
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import Permanent, RunFolderError, SpecError, UsageError
@@ -129,7 +129,7 @@ def test_what_is_wrong_is_refused_before_anything_starts(cluster: slurm_ft.Clust
 
 
 def test_a_value_of_zero_is_one_and_a_flag_that_is_off_is_none() -> None:
-    assert _sbatch_words({"mem": 0, "exclusive": False, "nice": None, "requeue": True}) == ({"mem": 0}, ["--requeue"])
+    assert _sbatch_options({"mem": 0, "exclusive": False, "nice": None, "requeue": True}) == ({"mem": 0}, ["--requeue"])
 
 
 def test_importing_the_package_imports_nothing_heavy() -> None:

@@ -10,10 +10,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 import slurm_ft
-from slurm_ft import lease
+from slurm_ft import control, lease
 from slurm_ft.cli import COMMANDS, cli
 from slurm_ft.core.events import Event
-from slurm_ft.observe import requests, status
+from slurm_ft.observe import status
 from slurm_ft.paths import RunPaths, write_json
 from tests.histories import T0, failed_run, healed_run, write_run
 
@@ -208,8 +208,8 @@ def test_stop_and_cancel_do_not_take_the_end_of_a_session_for_that_of_the_run(
     folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """Its head is still there: it puts the job back, or a new one begins."""
-    monkeypatch.setattr(requests, "SETTLES_WITHIN", 0.0)
-    monkeypatch.setattr(requests, "SETTLES_FOR_CANCEL", 0.0)
+    monkeypatch.setattr(control, "SETTLE_TIMEOUT", 0.0)
+    monkeypatch.setattr(control, "CANCEL_SETTLE_TIMEOUT", 0.0)
     paths = running(folder)
     ended = {"t": time.time(), "started": T0, "job_id": "815", "cluster": "slurm", "ended": 75, "replicas": []}
     write_json(paths.state, ended)
@@ -291,5 +291,5 @@ def test_a_terminal_that_cannot_show_a_name_gets_a_replacement(tmp_path: Path) -
 
 
 def test_states_keep_their_words_without_colour() -> None:
-    assert status.colour("FAILED:1") == "bad"
-    assert status.colour("TRAINING") == "good"
+    assert status.color("FAILED:1") == "bad"
+    assert status.color("TRAINING") == "good"

@@ -20,9 +20,9 @@ from slurm_ft.core.state import Failure, Replica
 from slurm_ft.errors import SpecError
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.launch.srun import Allocation, KeeperRequest, keeper_argv
+from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.report import incident_json, incident_lines
-from slurm_ft.observe.text import Narrator
 from slurm_ft.paths import RunPaths
 from tests.histories import History
 
@@ -119,7 +119,7 @@ def test_the_report_says_where_a_state_came_from_and_the_last_word_counts() -> N
 
 
 def test_what_happens_to_keepers_is_told_in_words() -> None:
-    narrator = Narrator()
+    narrator = EventFormatter()
     told = [
         narrator.line(Event(1.0, Kind.KEEPER, None, data))
         for data in (

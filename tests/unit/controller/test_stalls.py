@@ -69,7 +69,7 @@ class Training:
     def problems(self):
         live, logged = status.from_state(self.controller._snapshot()), status.from_ledger(Ledger(self.events), self.now)
         assert live.problems == logged.problems
-        assert metrics.is_well(live, None) == (not live.problems)
+        assert metrics.is_healthy(live, None) == (not live.problems)
         return list(live.problems)
 
 

@@ -20,8 +20,8 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import Divergence, Place, Replica, RunState, State
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.observe import report, runs, status
+from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.observe.text import Narrator
 from slurm_ft.paths import RunPaths
 from slurm_ft.train.weights import MAX_OVERHEAD, SamplingSchedule, sampling_interval
 from tests.histories import History, write_run
@@ -280,7 +280,7 @@ def test_the_first_steps_of_all_attempts_are_no_new_beginning(tmp_path: Path) ->
 def test_it_is_said_in_the_live_view_in_status_and_in_the_report(tmp_path: Path) -> None:
     history = History(4).at(3.0, Kind.SEPARATE, replicas=4, hosts=4)
     ledger = Ledger(history.events)
-    assert MEANT in str(Narrator().line(history.events[-1]))
+    assert MEANT in str(EventFormatter().line(history.events[-1]))
     assert any(MEANT in line for line in report.lines(report.compute(ledger)))
     paths = write_run(tmp_path / "run", history.events)
     snapshot = runs.read(paths, history.events[-1].t).snapshot

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from slurm_ft.campaign import InjectionResult, run_campaign
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.faults import Strike
-from slurm_ft.observe import requests
-from slurm_ft.observe.requests import Blow, RunWatch
+from slurm_ft.observe.watch import RunWatch
 from slurm_ft.paths import RunPaths
 from tests.histories import History, write_run
 
@@ -35,9 +35,9 @@ def append(paths: RunPaths, *events: Event) -> None:
         file.writelines(event.to_line() for event in events)
 
 
-def blows(paths: RunPaths, *strikes: Strike, after: Event | None = None) -> list[Blow]:
+def blows(paths: RunPaths, *strikes: Strike, after: Event | None = None) -> list[InjectionResult]:
     """What came of the strikes; each takes a rank down, as the run's own events say, `after` comes with the first."""
-    clock, told = Clock(), list[Blow]()
+    clock, told = Clock(), list[InjectionResult]()
 
     def striker(strike: Strike, replica: int | None, rank: int) -> str:
         if replica is not None:
@@ -46,21 +46,21 @@ def blows(paths: RunPaths, *strikes: Strike, after: Event | None = None) -> list
             append(paths, after)
         return ""
 
-    requests.campaign(strikes, RunWatch(paths), 1, 1, striker, told.append, clock.wait, clock)
+    run_campaign(strikes, RunWatch(paths), 1, 1, striker, told.append, clock.wait, clock)
     return told
 
 
 def test_the_second_strike_spares_the_only_replica_that_is_left(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", two_training().sorted())
     first, second = blows(paths, Strike(1, "kill", 0.9, 0.0), Strike(2, "kill", 0.0, 0.0))
-    assert (first.replica, first.why_not) == (1, "")
-    assert second.why_not == "the last healthy replica is spared"
+    assert (first.replica, first.error) == (1, "")
+    assert second.error == "the last healthy replica is spared"
 
 
 def test_a_fault_of_the_run_falls_whoever_is_healthy(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", two_training().killed(3, 0).killed(3, 1).sorted())
     (blow,) = blows(paths, Strike(1, "controller", 0.9, 0.0))
-    assert (blow.replica, blow.why_not) == (None, "")
+    assert (blow.replica, blow.error) == (None, "")
 
 
 def test_a_campaign_ends_with_its_run(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.observe import accounting
-from slurm_ft.observe.ledger import Incident
+from slurm_ft.observe.incidents import Incident
 from slurm_ft.slurm import rows
 from slurm_ft.slurm.client import NoAccounting, SlurmClient, Unreachable, decoded
 from slurm_ft.slurm.states import AccountRow, ExitCode, parse_state
@@ -140,11 +140,11 @@ class Silent(SlurmClient):
 def test_no_accounting_no_answer_and_no_job_are_three_errors() -> None:
     events = list(story(0.0))
     with pytest.raises(UsageError, match="keeps no accounting: disabled"):
-        accounting.ask(events, client=Silent(NoAccounting("disabled")))
+        accounting.query(events, client=Silent(NoAccounting("disabled")))
     with pytest.raises(TryAgain, match="gives no answer: connection refused"):
-        accounting.ask(events, client=Silent(Unreachable("connection refused")))
+        accounting.query(events, client=Silent(Unreachable("connection refused")))
     with pytest.raises(UsageError, match="had no Slurm job"):
-        accounting.ask(list(story(0.0, job="L12")))
+        accounting.query(list(story(0.0, job="L12")))
 
 
 def test_the_command_says_so_in_one_sentence(tmp_path: Path) -> None:

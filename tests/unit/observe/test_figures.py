@@ -13,7 +13,7 @@ from slurm_ft.core.commits import Commits, to_record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import figures
-from slurm_ft.observe.figures import Run
+from slurm_ft.observe.figure_data import MAX_POINTS, Run, losses, participants, recovery, thin
 from tests.histories import History, failed_run, healed_run, write_run
 
 MAGIC = {"png": b"\x89PNG", "svg": b"<?xml", "pdf": b"%PDF"}
@@ -28,7 +28,7 @@ def run_of(events: list[Event]) -> Run:
 
 def counts(events: list[Event]) -> list[tuple[float, float]]:
     """When it changes how many take part, and how many do from then on."""
-    points = [(round(t, 2), count) for t, count in figures.participants(run_of(events))]
+    points = [(round(t, 2), count) for t, count in participants(run_of(events))]
     return [after for before, after in zip([(0.0, 0.0), *points], points, strict=False) if after[1] != before[1]]
 
 
@@ -76,7 +76,7 @@ def test_the_loss_is_the_mean_of_the_replicas_and_never_runs_backwards() -> None
         for step in (3, 4):  # from the checkpoint of step 2
             again.commit(10.0 + step, replica, step, attempt=2, quorum_id=9, loss=1.0 if step == 4 else math.inf)
     again.events[0] = Event(again.events[0].t + 10, Kind.RUN_STARTED, None, again.events[0].data)
-    found = figures.losses(run_of(h.sorted() + again.sorted()))
+    found = losses(run_of(h.sorted() + again.sorted()))
     assert found[:2] == [(1.0, 3.5), (2.0, 2.5)]
     assert [step for step, _ in found] == [1.0, 2.0, 3.0, 4.0]
     assert math.isnan(found[2][1])  # a loss that is no number leaves a gap
@@ -93,7 +93,7 @@ def test_one_that_begins_again_by_itself_counts_once_and_rewrites_nothing() -> N
     for step in range(5):
         h.commit(12.0 + step, 2, step, attempt=2, quorum_id=9, loss=99.0)
     assert counts(h.sorted()) == [(1.0, 3), (10.5, 2), (12.0, 3)]
-    assert figures.losses(run_of(h.sorted())) == [(step, 10.0 - step) for step in range(10)]
+    assert losses(run_of(h.sorted())) == [(step, 10.0 - step) for step in range(10)]
 
 
 def test_the_loss_of_weights_that_a_peers_are_about_to_replace_is_not_shown() -> None:
@@ -103,11 +103,11 @@ def test_the_loss_of_weights_that_a_peers_are_about_to_replace_is_not_shown() ->
         else event
         for event in healed_run()
     ]
-    assert max(loss for _, loss in figures.losses(run_of(events))) < 5.0
+    assert max(loss for _, loss in losses(run_of(events))) < 5.0
 
 
 def test_a_recovery_names_its_quorums_and_the_donor() -> None:
-    found = figures.recovery(run_of(with_donor()))
+    found = recovery(run_of(with_donor()))
     assert (found.incident.replica, found.donor) == (2, 1)
     assert [quorum.number for quorum in found.quorums] == [1]
     assert found.start < -0.3 and found.end > found.incident.stages["committed"]
@@ -117,8 +117,8 @@ def test_a_recovery_names_its_quorums_and_the_donor() -> None:
 def test_thinned_points_keep_the_extremes_and_the_gaps() -> None:
     points = [(float(x), 32.0) for x in range(100_000)]
     points[777], points[50_001], points[70_003] = (777.0, 30.0), (50_001.0, 33.0), (70_003.0, math.nan)
-    found = figures.thin(points)
-    assert len(found) <= figures.MOST_POINTS + 4
+    found = thin(points)
+    assert len(found) <= MAX_POINTS + 4
     assert {points[777], points[50_001], points[70_003], points[0], points[-1]} <= set(found)
 
 
@@ -192,5 +192,5 @@ def test_any_field_of_an_event_may_be_missing_or_odd() -> None:
             for change in ({}, {name: None}, {name: "?"}, {name: -1}, {name: []}, {name: math.nan}):
                 data = {key: value for key, value in event.data.items() if key != name} | change
                 run = run_of([*events[:index], Event(event.t, event.kind, event.replica, data), *events[index + 1 :]])
-                for read in (figures.participants, figures.losses):
+                for read in (participants, losses):
                     read(run)

@@ -10,8 +10,10 @@ from slurm_ft.cli import submit
 from slurm_ft.core import events
 from slurm_ft.core.events import Event, Kind, written
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError
-from slurm_ft.observe.status import ReplicaRow, Snapshot, choose, follow, with_measured
-from slurm_ft.observe.text import Narrator, width
+from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.live import choose, follow
+from slurm_ft.observe.status import ReplicaRow, Snapshot, with_measured
+from slurm_ft.observe.text import width
 from slurm_ft.paths import RunPaths, write_json
 from tests.histories import T0, History, failed_run, healed_run, write_run
 
@@ -228,11 +230,11 @@ def test_the_figures_of_the_state_are_shown_where_they_are_newer_and_of_the_same
 
 def test_a_step_that_could_not_be_started_says_why() -> None:
     data = {"step": 1, "code": EXIT_LAUNCH, "what": "no right to create pods in namespace team"}
-    line = Narrator().line(Event(10.0, Kind.STEP_EXITED, 0, data))
+    line = EventFormatter().line(Event(10.0, Kind.STEP_EXITED, 0, data))
     assert line is not None and line.endswith("exit code 97: no right to create pods in namespace team")
 
 
 def test_a_failed_rank_is_named_with_its_host_and_its_gpu_by_bus_id() -> None:
     data = {"attempt": 1, "rank": 3, "host": "node7", "gpu": "0000:c1:00.0", "what": "rank 3 was killed by SIGKILL"}
-    line = Narrator().line(Event(10.0, Kind.RANK_FAILED, 0, data))
+    line = EventFormatter().line(Event(10.0, Kind.RANK_FAILED, 0, data))
     assert line is not None and line.endswith("rank 3 was killed by SIGKILL on node7, GPU 0000:c1:00.0")

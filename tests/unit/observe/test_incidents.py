@@ -1,5 +1,6 @@
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.observe.ledger import Incident, Ledger
+from slurm_ft.observe.incidents import Incident
+from slurm_ft.observe.ledger import Ledger
 from tests.histories import TRACEBACK, History, failed_run, healed_run
 
 

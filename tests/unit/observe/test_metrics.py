@@ -89,7 +89,7 @@ def test_a_run_that_has_failed_is_silent_or_was_left_is_not_well(
     assert found["run_state", "DEAD"] == 1 and found["run_well",] == found["replica_training", "0"] == 0
     history = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(5.0, 0)
     silent = write_run(tmp_path / "silent", history.sorted())
-    monkeypatch.setattr("slurm_ft.observe.runs.is_held", lambda *_: True)
+    monkeypatch.setattr("slurm_ft.observe.liveness.is_held", lambda *_: True)
     assert [values(silent, T0 + t)["run_well",] for t in (6, 60)] == [1, 0]
 
 
@@ -158,7 +158,7 @@ def test_a_file_is_readable_for_node_exporter_and_is_written_until_the_run_ends(
         log.close()
 
     monkeypatch.setattr(time, "sleep", sleep)
-    monkeypatch.setattr("slurm_ft.observe.runs.is_held", lambda *_: True)
+    monkeypatch.setattr("slurm_ft.observe.liveness.is_held", lambda *_: True)
     call(str(paths.root), "--write", str(file), "--every", "15")
     assert 'slurm_ft_run_state{run="r",state="DONE"} 1.0' in file.read_text()
     assert file.stat().st_mode & 0o777 == 0o644

@@ -15,6 +15,8 @@ from slurm_ft.cli import cli
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.observe import page
 from slurm_ft.observe.ledger import Ledger, read
+from slurm_ft.observe.page_charts import Axis, participants, participants_chart
+from slurm_ft.observe.page_summary import Answer
 from slurm_ft.paths import RunPaths
 from tests.histories import T0, History, failed_run, healed_run, long_run, write_run
 
@@ -41,10 +43,10 @@ def page_of(folder: Path, events: list[Event]) -> str:
     return page.of_run(write_run(folder, events))
 
 
-def answers(folder: Path, events: list[Event], now: float | None = None) -> list[page.Answer]:
+def answers(folder: Path, events: list[Event], now: float | None = None) -> list[Answer]:
     paths = write_run(folder, events)
     moment = events[-1].t if events and now is None else now or 0.0
-    found: list[page.Answer] = page.compute(paths, read(paths)[0], 0, moment)["answers"]
+    found: list[Answer] = page.compute(paths, read(paths)[0], 0, moment)["answers"]
     return found
 
 
@@ -149,13 +151,13 @@ def test_a_week_of_64_replicas_makes_a_small_page_with_all_its_incidents(tmp_pat
 
 
 def test_participants_follow_failures_and_repairs() -> None:
-    changes = [(round(t - T0, 1), count) for t, count in page.participants(Ledger(healed_run()))]
+    changes = [(round(t - T0, 1), count) for t, count in participants(Ledger(healed_run()))]
     assert changes == [(5.0, 3), (15.3, 2), (19.0, 3), (26.0, 0)]
 
 
 def test_one_replica_of_many_that_is_away_can_be_seen() -> None:
     changes = [(T0 + t, count) for t, count in ((0, 64), (50, 63), (60, 64))]
-    chart = page.participants_chart(changes, page.Axis(T0, T0 + 100), 64)
+    chart = participants_chart(changes, Axis(T0, T0 + 100), 64)
     assert [words for _, words in chart.values] == ["64", "63", "62", "61", "60"]
     assert "H500V25H600V0" in chart.line
 

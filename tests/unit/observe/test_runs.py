@@ -10,7 +10,7 @@ import pytest
 from slurm_ft import lease
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import RunFolderError
-from slurm_ft.observe import runs
+from slurm_ft.observe import listing, liveness, runs
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.paths import RunPaths, write_json
 from tests.histories import T0, failed_run, healed_run, write_run
@@ -112,7 +112,7 @@ def test_a_damaged_state_is_told_and_the_events_are_folded(tmp_path: Path) -> No
     paths = write_run(tmp_path / "r", healed_run())
     paths.state.write_text('{"t": 1, "replicas": [{"id"')
     reading = runs.read(paths, T0 + 100)
-    assert "computed from events.jsonl" in reading.troubles[0]
+    assert "computed from events.jsonl" in reading.warnings[0]
     assert reading.snapshot.state() == "DONE:0"
     assert len(reading.snapshot.replicas) == 3
 
@@ -133,9 +133,9 @@ def test_an_old_state_of_a_run_that_has_ended_since_is_not_believed(tmp_path: Pa
 def test_a_run_that_has_only_a_spec_is_waiting(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [])
     reading = runs.read(paths, T0)
-    assert reading.troubles == ()
+    assert reading.warnings == ()
     assert reading.snapshot.name == "titan"
-    assert reading.snapshot.state(runs.is_alive(paths, reading.snapshot, T0)) == "WAITING"
+    assert reading.snapshot.state(liveness.is_alive(paths, reading.snapshot, T0)) == "WAITING"
 
 
 def test_a_damaged_spec_leaves_the_usual_policy_and_says_so(tmp_path: Path) -> None:
@@ -157,55 +157,55 @@ def held(paths: RunPaths, **claim: Any) -> lease.Lease:
 def test_the_lease_tells_a_run_that_is_looked_after_from_a_dead_one(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [])
     far = time.time() + 1e6
-    assert not runs.is_held(paths, far)
+    assert not liveness.is_held(paths, far)
     with closing(held(paths)) as mine:
-        assert runs.is_held(paths, far)
+        assert liveness.is_held(paths, far)
         mine.release(0)
-        assert not runs.is_held(paths, far)
+        assert not liveness.is_held(paths, far)
     held(paths).close()
-    assert not runs.is_held(paths, far)
+    assert not liveness.is_held(paths, far)
 
 
 def test_a_head_that_has_just_died_may_be_followed_by_another_one(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [])
     held(paths, machine="another", pid=1).close()
-    assert runs.is_held(paths, time.time() + runs.LEFT_SECONDS / 2)
-    assert not runs.is_held(paths, time.time() + 2 * runs.LEFT_SECONDS)
+    assert liveness.is_held(paths, time.time() + liveness.FAILOVER_SECONDS / 2)
+    assert not liveness.is_held(paths, time.time() + 2 * liveness.FAILOVER_SECONDS)
 
 
 def test_the_lease_is_not_even_read_while_news_are_fresh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def read(paths: RunPaths, now: float) -> bool:
         raise AssertionError("the state is a second old")
 
-    monkeypatch.setattr(runs, "is_held", read)
+    monkeypatch.setattr(liveness, "is_held", read)
     paths = write_run(tmp_path / "r", [])
-    assert runs.is_alive(paths, Snapshot(T0, started=T0), T0 + 2) is None
-    assert runs.is_alive(paths, Snapshot(T0, started=T0, ended=0), T0 + 1000) is None
+    assert liveness.is_alive(paths, Snapshot(T0, started=T0), T0 + 2) is None
+    assert liveness.is_alive(paths, Snapshot(T0, started=T0, ended=0), T0 + 1000) is None
 
 
 def test_a_quiet_run_that_nobody_holds_is_gone_and_one_that_has_not_begun_is_not(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [])
-    assert not runs.Gone(paths, lambda: T0 + 1e9)()
+    assert not liveness.AbandonedCheck(paths, lambda: T0 + 1e9)()
     paths.events.write_text("")
     os.utime(paths.events, (T0, T0))
-    assert not runs.Gone(paths, lambda: T0 + 5)()
-    assert runs.Gone(paths, lambda: T0 + 60)()
+    assert not liveness.AbandonedCheck(paths, lambda: T0 + 5)()
+    assert liveness.AbandonedCheck(paths, lambda: T0 + 60)()
     with closing(held(paths)):
-        assert not runs.Gone(paths, lambda: T0 + 60)()
+        assert not liveness.AbandonedCheck(paths, lambda: T0 + 60)()
 
 
 def test_a_run_whose_head_came_and_went_before_the_first_event_is_gone(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [])
     with closing(held(paths)) as lease:
-        assert not runs.Gone(paths)()
+        assert not liveness.AbandonedCheck(paths)()
         lease.release(97)
-    assert runs.Gone(paths)()
+    assert liveness.AbandonedCheck(paths)()
 
 
 def test_a_run_is_over_when_it_ended_and_not_when_it_was_started_again(tmp_path: Path) -> None:
     events = failed_run()
     paths = write_run(tmp_path / "r", events)
-    over = runs.Over(paths, lambda: T0)
+    over = liveness.EndedCheck(paths, lambda: T0)
     assert over()
     with paths.events.open("a") as file:
         file.write(next(event for event in events if event.kind is Kind.RUN_STARTED).to_line())
@@ -222,13 +222,13 @@ def test_the_list_shows_ended_dead_waiting_and_damaged_runs(tmp_path: Path) -> N
     write_json(damaged.state, {"replicas": "?"})
     for age, name in enumerate(("well-1", "bad-2", "left-3", "queue-4", "odd-5")):
         os.utime(tmp_path / name / "run.json", (T0 - age, T0 - age))
-    found = runs.entries(tmp_path, T0 + 3600)
+    found = listing.entries(tmp_path, T0 + 3600)
     assert [entry.state for entry in found] == ["DONE:0", "FAILED:1", "DEAD", "WAITING", "WAITING"]
-    lines = runs.lines(found, T0 + 3600)
-    assert lines[0].split() == list(runs.COLUMNS)
+    lines = listing.lines(found, T0 + 3600)
+    assert lines[0].split() == list(listing.COLUMNS)
     assert lines[1].split() == ["titan", "4711", "DONE:0", "3", "1", "20", "2023-11-14T22:13:20Z", "0:26"]
     assert lines[4].split() == ["queue", "4", "WAITING", "0", "0", "-", "-", "-"]
-    assert [run["exit_code"] for run in runs.to_json(found, T0)["runs"]] == [0, 1, None, None, None]
+    assert [run["exit_code"] for run in listing.to_json(found, T0)["runs"]] == [0, 1, None, None, None]
 
 
 @pytest.mark.parametrize(
@@ -239,14 +239,14 @@ def test_old_news_of_a_run_that_is_looked_after_are_explained(
     tmp_path: Path, age: float, alive: bool, ended: int | None, told: bool
 ) -> None:
     snapshot = Snapshot(t=1000.0, ended=ended)
-    words = runs.late_news(RunPaths(tmp_path), snapshot, 1000.0 + age, alive)
+    words = liveness.stale_warning(RunPaths(tmp_path), snapshot, 1000.0 + age, alive)
     assert ("60 s old" in words) is told
 
 
 def test_a_full_file_system_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found = os.statvfs_result((4096, 4096, 256, 0, 0, 100, 50, 50, 0, 255))
     monkeypatch.setattr("os.statvfs", lambda path: found)
-    words = runs.late_news(RunPaths(tmp_path), Snapshot(t=1000.0), 1060.0, True)
+    words = liveness.stale_warning(RunPaths(tmp_path), Snapshot(t=1000.0), 1060.0, True)
     assert words.endswith("the file system of the run folder is full")
 
 

@@ -17,8 +17,9 @@ from textual.pilot import Pilot
 
 from slurm_ft.cli import show as command
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.observe import top
-from slurm_ft.observe.top import Top, Trend, Watch, figures, last_stacks, plain, rate, sparkline
+from slurm_ft.observe.stacks import last_stacks
+from slurm_ft.observe.top import Top, figures, plain, sparkline
+from slurm_ft.observe.top_data import Trend, Watch, rate
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import JobView
 from slurm_ft.slurm.states import parse_state
@@ -139,7 +140,7 @@ def test_slurm_is_asked_for_the_time_that_is_left(tmp_path: Path, monkeypatch: p
             asked.append(job)
             return JobView(job, parse_state("RUNNING"), "None", 2, "node[1-2]", 9000, 7200, 0, True, None)
 
-    monkeypatch.setattr(top, "SlurmClient", Client)
+    monkeypatch.setattr("slurm_ft.observe.top_data.SlurmClient", Client)
     paths = write_run(tmp_path / "run", History(2).events)
     times = iter((30.0, 45.0))
     watching = Watch(paths, now=lambda: T0 + next(times))

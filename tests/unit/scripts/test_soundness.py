@@ -5,7 +5,8 @@ from __future__ import annotations
 import soundness
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.observe.ledger import HEAD, Incident, Ledger
+from slurm_ft.observe.incidents import HEAD, Incident
+from slurm_ft.observe.ledger import Ledger
 from tests.histories import History, healed_run
 
 

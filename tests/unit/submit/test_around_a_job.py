@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 
-from slurm_ft import config, env, paths
+from slurm_ft import config, control, env, paths
 from slurm_ft.cli import common
+from slurm_ft.control import Deadline
 from slurm_ft.controller.head import HeadPlace
 from slurm_ft.controller.steps import probe_argv
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
@@ -23,10 +24,10 @@ from slurm_ft.gpus import shared_vni
 from slurm_ft.health import hosts
 from slurm_ft.launch import Allocation
 from slurm_ft.launch.srun import KeeperRequest, head_argv, keeper_argv, srun_argv, step_environment
-from slurm_ft.observe import requests, runs
-from slurm_ft.observe.explain import with_waiting
-from slurm_ft.observe.requests import Patience
+from slurm_ft.observe import runs
+from slurm_ft.observe.jobs import job_of
 from slurm_ft.observe.status import ReplicaRow, Snapshot
+from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.slurm import formats
 from slurm_ft.slurm.client import SlurmClient, StepView, SubmittedJob
@@ -228,7 +229,7 @@ def test_without_a_name_the_run_of_a_submitted_script_is_meant(tmp_path: Path) -
     found = runs.find(None, tmp_path, {})
     assert found.root == new.root
     snapshot = runs.read(found, time.time()).snapshot
-    assert (snapshot.name, requests.job_of(found, snapshot)) == ("b", "7")
+    assert (snapshot.name, job_of(found, snapshot)) == ("b", "7")
 
 
 def test_a_run_that_has_ended_is_not_what_one_waits_for(tmp_path: Path) -> None:
@@ -241,7 +242,7 @@ def test_a_run_that_has_ended_is_not_what_one_waits_for(tmp_path: Path) -> None:
             new.create()
             write_json(new.spec, RunSpec("a", ReplicaSpec(("true",)), 1).to_json())
 
-    found = requests.await_run(None, str(tmp_path), Patience(60.0, wait, lambda: 0.0))
+    found = control.await_run(None, str(tmp_path), Deadline(60.0, wait, lambda: 0.0))
     assert found.root.name == "a-7"
 
 
@@ -253,17 +254,19 @@ def test_a_step_that_slurm_does_not_create_yet_says_why_while_it_waits(tmp_path:
     paths.step_log(0, 9).write_text("")
     paths.step_log(0, 10).write_text(busy)
     assert (
-        with_waiting(snapshot, paths).replicas[0].reason.endswith("not create its step yet: Requested nodes are busy")
+        with_srun_reasons(snapshot, paths)
+        .replicas[0]
+        .reason.endswith("not create its step yet: Requested nodes are busy")
     )
     paths.step_log(0, 10).write_text(f"{busy}srun: Step created for job 7\n")
-    assert with_waiting(snapshot, paths) == snapshot
+    assert with_srun_reasons(snapshot, paths) == snapshot
 
 
 @pytest.mark.parametrize(
     ("number", "says"), [(errno.ENOSPC, "is full"), (errno.EROFS, "read-only"), (errno.EACCES, "is this run yours?")]
 )
 def test_a_folder_that_cannot_be_written_is_called_what_it_is(tmp_path: Path, number: int, says: str) -> None:
-    error = requests.not_written(tmp_path, OSError(number, os.strerror(number)))
+    error = control.write_error(tmp_path, OSError(number, os.strerror(number)))
     assert isinstance(error, RunFolderError) and says in error.hint
 
 

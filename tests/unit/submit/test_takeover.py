@@ -13,9 +13,10 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import TryAgain
 from slurm_ft.launch import Session
 from slurm_ft.observe import report
-from slurm_ft.observe.ledger import HEAD, Ledger
+from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.incidents import HEAD
+from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
-from slurm_ft.observe.text import Narrator
 from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.formats import NoTime
@@ -156,5 +157,5 @@ def test_a_head_that_was_replaced_after_the_last_commit_is_healed_all_the_same()
 
 
 def test_a_lost_head_is_told_in_one_line() -> None:
-    told = [line for line in map(Narrator().line, history()) if line and "head" in line]
+    told = [line for line in map(EventFormatter().line, history()) if line and "head" in line]
     assert [line.split("  ")[-1] for line in told] == ["the head on node1 was not heard for 10.0s: node2 takes over"]

@@ -1,11 +1,4 @@
-"""What a reader may ask of a run: to break something, to save, to stop, to be cancelled.
-
-To inject a fault is to write a file into the control folder, which the controller reads, deletes and answers with an
-`injected` event that bears the request's id. A campaign does it again and again, each time at a replica that is healthy
-then. To stop is to touch the `stop` file. To cancel is a signal to the head of a local run, or scancel for a Slurm job.
-
-`wait` and `clock` are arguments, so that a test neither sleeps nor depends on the time.
-"""
+"""Part of a split module."""
 
 from __future__ import annotations
 
@@ -17,39 +10,37 @@ import signal
 import socket
 import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from slurm_ft import faults
 from slurm_ft.controller import requeue
 from slurm_ft.core.events import Event, Follower, Kind
-from slurm_ft.core.state import RANKS_RUN, State
 from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
-from slurm_ft.faults import Strike
 from slurm_ft.lease import held_by_process
-from slurm_ft.observe import ledger, runs
-from slurm_ft.observe.status import Snapshot, from_state
+from slurm_ft.observe import liveness, runs
+from slurm_ft.observe.jobs import job_of
+from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.watch import RunWatch
 from slurm_ft.paths import RunPaths, read_json, write_json
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable, cluster_of
-from slurm_ft.slurm.states import wait_words
 from slurm_ft.syscalls import ProcessHandle
 
 POLL_SECONDS = 0.1
-ANSWER_SECONDS = 20.0
+RESPONSE_TIMEOUT = 20.0
 """The controller looks at the control folder several times a second, and an agent answers at once."""
-SETTLES_WITHIN = 45.0
+SETTLE_TIMEOUT = 45.0
 """Seconds in which the head of a session that has ended leaves or the next one tells its state; a lost head's lease is
 nobody's after 40 s."""
-SETTLES_FOR_CANCEL = 5.0
+CANCEL_SETTLE_TIMEOUT = 5.0
 """The same for who does not want to wait: to cancel a session that is about to leave does no harm."""
 
 Wait = Callable[[float], None]
 Now = Callable[[], float]
 
 
-class Patience:
+class Deadline:
     """Waits in short pieces until its time is over."""
 
     def __init__(self, seconds: float, wait: Wait = time.sleep, clock: Now = time.monotonic) -> None:
@@ -64,45 +55,7 @@ class Patience:
         return False
 
 
-class RunWatch:
-    """A run's newest state as its events and `state.json` tell it."""
-
-    def __init__(self, paths: RunPaths) -> None:
-        self._paths = paths
-        self.ledger, self._follower = ledger.read(paths)
-
-    def look(self) -> list[Event]:
-        """Take in what is new, and give it."""
-        news = self._follower.news()
-        self.ledger.take(news)
-        return news
-
-    @property
-    def started(self) -> bool:
-        return bool(self.ledger.sessions)
-
-    @property
-    def ended(self) -> int | None:
-        return self.ledger.state.ended
-
-    def runs(self, replica: int) -> bool:
-        """Do its ranks run?"""
-        return self.ledger.state.replicas[replica].state in RANKS_RUN
-
-    def step_of(self, replica: int) -> int:
-        """The training step that a replica has reached; -1 before the first."""
-        step = self.ledger.training.of(replica).step
-        steps = [-1 if step is None else step]
-        with contextlib.suppress(RunFolderError):
-            rows = from_state(read_json(self._paths.state)).replicas
-            steps += [row.step for row in rows if row.id == replica and row.step is not None]
-        return max(steps)
-
-
-# --- inject --------------------------------------------------------------------------------------------------
-
-
-def injection(replica: int | None, rank: int, kind: str, seconds: float | None = None) -> dict[str, Any]:
+def injection_request(replica: int | None, rank: int, kind: str, seconds: float | None = None) -> dict[str, Any]:
     """The request to hurt a rank or a host of a replica, or the run itself (`replica` is None)."""
     request = {"id": uuid.uuid4().hex, "type": "inject", "replica": replica, "rank": rank, "kind": kind}
     return request if seconds is None else {**request, "seconds": seconds}
@@ -112,7 +65,7 @@ def request_path(paths: RunPaths, request: Mapping[str, Any]) -> Path:
     return paths.control / f"{request['id']}.json"
 
 
-def await_run(run: str | None, folder: str, patience: Patience) -> RunPaths:
+def await_run(run: str | None, folder: str, patience: Deadline) -> RunPaths:
     """The run, as soon as its folder is there. One that has ended is given when no living one comes in time. Raises
     RunFolderError when there is none."""
     while True:
@@ -125,7 +78,7 @@ def await_run(run: str | None, folder: str, patience: Patience) -> RunPaths:
                 raise
 
 
-def await_step(watch: RunWatch, replica: int | None, step: int | None, patience: Patience) -> None:
+def await_step(watch: RunWatch, replica: int | None, step: int | None, patience: Deadline) -> None:
     """Return when the run has started and the replica, if one is meant, has reached a training step; without a step,
     when its ranks run, or when the patience ends: who is asked then says why not.
 
@@ -133,7 +86,7 @@ def await_step(watch: RunWatch, replica: int | None, step: int | None, patience:
     does not have.
     """
     while True:
-        watch.look()
+        watch.poll()
         if watch.ended is not None:
             raise RunFailed(f"the run has ended with exit code {watch.ended}", "inject works on a running run")
         if watch.started:
@@ -156,17 +109,17 @@ def _not_reached(watch: RunWatch, replica: int | None, step: int | None) -> str:
     return f"replica {replica} has not reached step {step} in time; it is at {where}"
 
 
-def inject(paths: RunPaths, request: Mapping[str, Any], watch: RunWatch, patience: Patience) -> None:
+def inject(paths: RunPaths, request: Mapping[str, Any], watch: RunWatch, patience: Deadline) -> None:
     """Ask for an injection and return when it is done. Raises RunFailed when it is refused or not answered; a
     request that was not answered is withdrawn, so that it does not strike later."""
     path = request_path(paths, request)
     try:
         write_json(path, request)
     except OSError as error:
-        raise not_written(path.parent, error) from None
+        raise write_error(path.parent, error) from None
     over = False
     while not over:
-        for event in watch.look():
+        for event in watch.poll():
             if event.kind is Kind.INJECTED and event.data.get("id") == request["id"]:
                 if event.data.get("error"):
                     raise RunFailed(str(event.data["error"]), "see `slurm-ft status` for what runs")
@@ -179,7 +132,7 @@ def inject(paths: RunPaths, request: Mapping[str, Any], watch: RunWatch, patienc
     raise RunFailed("the controller gave no answer", "is it alive? see `slurm-ft status` and controller.log")
 
 
-def not_written(path: Path, error: OSError) -> RunFolderError:
+def write_error(path: Path, error: OSError) -> RunFolderError:
     """The error for a file of a run that we cannot write, with what is to be done about it."""
     hints = {
         errno.ENOSPC: "its file system is full: make room",
@@ -191,15 +144,12 @@ def not_written(path: Path, error: OSError) -> RunFolderError:
     )
 
 
-# --- stop ------------------------------------------------------------------------------------------------------
-
-
 def stop(paths: RunPaths) -> None:
     """Ask the run to stop in order, also one whose job has not made its folder yet."""
     _touch(paths.stop)
 
 
-def ask_to_save(paths: RunPaths) -> None:
+def request_save(paths: RunPaths) -> None:
     _touch(paths.save)
 
 
@@ -208,7 +158,7 @@ def _touch(path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
     except OSError as error:
-        raise not_written(path, error) from None
+        raise write_error(path, error) from None
 
 
 def await_save(follower: Follower, gone: Callable[[], bool], wait: Wait = time.sleep) -> Event | None:
@@ -228,22 +178,19 @@ def await_end(paths: RunPaths, gone: Callable[[], bool], wait: Wait = time.sleep
     watch = RunWatch(paths)
     while True:
         last = gone()
-        watch.look()
+        watch.poll()
         if watch.ended is not None or last:
             return watch.ended
         wait(POLL_SECONDS)
 
 
-def forget_stop(paths: RunPaths) -> None:
+def clear_stop(paths: RunPaths) -> None:
     """For a new submission: a stop that was asked of a session which never began is not meant for it."""
     with contextlib.suppress(OSError):
         paths.stop.unlink()
 
 
-# --- has it ended? ---------------------------------------------------------------------------------------------
-
-
-def settled(paths: RunPaths, patience: Patience) -> Snapshot:
+def await_settled(paths: RunPaths, patience: Deadline) -> Snapshot:
     """The run's state once it is clear whether it has ended: a session's end is the run's only when nobody looks after
     it any more. Until then its head puts the job back into the queue, or a new one begins the next session.
 
@@ -251,15 +198,12 @@ def settled(paths: RunPaths, patience: Patience) -> Snapshot:
     """
     while True:
         snapshot = runs.read(paths, time.time()).snapshot
-        if snapshot.ended is None or not runs.is_held(paths, time.time()):
+        if snapshot.ended is None or not liveness.is_held(paths, time.time()):
             return snapshot
         if patience.last():
-            holder = runs.holder(paths)
+            holder = liveness.holder(paths)
             job = holder.job_id if holder is not None else ""
             return replace(snapshot, ended=None, job_id=job or snapshot.job_id)
-
-
-# --- cancel ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -277,29 +221,7 @@ class Cancellation:
         return shlex.join(self.argv)
 
 
-def job_of(paths: RunPaths, snapshot: Snapshot) -> str:
-    """The Slurm job of a run, or '' where it has none or it is not known."""
-    holder = runs.holder(paths)
-    job = snapshot.job_id or (holder.job_id if holder else "") or runs.job_in_name(paths.root)
-    job = job or next(iter(requeue.links(paths)), "")
-    return "" if snapshot.cluster in ("local", "kubernetes") or job.startswith("L") else job
-
-
-def in_queue(paths: RunPaths, snapshot: Snapshot) -> str:
-    """What Slurm says of the job of a run that has not started; '' where there is no job to ask about."""
-    job = job_of(paths, snapshot)
-    if not job:
-        return ""
-    answer = SlurmClient(cluster=cluster_of(os.environ)).job(job)
-    if isinstance(answer, JobView):
-        why = f" ({wait_words(answer.reason, job)})" if answer.reason not in ("", "None") else ""
-        return f"its job {job}: {answer.state.words}{why}"
-    if isinstance(answer, Unknown):
-        return f"Slurm does not know its job {job} any more"
-    return f"Slurm gave no answer about its job {job}: {answer.reason}"
-
-
-def waits_in(paths: RunPaths, snapshot: Snapshot, cluster: str = "") -> str:
+def pending_job(paths: RunPaths, snapshot: Snapshot, cluster: str = "") -> str:
     """The job in the queue in which a run goes on whose last session has ended; '' where it is over or goes on now.
     Slurm is asked where the run folder knows of none: it puts jobs back by itself, as after a preemption."""
     if snapshot.ended is None or snapshot.cluster != "slurm":
@@ -319,14 +241,14 @@ def plan_cancel(paths: RunPaths, snapshot: Snapshot) -> Cancellation:
     if snapshot.cluster == "kubernetes":
         hint = f"`kubectl delete job {snapshot.job_id or paths.root.name}` ends it now, `slurm-ft stop` in order"
         raise UsageError("this run is a Job on Kubernetes", hint)
-    holder = runs.holder(paths)
+    holder = liveness.holder(paths)
     if snapshot.cluster != "local":
         job = job_of(paths, snapshot)
         if not job:
             raise RunFailed("the job of this run is not known", "look for it with `squeue --me`, then `scancel` it")
         # A link begins when the one before it has ended, however it did: so the last one first.
         return Cancellation(jobs=(*reversed(requeue.links_after(paths, job)), _ordered(paths, job)))
-    if not runs.is_held(paths, time.time()):
+    if not liveness.is_held(paths, time.time()):
         raise RunFailed("nobody looks after this run: there is nothing to cancel", "see `slurm-ft status`")
     if holder is None:
         raise RunFailed("the lease of this run does not say who holds it", f"see {paths.lease}")
@@ -351,7 +273,7 @@ def _ordered(paths: RunPaths, job: str) -> str:
 def is_head(pid: int, paths: RunPaths, proc: Path = Path("/proc")) -> bool:
     """Is this process the head of the run? It must be ours by its command line and hold the run's lease: a number
     alone may belong to somebody else by now."""
-    claim = runs.holder(paths)
+    claim = liveness.holder(paths)
     try:
         words = (proc / str(pid) / "cmdline").read_bytes().split(b"\0")
     except OSError:
@@ -381,68 +303,3 @@ def _scancel(job_id: str, cluster: str) -> str:
     if isinstance(answer, Unknown):
         return f"Slurm does not know job {job_id} any more"
     return f"job {job_id} is cancelled"
-
-
-# --- a campaign of faults ----------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True)
-class Blow:
-    """What came of a strike: whom it hit, or why it did not fall."""
-
-    strike: Strike
-    replica: int | None = None
-    rank: int = 0
-    why_not: str = ""
-
-
-Striker = Callable[[Strike, int | None, int], str]
-"""Carries a strike out at a replica (None: at the run) and a rank; gives why it could not, or ''."""
-
-
-def asking(paths: RunPaths, watch: RunWatch, wait: Wait = time.sleep, clock: Now = time.monotonic) -> Striker:
-    """Strikes by asking the run itself, as `slurm-ft inject` does."""
-
-    def strike(what: Strike, replica: int | None, rank: int) -> str:
-        request = injection(replica, rank, what.kind)
-        try:
-            inject(paths, request, watch, Patience(ANSWER_SECONDS, wait, clock))
-        except RunFailed as error:
-            return error.message
-        return ""
-
-    return strike
-
-
-def campaign(
-    strikes: Iterable[Strike],
-    watch: RunWatch,
-    ranks: int,
-    hosts: int,
-    striker: Striker,
-    tell: Callable[[Blow], None],
-    wait: Wait = time.sleep,
-    clock: Now = time.monotonic,
-) -> None:
-    """Strike by the schedule until it is over or the run has ended. `ranks` and `hosts` are those of each replica;
-    `tell` hears of each strike."""
-    began = clock()
-    for strike in strikes:
-        while True:
-            watch.look()
-            if watch.ended is not None:
-                return
-            if (left := strike.at - (clock() - began)) <= 0:
-                break
-            wait(min(POLL_SECONDS, left))
-        whom = faults.aim(strike, healthy(watch), ranks, hosts)
-        if whom is None:
-            tell(Blow(strike, why_not="the last healthy replica is spared"))
-            continue
-        replica = None if faults.parse(strike.kind)[0].target is faults.Target.RUN else whom[0]
-        tell(Blow(strike, replica, whom[1], striker(strike, replica, whom[1])))
-
-
-def healthy(watch: RunWatch) -> list[int]:
-    """The replicas that train now."""
-    return [replica.id for replica in watch.ledger.state.replicas if replica.state is State.TRAINING]

@@ -1,0 +1,143 @@
+"""Part of a split module."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import TextIO
+
+from slurm_ft.core.events import Event, Follower, Kind, before, whole
+from slurm_ft.core.spec import Policy
+from slurm_ft.observe import text
+from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.ledger import Ledger, read
+from slurm_ft.observe.status import COLUMNS, ReplicaRow, Snapshot, color, from_ledger, headline, table, with_newest
+from slurm_ft.paths import RunPaths
+
+POLL_SECONDS = 0.2
+INDENT = 14
+"""Columns before the words of a line: its time and its replica."""
+REDRAW_SECONDS = 1.0
+UP_AND_CLEAR = "\x1b[{}A\x1b[J"
+
+CALM = ("TRAINING", "RUNNING", "DONE")
+
+
+def follow(
+    paths: RunPaths,
+    out: TextIO,
+    is_tty: bool,
+    until: Callable[[], bool] | None = None,
+    *,
+    wait: Callable[[float], None] = time.sleep,
+    now: Callable[[], float] = time.time,
+    size: Callable[[], os.terminal_size] = shutil.get_terminal_size,
+    history: int | None = None,
+    policy: Policy | None = None,
+    since: int = 0,
+    verbose: bool = False,
+) -> int | None:
+    """Show a run until it ends and return its exit code, or None once `until` says so.
+
+    A log that does not exist yet is waited for. `history` bounds how many of the events that are already
+    there are told; None tells them all. What stands before the byte `since` is of earlier sessions: it is passed over.
+    """
+    view = View(paths, out, is_tty, now, size, policy, verbose)
+    source = Follower(paths.events, since) if history is None or since else view.catch_up(history)
+    while True:
+        # Asked before reading: what was written up to the moment it said yes is still shown.
+        last = until is not None and until()
+        view.show(source.news())
+        if view.ended is not None or last:
+            return view.ended
+        wait(POLL_SECONDS)
+
+
+class View:
+    """What is on the screen: the events told so far and, on a terminal, the table below them."""
+
+    def __init__(
+        self,
+        paths: RunPaths,
+        out: TextIO,
+        is_tty: bool,
+        now: Callable[[], float],
+        size: Callable[[], os.terminal_size],
+        policy: Policy | None,
+        verbose: bool,
+    ) -> None:
+        self._paths, self._out, self._is_tty = paths, out, is_tty
+        self._colour = is_tty and not os.environ.get("NO_COLOR")
+        self._now, self._size, self._policy = now, size, policy
+        self._ledger, self._narrator = Ledger(), EventFormatter(verbose)
+        self._drawn, self._drawn_at = 0, float("-inf")
+        self.ended: int | None = None
+
+    def catch_up(self, history: int) -> Follower:
+        """Tell the last so many of the events that are there already; gives what reads on."""
+        self._ledger, source = read(self._paths)
+        recent = before(self._paths.events, source.position)
+        if recent and self._ledger.sessions:
+            self._narrator.go_on(self._ledger.sessions[-1].started, self._ledger.begun_before(recent[0].t))
+        lines = self._lines(recent)
+        self._tell(lines[-history:] if history else [], bool(recent))
+        return source
+
+    def show(self, events: Sequence[Event]) -> None:
+        """Tell these events, and draw the table again when there is something new or a second has passed."""
+        if self._is_tty:  # elsewhere nobody sees it, and it grows with the run
+            self._ledger.take(events)
+        self._tell(self._lines(events), bool(events))
+
+    def _lines(self, events: Sequence[Event]) -> list[str]:
+        for event in events:
+            if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
+                self.ended = whole(event.data, "code")
+        return [line for event in events if (line := self._narrator.line(event)) is not None]
+
+    def _tell(self, lines: list[str], news: bool) -> None:
+        if self._is_tty:
+            self._redraw(lines, news)
+        elif lines:
+            self._out.write("\n".join(lines) + "\n")
+            self._out.flush()
+
+    def _redraw(self, lines: list[str], news: bool) -> None:
+        now = self._now()
+        if not news and now - self._drawn_at < REDRAW_SECONDS:
+            return
+        self._drawn_at = now
+        columns, rows = self._size()
+        drawing = self._table(now, columns, rows)
+        erase = UP_AND_CLEAR.format(self._drawn) if self._drawn else ""
+        body = [part for line in lines for part in text.wrap(line, columns - 1, INDENT)] + drawing
+        self._out.write(erase + "".join(line + "\n" for line in body))
+        self._out.flush()
+        self._drawn = len(drawing)
+
+    def _table(self, now: float, columns: int, rows: int) -> list[str]:
+        """A blank line, the headline and as many replicas as there is room for."""
+        snapshot = with_newest(from_ledger(self._ledger, now, self._policy), self._paths)
+        if not snapshot.replicas:
+            return [text.fit("waiting for the run to start", columns - 1)]
+        shown = choose(snapshot, max(1, rows - 5))
+        lines = table(shown, now, COLUMNS)
+        top = text.paint(text.fit(headline(snapshot, now), columns - 1), color(snapshot.state()), self._colour)
+        body = [
+            text.paint(text.fit(line, columns - 1), "" if row is None else color(row.state), self._colour)
+            for line, row in zip(lines, [None, *shown], strict=True)
+        ]
+        if hidden := len(snapshot.replicas) - len(shown):
+            counts = sorted(Counter(row.state for row in snapshot.replicas).items())
+            rest = f"and {hidden} more; in all " + ", ".join(f"{count} {state}" for state, count in counts)
+            body.append(text.fit(rest, columns - 1))
+        return ["", top, *body]
+
+
+def choose(snapshot: Snapshot, room: int) -> list[ReplicaRow]:
+    """As many replicas as fit, those in trouble first to be kept, in the order of their numbers."""
+    ranked = sorted(snapshot.replicas, key=lambda row: (row.state in CALM, row.id))
+    return sorted(ranked[:room], key=lambda row: row.id)

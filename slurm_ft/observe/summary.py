@@ -1,0 +1,39 @@
+"""Part of a split module."""
+
+from __future__ import annotations
+
+from slurm_ft.core.state import State
+from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.observe import results
+from slurm_ft.observe.explain import failure_lines
+from slurm_ft.observe.ledger import ledger_of
+from slurm_ft.paths import RunPaths
+
+MOST_REPLICAS = 3
+LOG_LINES = 12
+
+
+def exit_summary(paths: RunPaths, code: int) -> list[str]:
+    """The lines to show for a run that ended with this exit code. From the events; from the controller's log
+    when the run did not get as far."""
+    if not code:
+        return results.lines(ledger_of(paths).checkpoints.results()) if paths.events.exists() else []
+    ledger = ledger_of(paths)
+    if ledger.state.ended != code:  # no end was recorded, or only that of an earlier job
+        try:
+            tail = paths.controller_log.read_text(encoding="utf-8", errors="replace").splitlines()[-LOG_LINES:]
+        except OSError as error:
+            tail = [str(error)]
+        return [
+            f"the controller exited with code {code} before the run finished; the end of {paths.controller_log}:",
+            *tail,
+        ]
+    lines = [f"run ended with exit code {ledger.state.ended}: {ledger.end_reason}"]
+    lines += results.lines(ledger.checkpoints.results())
+    shown = (State.FAILED, State.STOPPED) if code == EXIT_PERMANENT else (State.FAILED,)
+    failed = [(r.id, r.first_failure) for r in ledger.state.replicas if r.state in shown and r.first_failure]
+    for replica, failure in failed[:MOST_REPLICAS]:
+        lines += ["", *failure_lines(replica, failure)]
+    if len(failed) > MOST_REPLICAS:
+        lines.append(f"... and {len(failed) - MOST_REPLICAS} more replicas; see `slurm-ft report`")
+    return lines

@@ -99,7 +99,7 @@ class Settings:
     lists: Mapping[str, tuple[Value, ...]]
     network: Mapping[str, Value]
 
-    def texts(self, name: str) -> tuple[str, ...]:
+    def get_list(self, name: str) -> tuple[str, ...]:
         return tuple(item.value for item in self.lists[name])
 
     def variables(self) -> dict[str, str]:
@@ -236,7 +236,7 @@ def combine(found: list[Layer], surroundings: Mapping[str, str]) -> Settings:
         for name, text in layer.network.items():
             network[name] = Value(text, layer.origin, layer.sources.get(name, ""))
     single |= dict(_from_variables(surroundings))
-    single["runs"] = replace(single["runs"], value=expanded(single["runs"].value, surroundings))
+    single["runs"] = replace(single["runs"], value=expand_path(single["runs"].value, surroundings))
     return Settings(single, lists, network)
 
 
@@ -251,7 +251,7 @@ def _from_variables(surroundings: Mapping[str, str]) -> Iterator[tuple[str, Valu
         yield key.name, Value(int(value) if key.kind == "count" else value, f"${variable}")
 
 
-def expanded(text: str, surroundings: Mapping[str, str]) -> str:
+def expand_path(text: str, surroundings: Mapping[str, str]) -> str:
     """A path with ~ and $NAME replaced; a name that has no value stays."""
     if text.startswith("~/"):
         text = surroundings.get("HOME", "~") + text[1:]

@@ -56,6 +56,7 @@ CHAIN = "SLURM_FT_CHAIN"
 TRANSPORT_KEY = "SLURM_FT_TRANSPORT_KEY"
 STATE_TRANSPORT = "SLURM_FT_STATE_TRANSPORT"
 MESH = "SLURM_FT_MESH"
+LOG_LEVEL = "SLURM_FT_LOG_LEVEL"
 
 LIGHTHOUSE = "TORCHFT_LIGHTHOUSE"
 REPLICA_GROUP_ID = "REPLICA_GROUP_ID"
@@ -156,6 +157,12 @@ VARIABLES = (
     Variable("SLURM_NODELIST", "srun", "the replica's hosts, in Slurm's form; only in a Slurm job"),
     Variable("SLURM_STEP_NODELIST", "srun", "the replica's hosts, in Slurm's form; only in a Slurm job"),
     Variable(RUNS, "user", "the folder that holds run folders; `runs` by default"),
+    Variable(
+        LOG_LEVEL,
+        "user",
+        "log level of the CLI, head, controller and agents: `debug` (logs every Slurm command), `info`, "
+        "`warning` or `error`",
+    ),
     Variable(DEVCLUSTER, "user", "the folder of the devcluster (python -m slurm_ft.testing.devcluster)"),
     Variable("GPU_PLATFORM", "user", "restricts the native libraries: rocm, cuda or host"),
     Variable("SLURM_FT_NATIVE", "user", "at install: auto (build the native libraries if possible), required, off"),

@@ -121,7 +121,7 @@ def container_of(
 ) -> Container:
     """The container of this run on this host; `name` is no other's there."""
     image, folder = spec.replica.image, Path.cwd()
-    scratch = config.expanded(spec.host.scratch, surroundings)
+    scratch = config.expand_path(spec.host.scratch, surroundings)
     try:
         runtime, program = choose(image, spec.host.container_runtime, find)
         binds = binds_of(spec, paths.root, folder, scratch)

@@ -29,7 +29,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.gpus import all_gpus
 from slurm_ft.paths import RunPaths
 from slurm_ft.processes import die_with_parent
-from slurm_ft.slurm import formats
+from slurm_ft.slurm import job_signals
 from slurm_ft.syscalls import ProcessHandle
 
 ENTRY = str(Path(__file__).with_name("container_entry.py"))
@@ -46,7 +46,7 @@ class Order:
     own: Mapping[str, str] = field(default_factory=dict)
 
     def packet(self) -> bytes:
-        deaf_to = formats.to_steps(os.environ)
+        deaf_to = job_signals.step_warning_signal(os.environ)
         return json.dumps({**self.__dict__, "folder": os.getcwd(), "deaf_to": deaf_to}).encode()
 
 
@@ -87,7 +87,7 @@ class Entrance:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             process_group=0,
-            preexec_fn=die_with_parent(os.getpid(), unheard=formats.to_steps(os.environ)),
+            preexec_fn=die_with_parent(os.getpid(), unheard=job_signals.step_warning_signal(os.environ)),
         )
         assert self._process.stdout is not None
         self._words = self._process.stdout.fileno()

@@ -21,9 +21,9 @@ from typing import NamedTuple
 
 from slurm_ft import env
 from slurm_ft.agent.command import BOOTSTRAP
-from slurm_ft.slurm import formats
-from slurm_ft.slurm.client import WHERE_SLURM_IS
-from slurm_ft.slurm.formats import compress
+from slurm_ft.slurm import job_signals
+from slurm_ft.slurm.commands import SLURM_CONF_VARS
+from slurm_ft.slurm.hostlist import compress
 
 OWN_PROGRAMS = str(Path(__file__).with_name("bin"))
 """The folder of what a rank is to find before Slurm's own: an srun that does not take the rank's place for options."""
@@ -76,7 +76,7 @@ def rank_environment(
 ) -> dict[str, str]:
     """The environment of one rank; `hosts` are names and addresses that no web proxy may be asked for."""
     certain = _torchrun(place) | _srun(place, surroundings) | _ours(place)
-    if formats.to_save(surroundings):
+    if job_signals.checkpoint_signal(surroundings):
         del certain["TORCHELASTIC_RUN_ID"]  # Lightning sees a torchrun in it, and then leaves the job's signal alone
     result = _defaults(place) | _trackers(place) | dict(surroundings) | certain | dict(chosen)
     return result | _no_proxy(result, hosts)
@@ -218,7 +218,7 @@ class Rule(NamedTuple):
 AGENT_SET = "|".join(item.name for item in env.VARIABLES if item.set_by in ("agent", "launcher"))
 
 RULES = (
-    Rule("|".join([*sorted(WHERE_SLURM_IS), "SLURM_CLUSTERS", "SLURM_TIME_FORMAT"]), False, "says where Slurm is"),
+    Rule("|".join([*sorted(SLURM_CONF_VARS), "SLURM_CLUSTERS", "SLURM_TIME_FORMAT"]), False, "says where Slurm is"),
     Rule(AGENT_SET, True, "of the rank around this shell", env.SOCKET),
     Rule("|".join(item.name for item in env.VARIABLES if item.set_by == "submit"), True, "of the script around us"),
     Rule(r"TORCHELASTIC_.*|(GROUP|ROLE)_(RANK|WORLD_SIZE|NAME)", True, "of a torchrun around this shell"),

@@ -16,7 +16,7 @@ from slurm_ft.agent.command import BOOTSTRAP, ZYGOTE, expand_titan, program_inde
 from slurm_ft.agent.container import Container
 from slurm_ft.agent.entrance import Entrance, Order
 from slurm_ft.processes import child_called, die_with_parent
-from slurm_ft.slurm import formats
+from slurm_ft.slurm import job_signals
 
 PACKET_BYTES = 60_000
 
@@ -69,7 +69,7 @@ class Forker:
                 stdin=subprocess.DEVNULL,
                 process_group=0,
                 pass_fds=(far.fileno(),),
-                preexec_fn=die_with_parent(os.getpid(), unheard=formats.to_steps(os.environ)),
+                preexec_fn=die_with_parent(os.getpid(), unheard=job_signals.step_warning_signal(os.environ)),
             )
         self._enter(near)
 

@@ -21,7 +21,7 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any
 
-from slurm_ft import env
+from slurm_ft import env, log_level
 from slurm_ft.agent.checkpoints import HostWrites
 from slurm_ft.agent.leftovers import Housekeeping
 from slurm_ft.agent.network import Forwarder, free_port
@@ -40,8 +40,8 @@ from slurm_ft.launch import check_argv, check_environment, check_host
 from slurm_ft.paths import RunPaths, forgive, read_json
 from slurm_ft.peer_stream import address_towards
 from slurm_ft.processes import OomWatch, by_pyspy, catches, left_by, open_log
-from slurm_ft.slurm import formats
-from slurm_ft.slurm.formats import expand
+from slurm_ft.slurm import job_signals
+from slurm_ft.slurm.hostlist import expand
 from slurm_ft.storage import retry
 from slurm_ft.train.progress import STACKS_SIGNAL
 
@@ -114,7 +114,7 @@ class Agent:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, partial(self._on_signal, number))
-        warning = formats.to_steps(os.environ)
+        warning = job_signals.step_warning_signal(os.environ)
         for each in {int(signal.SIGUSR1), int(signal.SIGUSR2), warning} - {0}:
             # A job's --signal without `B:` goes to all processes of all steps, and not to the head.
             loop.add_signal_handler(each, self._on_warning if each == warning else lambda: None)
@@ -537,6 +537,7 @@ async def _main(arguments: argparse.Namespace) -> int:
 
 def main() -> None:
     forgive()
+    log_level.configure("agent")
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--run-dir", required=True)
     parser.add_argument("--replica", type=int, help="without it, the agent stands by")

@@ -34,7 +34,7 @@ from slurm_ft.gpus import gpu_numbers, rank_cpus, rank_surroundings, step_mask, 
 from slurm_ft.keeper import socket_path
 from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.processes import die_with_parent, open_log, signal_main_thread, signal_name
-from slurm_ft.slurm import formats
+from slurm_ft.slurm import job_signals
 from slurm_ft.staging import Copy
 from slurm_ft.syscalls import ProcessHandle
 
@@ -150,7 +150,7 @@ class Planner:
             host=host,
             timeouts=timeouts.encode(timeouts.torchft_defaults(self.spec.policy)),
             quorum_retries=timeouts.quorum_retries(self.spec.policy),
-            scratch=config.expanded(self.spec.host.scratch, os.environ),
+            scratch=config.expand_path(self.spec.host.scratch, os.environ),
             keeper=str(socket_path(self.paths.root, host)) if replica.keeper != "off" else "",
             keeper_mode=replica.keeper,
             nodes=tuple(self.hosts) if self.spec.cluster == "slurm" else (),
@@ -284,7 +284,9 @@ class Ranks:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 process_group=0,
-                preexec_fn=die_with_parent(os.getpid(), cpus=plan.cpus, unheard=formats.to_steps(os.environ)),
+                preexec_fn=die_with_parent(
+                    os.getpid(), cpus=plan.cpus, unheard=job_signals.step_warning_signal(os.environ)
+                ),
             )
         rank = self._add(_Rank(plan, process))
         asyncio.get_running_loop().add_reader(rank, self._ended, rank, process)

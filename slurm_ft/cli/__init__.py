@@ -21,7 +21,7 @@ from typing import Any, NoReturn, TextIO
 import click
 from click.shell_completion import CompletionItem
 
-from slurm_ft import __version__
+from slurm_ft import __version__, log_level
 from slurm_ft.errors import UsageError
 
 COMMANDS = {
@@ -102,6 +102,7 @@ Examples:
 @click.version_option(__version__, prog_name="slurm-ft", message="%(prog)s %(version)s")
 def cli() -> None:
     """Keep a distributed PyTorch training alive inside one Slurm allocation."""
+    log_level.configure("CLI")
 
 
 def main() -> NoReturn:

@@ -256,7 +256,7 @@ def _host_spec(options: Mapping[str, Any], cluster: str) -> HostSpec:
         return HostSpec(**typed, spare_check=settings.single["spare_check"].value)
     return HostSpec(
         gpu_cpus=options["gpu_cpus"],
-        srun_args=settings.texts("srun_args"),
+        srun_args=settings.get_list("srun_args"),
         scratch=settings.single["scratch"].value if "scratch" in settings.single else "",
         health_check=options["health_check"],
         spare_check=settings.single["spare_check"].value,
@@ -299,7 +299,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
             options["keeper"],
             options["standby"],
             image,
-            (*config.settings(os.environ, Path.cwd()).texts("binds"), *options["binds"]) if image else (),
+            (*config.settings(os.environ, Path.cwd()).get_list("binds"), *options["binds"]) if image else (),
             options["copies"],
             _periodic_signal(options),
         ),

@@ -208,7 +208,7 @@ def _wanted(surroundings: Mapping[str, str], settings: config.Settings, gpus: in
         found = surroundings.get("SLURM_GPUS_ON_NODE", "")
         site = None if "SLURM_JOB_ID" in surroundings else single.get("gpus_per_node")
         gpus = int(found) if found.isdigit() else site
-    scratch = config.expanded(str(single.get("scratch", "")), surroundings)
+    scratch = config.expand_path(str(single.get("scratch", "")), surroundings)
     return Wanted(
         gpus=gpus,
         environ=settings.variables() | dict(surroundings),
@@ -227,7 +227,7 @@ def _on_all_hosts(
     wanted: Wanted, areas: frozenset[str], seconds: float, transport: bool
 ) -> tuple[list[dict[str, str]], dict[str, str]]:
     from slurm_ft.health.hosts import check_hosts
-    from slurm_ft.slurm.formats import expand
+    from slurm_ft.slurm.hostlist import expand
 
     if "SLURM_JOB_ID" not in os.environ or "SLURM_JOB_NODELIST" not in os.environ:
         raise UsageError("there is no Slurm job around this shell", "use --hosts in an sbatch script or under salloc")

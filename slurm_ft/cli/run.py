@@ -23,7 +23,7 @@ from slurm_ft.launch import StepRequest, assign
 from slurm_ft.launch.srun import allocation_from, step_argv
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths
-from slurm_ft.slurm import formats
+from slurm_ft.slurm import job_signals
 from slurm_ft.staging import copy_of, start_argv
 from slurm_ft.submit.batch_step import (
     alarm,
@@ -88,7 +88,7 @@ def run_command(**options: Any) -> None:
     options = _with_the_scripts(options)
     local = options["cluster"] == "local"
     options["signal_is_warning"] = not options["save_signal"]
-    options["save_signal"] = options["save_signal"] or ("" if local else formats.to_save(os.environ))
+    options["save_signal"] = options["save_signal"] or ("" if local else job_signals.checkpoint_signal(os.environ))
     place = None if local else allocation_place(os.environ)
     if not options["name"] and not local and os.environ.get("SLURM_JOB_NAME"):
         options["name"] = folder_name(without_suffix(os.environ["SLURM_JOB_NAME"]))

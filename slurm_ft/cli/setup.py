@@ -61,7 +61,8 @@ def config_command(
 
 
 def _slurm(as_json: bool) -> None:
-    from slurm_ft.slurm.client import Commands, SlurmClient, choose
+    from slurm_ft.slurm.client import SlurmClient, choose
+    from slurm_ft.slurm.commands import Commands
 
     release = "{}.{:02d}".format(*SlurmClient().version())
     choice = choose(Commands())

@@ -271,7 +271,7 @@ def _gpus(options: dict[str, Any], cluster: str) -> int | None:
     if cluster == "local":
         return options["gpus_per_node"]  # type: ignore[no-any-return]
     nodes = (options["replicas"] or 1) * options["nodes_per_replica"] + options["spares"]
-    site = config.settings(os.environ, Path.cwd()).texts("sbatch_args")
+    site = config.settings(os.environ, Path.cwd()).get_list("sbatch_args")
     more = sbatch_lines.options(word for option in (*site, *options["sbatch_args"]) for word in option.split())
     asked = sbatch_lines.gpus_per_node({"nodes": str(nodes), **more})
     if was_typed("gpus_per_node") or asked is None:
@@ -289,7 +289,7 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
     """Submit the user's own script, and show its run as one of ours."""
     _cluster("slurm", options["dry_run"])
     request, run_dir, nodes = submission(script, options)
-    check_allowed(options["sbatch_args"], config.settings(os.environ, Path.cwd()).texts("allowed_sbatch_args"))
+    check_allowed(options["sbatch_args"], config.settings(os.environ, Path.cwd()).get_list("allowed_sbatch_args"))
     if options["dry_run"]:
         for name, value in request.variables.items():
             click.echo(f"{name}={shlex.quote(value)} \\")

@@ -10,7 +10,7 @@ from slurm_ft.core.events import by_snapshot
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
-from slurm_ft.slurm.formats import compress
+from slurm_ft.slurm.hostlist import compress
 
 
 def bad_hosts(paths: RunPaths) -> frozenset[str]:

@@ -23,6 +23,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from slurm_ft import lease as leases
+from slurm_ft import log_level
 from slurm_ft.agent.entrance import look_into_container
 from slurm_ft.channel import make_keys
 from slurm_ft.controller import lighthouse
@@ -405,6 +406,7 @@ def look_after(
     Raises UsageError when somebody else looks after it, LaunchError when it cannot be started.
     """
     forgive()
+    log_level.configure("head")
     spec = spec or RunSpec.from_json(retry(read_json, paths.spec))
     if len(place.hosts) < spec.hosts:
         raise UsageError(

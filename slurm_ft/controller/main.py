@@ -16,6 +16,7 @@ import signal
 import sys
 import threading
 
+from slurm_ft import log_level
 from slurm_ft.channel import Server
 from slurm_ft.controller.controller import EXIT_CRASHED, Controller
 from slurm_ft.core.spec import RunSpec
@@ -91,6 +92,7 @@ def main() -> None:
     parser.add_argument("--epoch", type=int, required=True, help="the term of office that this controller serves")
     parser.add_argument("--last-word", type=int, required=True, help="the descriptor that takes the run's exit code")
     _log_in_a_thread()
+    log_level.configure("controller")
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited "ignore" would hide how children end
     try:
         sys.exit(asyncio.run(_main(parser.parse_args())))

@@ -31,8 +31,9 @@ from slurm_ft.launch import Allocation, Ended, Launcher, StandbyRequest, StepHan
 from slurm_ft.launch.group import StepGroup
 from slurm_ft.launch.srun import BRIEF, srun_argv, step_environment
 from slurm_ft.paths import RunPaths
-from slurm_ft.slurm.client import UNANSWERED, JobView, SlurmClient
-from slurm_ft.slurm.formats import compress, expand
+from slurm_ft.slurm.client import JobView, SlurmClient
+from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
+from slurm_ft.slurm.hostlist import compress, expand
 
 ESCALATE_AFTER = 10.0
 """Seconds that a step may take to end after each of: shutdown by its agents, TERM, KILL."""
@@ -370,7 +371,7 @@ class SpareWatch:
         state = self._state()
         if host not in state.spares:  # it was taken meanwhile
             return
-        if what.startswith("srun: ") and UNANSWERED.search(what):
+        if what.startswith("srun: ") and SLURMCTLD_UNREACHABLE.search(what):
             return  # Slurm did not answer, which says nothing of the host
         if what and state.unfit.get(host) != what:
             self._take(Kind.HOST_UNFIT, host=host, what=what)

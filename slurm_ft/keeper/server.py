@@ -33,7 +33,7 @@ from slurm_ft.keeper.neighbours import Directory, switch_of
 from slurm_ft.keeper.shelf import Shelf
 from slurm_ft.paths import RunPaths, forgive
 from slurm_ft.peer_stream import address_towards, derived_key
-from slurm_ft.slurm import formats
+from slurm_ft.slurm import job_signals
 
 MOST_CONNECTIONS = 512
 TICK = 1.0
@@ -251,7 +251,7 @@ def main() -> int:
         shelf = Shelf(options.limit or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
         for number in ENDING:
             signal.signal(number, _tell)
-        for each in {int(signal.SIGUSR1), int(signal.SIGUSR2), formats.to_steps(os.environ)} - {0}:
+        for each in {int(signal.SIGUSR1), int(signal.SIGUSR2), job_signals.step_warning_signal(os.environ)} - {0}:
             signal.signal(each, signal.SIG_IGN)  # Slurm's word to all steps that the time limit is near
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

@@ -27,7 +27,7 @@ from typing import NamedTuple, Protocol
 from slurm_ft.errors import RunFolderError, SpecError
 from slurm_ft.paths import RunPaths, read_json, write_json
 from slurm_ft.processes import open_log, signal_name
-from slurm_ft.slurm.formats import compress
+from slurm_ft.slurm.hostlist import compress
 from slurm_ft.syscalls import ProcessHandle
 
 AGAIN_AFTER = 1.0

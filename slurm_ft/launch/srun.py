@@ -40,8 +40,9 @@ from slurm_ft.launch import (
     start,
 )
 from slurm_ft.paths import RunPaths
-from slurm_ft.slurm.client import UNANSWERED, WHERE_SLURM_IS, SlurmClient, Unknown, Unreachable
-from slurm_ft.slurm.formats import compress
+from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
+from slurm_ft.slurm.commands import SLURM_CONF_VARS, SLURMCTLD_UNREACHABLE
+from slurm_ft.slurm.hostlist import compress
 from slurm_ft.staging import start_argv
 
 log = logging.getLogger("slurm_ft.controller")
@@ -60,7 +61,7 @@ LOOK_INTERVAL = 60.0
 """Seconds between two questions to Slurm about all detached steps."""
 
 JOB = {"SLURM_JOB_ID", "SLURM_JOBID", "SLURM_CLUSTERS", "SLURM_CLUSTER_NAME", "SLURM_HET_SIZE"}
-KEPT = WHERE_SLURM_IS | JOB
+KEPT = SLURM_CONF_VARS | JOB
 """The only variables of Slurm's that a step's srun sees: where Slurm is, and in which job. Of a heterogeneous job srun
 takes the first component, if it knows by the last of these that it is one."""
 
@@ -248,7 +249,7 @@ class SrunStep:
             # The log is in the run folder, whose file system may be away.
             with contextlib.suppress(TimeoutError), contextlib.closing(IOThread("words")) as aside:
                 errors = await asyncio.wait_for(aside.do(self._errors), WORDS_WITHIN)
-            unanswered = code == EXIT_LAUNCH and any(map(UNANSWERED.search, errors))
+            unanswered = code == EXIT_LAUNCH and any(map(SLURMCTLD_UNREACHABLE.search, errors))
             return Ended(code, ": ".join([f"srun {exit_words(code)}", *cause(errors)]), unanswered)
         log.info("%s goes on without its srun client, which %s", self.request.name, exit_words(code))
         looks = iter(LOOKS)
@@ -338,7 +339,7 @@ def allocation_from(surroundings: Mapping[str, str], options: Sequence[str] = ()
 
 def site_allocation(surroundings: Mapping[str, str]) -> Allocation:
     """The same, with the site's own options for every srun (the setting `srun_args`)."""
-    return allocation_from(surroundings, config.settings(surroundings, Path.cwd()).texts("srun_args"))
+    return allocation_from(surroundings, config.settings(surroundings, Path.cwd()).get_list("srun_args"))
 
 
 def array_task(surroundings: Mapping[str, str]) -> str:

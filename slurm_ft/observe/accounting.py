@@ -22,7 +22,8 @@ from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.observe import text
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.slurm.client import SlurmClient
-from slurm_ft.slurm.states import AccountRow, ExitCode, NoAccounting, Phase, Unreachable
+from slurm_ft.slurm.states import ExitCode, Phase
+from slurm_ft.slurm.views import AccountRow, NoAccounting, Unreachable
 
 NAME = re.compile(r"sft-r([0-9]+)-s([0-9]+)")
 NO_SACCT = "the report without --sacct needs none"
@@ -172,7 +173,9 @@ def _derived(job: AccountRow, steps: Sequence[Step], code: int | None) -> Iterab
         return
     rows = [(step, step.row) for step in steps if step.row is not None]
     bad = [(step, row) for step, row in rows if row.job_id == job.job_id and row.exit_code == derived]
-    said = f"job {job.job_id} has the derived exit code {derived.pair} ({derived.words}), and the run ended with 0"
+    said = (
+        f"job {job.job_id} has the derived exit code {derived.pair} ({derived.description}), and the run ended with 0"
+    )
     why = "Slurm takes the highest exit code of all steps, also of one that was replaced"
     if bad:
         step, row = bad[0]

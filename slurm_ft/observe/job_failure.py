@@ -33,7 +33,7 @@ def _cause(slurm: SlurmClient, job_id: str) -> str:
     view = slurm.job(job_id)
     if isinstance(view, JobView):
         state = f"{view.state.state.name} on {view.nodelist}" if view.nodelist else view.state.state.name
-        return f"{state} ({view.end_words})" if view.end_words else state
+        return f"{state} ({view.end_reason})" if view.end_reason else state
     why = "no longer lists it" if isinstance(view, Unknown) else f"does not answer ({view.reason})"
     return f"Slurm {why}; `sacct -j {job_id}` shows its state"
 

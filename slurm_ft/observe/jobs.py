@@ -14,7 +14,7 @@ from slurm_ft.observe.liveness import holder
 from slurm_ft.observe.status import STALE_SECONDS, Snapshot
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
-from slurm_ft.slurm.states import wait_words
+from slurm_ft.slurm.reasons import explain_pending
 
 
 def job_of(paths: RunPaths, snapshot: Snapshot) -> str:
@@ -32,8 +32,8 @@ def describe_job(paths: RunPaths, snapshot: Snapshot) -> str:
         return ""
     answer = SlurmClient(cluster=cluster_of(os.environ)).job(job)
     if isinstance(answer, JobView):
-        why = f" ({wait_words(answer.reason, job)})" if answer.reason not in ("", "None") else ""
-        return f"its job {job}: {answer.state.words}{why}"
+        why = f" ({explain_pending(answer.reason, job)})" if answer.reason not in ("", "None") else ""
+        return f"its job {job}: {answer.state.description}{why}"
     if isinstance(answer, Unknown):
         return f"Slurm does not know its job {job} any more"
     return f"Slurm gave no answer about its job {job}: {answer.reason}"
@@ -102,7 +102,7 @@ class JobWatch:
                     self._state, self._interval = field.state.name, self.FIRST_ASK
                 if field.state.pending and reason != self._said:
                     self._said = reason
-                    self._say(f"job {self._job_id} waits: {wait_words(reason, self._job_id)}")
+                    self._say(f"job {self._job_id} waits: {explain_pending(reason, self._job_id)}")
                 return field.state.final
             case Unknown():
                 return True

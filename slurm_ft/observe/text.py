@@ -27,7 +27,7 @@ from slurm_ft.errors import (
     HostlistError,
     UsageError,
 )
-from slurm_ft.slurm.formats import compress
+from slurm_ft.slurm.hostlist import compress
 
 NOTHING = "-"
 ELLIPSIS = "…"

@@ -18,201 +18,20 @@ import itertools
 import os
 import re
 import subprocess
-import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from signal import Signals
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.slurm import rows
-from slurm_ft.slurm.formats import NoTime, compress, expand, read_time
-from slurm_ft.slurm.states import AccountRow, Done, JobView, NoAccounting, StepView, Unknown, Unreachable
+from slurm_ft.slurm.commands import TIMEOUT, CommandAnswer, Commands, Run
+from slurm_ft.slurm.hostlist import compress, expand
+from slurm_ft.slurm.reader import CommandReader, SlurmReader, parse_error
+from slurm_ft.slurm.units import NoTime, read_time
+from slurm_ft.slurm.views import AccountRow, Done, JobView, NoAccounting, StepView, Unknown, Unreachable
 
 __all__ = ["AccountRow", "Done", "JobView", "NoAccounting", "StepView", "Unknown", "Unreachable"]  # handed on
-
-Run = Callable[..., "subprocess.CompletedProcess[bytes]"]
-
-TIMEOUT = 30.0
-"""Seconds for one command. A squeue that cannot reach slurmctld gives up by itself after about 20."""
-
-UNANSWERED = re.compile(r"[Uu]nable to contact slurm controller|Socket timed out|[Cc]onnection (refused|timed out)"
-                        r"|Communication connection failure|Zero Bytes were transmitted")  # fmt: skip
-"""In the words of a command that has found no slurmctld."""
-WHERE_SLURM_IS = frozenset({"SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT", "SLURM_SACK_KEY", "SLURM_SACK_JWKS"})
-"""By these every command of Slurm's finds it, also where no host has a file of its settings, and is let in."""
-_STRAY = re.compile(r"(?:SLURM|SQUEUE|SCANCEL|SCONTROL|SACCT|SINFO|SBATCH|SRUN|SALLOC)_")
-
-
-@dataclasses.dataclass(frozen=True)
-class CommandAnswer:
-    code: int
-    out: str
-    err: str
-
-    @property
-    def said(self) -> str:
-        """The line that says best what went wrong, for a person: the fatal one, else the first error."""
-        lines = [line.strip() for line in (self.err or self.out).splitlines() if line.strip()]
-        for sign in ("fatal: ", "error: ", ""):
-            for line in lines:
-                if sign in line:
-                    return line
-        return f"exit code {self.code} and no words"
-
-    @property
-    def says_unknown(self) -> bool:
-        return "invalid job id" in self.err.lower()
-
-
-@dataclasses.dataclass(frozen=True)
-class Commands:
-    """Runs Slurm's commands. `run` is called as `subprocess.run` is; `cluster` goes to every command."""
-
-    run: Run = subprocess.run
-    cluster: str = ""
-    environ: Mapping[str, str] = dataclasses.field(default_factory=lambda: os.environ)
-    timeout: float = TIMEOUT
-
-    def ask(
-        self, program: str, *arguments: str, clustered: bool = True, extra: Mapping[str, str] | None = None
-    ) -> CommandAnswer | Unreachable:
-        """Run one command; what it did not live to say is Unreachable. Names may hold any bytes, so all is decoded."""
-        cluster = [f"--clusters={self.cluster}"] if clustered and self.cluster else []
-        try:
-            done = self.run(
-                [program, *cluster, *arguments],
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                env={**command_environment(self.environ), **(extra or {})},
-                timeout=self.timeout,
-                check=False,
-            )
-        except subprocess.TimeoutExpired:
-            return Unreachable(f"{program} gave no answer in {self.timeout:g} s")
-        except OSError as error:
-            return Unreachable(f"{program} could not be run: {error.strerror or error}")
-        return CommandAnswer(done.returncode, decoded(done.stdout), decoded(done.stderr))
-
-
-def command_environment(environ: Mapping[str, str]) -> dict[str, str]:
-    """Give the environment for Slurm's commands: a known locale, nothing that changes what they print or ask."""
-    kept = {name: value for name, value in environ.items() if name in WHERE_SLURM_IS or not _STRAY.match(name)}
-    return kept | {"LC_ALL": "C"}
-
-
-def decoded(text: bytes | None) -> str:
-    return (text or b"").decode("utf-8", "replace")
-
-
-class SlurmReader(Protocol):
-    """Asks Slurm, and raises nothing. A job is known by its number, or as `7_1` or `8+0`."""
-
-    @property
-    def name(self) -> str: ...
-
-    def job(self, job_id: str) -> JobView | Unknown | Unreachable: ...
-
-    def my_jobs(self) -> list[JobView] | Unreachable: ...
-
-    def steps(self, job_id: str) -> list[StepView] | Unknown | Unreachable: ...
-
-
-@dataclasses.dataclass(frozen=True)
-class CommandReader:
-    commands: Commands = dataclasses.field(default_factory=Commands)
-    name: str = "commands"
-
-    def job(self, job_id: str) -> JobView | Unknown | Unreachable:
-        answer = self._about(
-            job_id, "squeue", "--noheader", "--states=all", f"--jobs={job_id}", f"--Format={rows.JOB_FORMAT}"
-        )
-        if not isinstance(answer, CommandAnswer):
-            return answer
-        found = rows.jobs(answer.out)
-        if found is not None:
-            if not found:
-                return Unknown(job_id)
-            return pick(job_id, found) or Unreachable(f"squeue's answer cannot be read: it has no row of job {job_id}")
-        # A site's wrapper speaks in squeue's place: there are two other ways to ask the same.
-        for ask in (self.by_scontrol, self.by_json):
-            view = ask(job_id)
-            if isinstance(view, JobView):
-                return view
-        return Unreachable(_unreadable("squeue", answer))
-
-    def by_scontrol(self, job_id: str) -> JobView | Unknown | Unreachable:
-        """The same from `scontrol show job`."""
-        answer = self._about(job_id, "scontrol", "--oneliner", "show", "job", job_id)
-        if not isinstance(answer, CommandAnswer):
-            return answer
-        return _picked("scontrol", job_id, rows.scontrol(answer.out), answer)
-
-    def by_json(self, job_id: str) -> JobView | Unknown | Unreachable:
-        """The same from `squeue --json`, which before 23.11 lists all jobs whatever was asked for."""
-        answer = self._about(job_id, "squeue", "--json", "--states=all", f"--jobs={job_id}")
-        if not isinstance(answer, CommandAnswer):
-            return answer
-        return _picked("squeue --json", job_id, rows.jobs_in_json(answer.out, time.time()), answer)
-
-    def my_jobs(self) -> list[JobView] | Unreachable:
-        answer = self.commands.ask("squeue", "--noheader", "--states=all", "--me", f"--Format={rows.NAMED_FORMAT}")
-        if isinstance(answer, Unreachable):
-            return answer
-        found = None if answer.code else rows.jobs(answer.out, named=True)
-        return Unreachable(answer.said if answer.code else _unreadable("squeue", answer)) if found is None else found
-
-    def steps(self, job_id: str) -> list[StepView] | Unknown | Unreachable:
-        answer = self._about(
-            job_id, "squeue", "--noheader", "--steps", f"--jobs={job_id}", f"--format={rows.STEP_FORMAT}"
-        )
-        if not isinstance(answer, CommandAnswer):
-            return answer
-        found = rows.steps(answer.out)
-        if found is None:
-            return Unreachable(_unreadable("squeue", answer))
-        if any(step.step_id.rpartition(".")[2].isdigit() for step in found):
-            return found
-        return self._managed_steps(job_id) or found
-
-    def _managed_steps(self, job_id: str) -> list[StepView] | Unreachable:
-        """The steps of a job that looks after them itself (--stepmgr): squeue lists none, or Slurm's own alone."""
-        answer = self.commands.ask("scontrol", "--oneliner", "show", "step", job_id)
-        if isinstance(answer, Unreachable):
-            return answer
-        if answer.code and UNANSWERED.search(answer.err):
-            return Unreachable(answer.said)
-        return [] if answer.code else rows.managed_steps(answer.out)
-
-    def _about(self, job_id: str, program: str, *arguments: str) -> CommandAnswer | Unknown | Unreachable:
-        answer = self.commands.ask(program, *arguments)
-        if isinstance(answer, Unreachable) or not answer.code:
-            return answer
-        return Unknown(job_id) if answer.says_unknown else Unreachable(answer.said)
-
-
-def pick(job_id: str, found: list[JobView]) -> JobView | None:
-    """The row of the job that was asked for, by its number or its id in an array or a heterogeneous job.
-
-    In a federation two clusters may have a row for it: the one that gave it away says REVOKED.
-    """
-    rows_ = [view for view in found if job_id in (view.job_id, view.array_id)]
-    # 8 is the number of 8+0 and the id of the whole, like 7 of 7_[1-3].
-    rows_.sort(key=lambda view: (view.state.state.name == "REVOKED", view.job_id != job_id))
-    return dataclasses.replace(rows_[0], job_id=job_id) if rows_ else None
-
-
-def _picked(
-    program: str, job_id: str, found: list[JobView] | None, answer: CommandAnswer
-) -> JobView | Unknown | Unreachable:
-    if found is None:
-        return Unreachable(_unreadable(program, answer))
-    return pick(job_id, found) or Unknown(job_id)
-
-
-def _unreadable(program: str, answer: CommandAnswer) -> str:
-    line = next((line.strip() for line in answer.out.splitlines() if line.strip()), "nothing")
-    return f"{program}'s answer cannot be read: {line[:200]!r}"
 
 
 class Choice(NamedTuple):
@@ -379,7 +198,7 @@ class SlurmClient:
             return answer
         left, mark, comment = answer.out.strip().partition("|")
         if answer.code or not mark:
-            return Unreachable(answer.said if answer.code else _unreadable("squeue", answer))
+            return Unreachable(answer.said if answer.code else parse_error("squeue", answer))
         return JobNote(read_time(left), "" if comment == "(null)" else comment)
 
     def comment(self, job_id: int | str, text: str) -> Done | Unreachable:

@@ -16,9 +16,11 @@ from typing import Any
 
 import pyslurm
 
-from slurm_ft.slurm import client, formats, rows
-from slurm_ft.slurm.formats import NoTime
-from slurm_ft.slurm.states import ExitCode, JobView, StepView, Unknown, Unreachable, parse_state
+from slurm_ft.slurm import hostlist, rows
+from slurm_ft.slurm.reader import pick
+from slurm_ft.slurm.states import ExitCode, parse_state
+from slurm_ft.slurm.units import NoTime
+from slurm_ft.slurm.views import JobView, StepView, Unknown, Unreachable
 
 UNKNOWN_JOB = "Invalid job id"
 
@@ -34,7 +36,7 @@ class PyslurmReader:
             found = [_view(job) for job in pyslurm.Jobs.load().values()]
         except pyslurm.PyslurmError as error:
             return _failed(job_id, error)
-        return client.pick(job_id, found) or Unknown(job_id)
+        return pick(job_id, found) or Unknown(job_id)
 
     def my_jobs(self) -> list[JobView] | Unreachable:
         try:
@@ -58,7 +60,7 @@ class PyslurmReader:
 
 def _hosts(nodes: Any) -> str:
     """A step's hosts, which pyslurm expands and a job's not."""
-    return formats.compress(nodes) if isinstance(nodes, list) else rows.hosts(str(nodes or ""))
+    return hostlist.compress(nodes) if isinstance(nodes, list) else rows.hosts(str(nodes or ""))
 
 
 def _number(job_id: str) -> int:

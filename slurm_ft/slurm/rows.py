@@ -23,18 +23,10 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
-from slurm_ft.slurm import formats
-from slurm_ft.slurm.formats import NoTime
-from slurm_ft.slurm.states import (
-    AccountRow,
-    ExitCode,
-    JobView,
-    StateField,
-    StepView,
-    parse_exit_code,
-    parse_state,
-    parse_states,
-)
+from slurm_ft.slurm import hostlist, units
+from slurm_ft.slurm.states import ExitCode, StateField, parse_exit_code, parse_state, parse_states
+from slurm_ft.slurm.units import NoTime
+from slurm_ft.slurm.views import AccountRow, JobView, StepView
 
 SEPARATOR = "\x1f"
 
@@ -98,7 +90,7 @@ def gpus_by_host(out: str) -> dict[str, int]:
     found: dict[str, int] = {}
     for nodes, gres in re.findall(r"\sNodes=(\S+) CPU_IDs=\S+ Mem=\S+ GRES=(\S*)", out):
         count = sum(int(number) for number in re.findall(r"(?:^|,)gpu:(?:[^:,(]+:)?([0-9]+)", gres))
-        found |= dict.fromkeys(formats.expand(nodes), count)
+        found |= dict.fromkeys(hostlist.expand(nodes), count)
     return found
 
 
@@ -135,7 +127,7 @@ def scontrol(out: str) -> list[JobView] | None:
 def _scontrol_job(pairs: Mapping[str, str], name: str) -> JobView | None:
     try:
         nodes, restarts = count(pairs["NumNodes"]), int(pairs["Restarts"])
-        limit, ran = formats.read_time(pairs["TimeLimit"]), formats.read_time(pairs["RunTime"])
+        limit, ran = units.read_time(pairs["TimeLimit"]), units.read_time(pairs["RunTime"])
         field, job = parse_state(pairs["JobState"]), pairs["JobId"].split()[0]
     except (KeyError, ValueError, IndexError):
         return None
@@ -185,8 +177,8 @@ def _job(row: Mapping[str, str]) -> JobView | None:
         reason=row["reason"],
         nodes=nodes,
         nodelist=hosts(row["nodelist"]),
-        time_limit=formats.read_time(row["timelimit"]),
-        time_left=formats.read_time(row["timeleft"]),
+        time_limit=units.read_time(row["timelimit"]),
+        time_left=units.read_time(row["timeleft"]),
         restarts=restarts,
         requeue=row["requeue"] == "1",
         exit_code=parse_exit_code(row["exit_code"]),
@@ -213,7 +205,7 @@ def _account(row: Mapping[str, str]) -> AccountRow | None:
         start=moment(row["start"]),
         end=moment(row["end"]),
         elapsed=elapsed,
-        memory=formats.read_memory(row["maxrss"]),
+        memory=units.read_memory(row["maxrss"]),
         cluster=row["cluster"],
     )
 

@@ -31,7 +31,7 @@ def copy_of(run: str | Path, stage: str, surroundings: Mapping[str, str]) -> str
     if not stage:
         return ""
     key = hashlib.sha256(os.fsencode(os.path.abspath(run))).hexdigest()[:16]
-    return f"{config.expanded(stage, surroundings).rstrip('/')}/slurm-ft-{os.getuid()}/python-{key}"
+    return f"{config.expand_path(stage, surroundings).rstrip('/')}/slurm-ft-{os.getuid()}/python-{key}"
 
 
 def sent_name(copy: str, number: str) -> str:

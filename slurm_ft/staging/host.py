@@ -28,7 +28,7 @@ from slurm_ft import env, lease
 from slurm_ft.keeper import private_folder
 from slurm_ft.lease import LeaseWatch
 from slurm_ft.paths import RunPaths, forgive
-from slurm_ft.slurm import formats
+from slurm_ft.slurm import job_signals
 from slurm_ft.staging import FOLDERS, sent_name
 from slurm_ft.syscalls import memfd_create
 
@@ -207,7 +207,7 @@ def main() -> None:
     parser.add_argument("archive", type=Path, help="the shared one, for a host to which none was sent")
     options = parser.parse_args()
     forgive()
-    for each in {int(signal.SIGUSR1), int(signal.SIGUSR2), formats.to_steps(os.environ)} - {0}:
+    for each in {int(signal.SIGUSR1), int(signal.SIGUSR2), job_signals.step_warning_signal(os.environ)} - {0}:
         signal.signal(each, signal.SIG_IGN)  # Slurm's word to all steps that the time limit is near
     for number in ENDING:
         signal.signal(number, _end)

@@ -44,16 +44,18 @@ from slurm_ft.launch.srun import array_task
 from slurm_ft.observe import live, logs
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.paths import RunPaths, read_json
-from slurm_ft.slurm import formats
-from slurm_ft.slurm.client import JobView, SlurmClient, Unreachable, command_environment
-from slurm_ft.slurm.formats import EARLY_SECONDS, STOPS, JobSignal, expand
+from slurm_ft.slurm import job_signals
+from slurm_ft.slurm.client import JobView, SlurmClient, Unreachable
+from slurm_ft.slurm.commands import command_environment
+from slurm_ft.slurm.hostlist import expand
+from slurm_ft.slurm.job_signals import EARLY_SECONDS, STOP_SIGNALS, JobSignal
 from slurm_ft.submit.slurm_job import warning_seconds
 
 
 def is_deadly(asked: JobSignal, surroundings: Mapping[str, str]) -> bool:
     """Does the job's --signal end the run, or the script around it, instead of warning it?"""
     if not asked.batch:
-        return asked.number in STOPS  # ranks are deaf to the others
+        return asked.number in STOP_SIGNALS  # ranks are deaf to the others
     return "SLURM_STEP_ID" in surroundings or warning_would_kill(surroundings, number=asked.number)
 
 
@@ -70,14 +72,14 @@ def doubts(surroundings: Mapping[str, str] = os.environ) -> list[str]:
 
 def advice(surroundings: Mapping[str, str] = os.environ) -> str:
     """What to write so that the job's own warning reaches us; '' where it does, or where there is none."""
-    asked = formats.read(surroundings.get(env.SIGNAL, ""))
+    asked = job_signals.parse_signal(surroundings.get(env.SIGNAL, ""))
     if asked is None or not asked.number:
         return ""
     name = signal.Signals(asked.number).name
     if not asked.batch:
         word = surroundings[env.SIGNAL].rpartition(":")[2]
         stops = f"{name} would end the ranks before the time limit: write --signal=B:{word}"
-        return stops if asked.number in STOPS else ""
+        return stops if asked.number in STOP_SIGNALS else ""
     if "SLURM_STEP_ID" in surroundings:
         return (
             f"the time limit's warning ({name}) goes to the shell of this job's script and not to this step: write "
@@ -125,7 +127,7 @@ def warning_would_kill(
 def alarm(policy: Policy, job_id: str, surroundings: Mapping[str, str] = os.environ) -> tuple[WarnIn, int]:
     """When the first head of a job has to warn its run, and the signal by which Slurm does that, 0 if to the steps. A
     job that has asked for no warning gets none: many a program that cannot save ends just in time."""
-    asked = formats.read(surroundings.get(env.SIGNAL, ""))
+    asked = job_signals.parse_signal(surroundings.get(env.SIGNAL, ""))
     if asked is None:
         return lambda: None, 0
     lead = lead_seconds(policy, asked, is_deadly(asked, surroundings))

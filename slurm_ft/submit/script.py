@@ -30,8 +30,9 @@ import click
 from slurm_ft import env, paths
 from slurm_ft.agent.environ import into_job
 from slurm_ft.errors import TryAgain, UsageError
-from slurm_ft.slurm import formats
-from slurm_ft.slurm.client import UNANSWERED, SubmittedJob, command_environment
+from slurm_ft.slurm import job_signals
+from slurm_ft.slurm.client import SubmittedJob
+from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE, command_environment
 from slurm_ft.submit import launch_line, sbatch_lines
 from slurm_ft.submit.slurm_job import job_in, refusal, refused, sbatch, waits_for_nodes
 
@@ -203,7 +204,7 @@ def warned_late(script: Script, more: Sequence[str], warning: int) -> str:
     """Why the script's own --signal, or one among `more` options, comes too late for a run that is to be warned so many
     seconds before its time limit; or ''."""
     own = options_with(script, more).get("signal", "")
-    asked = formats.read(own)
+    asked = job_signals.parse_signal(own)
     if asked is None or asked.seconds >= warning:
         return ""
     when = f"{asked.seconds} s before the time limit"
@@ -216,7 +217,7 @@ def limit(script: Script, more: Sequence[str], warning: int) -> tuple[str | None
     """The time limit that the script or one of `more` options sets, and how many seconds before it the run is warned:
     `warning` where they do not say."""
     own = options_with(script, more)
-    asked = formats.read(own.get("signal", ""))
+    asked = job_signals.parse_signal(own.get("signal", ""))
     return own.get("time"), warning if asked is None else asked.seconds
 
 
@@ -239,7 +240,7 @@ class Submission:
     @property
     def variables(self) -> dict[str, str]:
         chain = {env.CHAIN: str(self.chain)} if self.chain else {}
-        by_clock = f"{formats.NONE}@{self.warning}" if self.warning else ""
+        by_clock = f"{job_signals.NO_SIGNAL}@{self.warning}" if self.warning else ""
         signal = {env.SIGNAL: options_with(self.script, self.options).get("signal", by_clock)}
         return {env.LINES: shlex.join(self.script.words), env.OPTIONS: shlex.join(self.words), **signal, **chain}
 
@@ -326,7 +327,7 @@ def script_of_job(surroundings: Mapping[str, str]) -> Script | None:
         if done.returncode == 0:
             return parse(done.stdout.decode(errors="replace"), Path("the job's script"))
         words = " ".join(done.stderr.decode(errors="replace").split())
-        if not UNANSWERED.search(words):
+        if not SLURMCTLD_UNREACHABLE.search(words):
             return None  # a job without a script, as of salloc
     raise TryAgain(f"Slurm does not say what script job {job_id} has: {words}", "its # SLURM_FT lines are needed")
 

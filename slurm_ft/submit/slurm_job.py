@@ -41,7 +41,7 @@ from slurm_ft.core.spec import Policy, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, SlurmFTError, TryAgain, UsageError
 from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable, read_submission
-from slurm_ft.slurm.formats import parse_time
+from slurm_ft.slurm.units import parse_time
 from slurm_ft.submit import sbatch_lines
 
 WRAPPING = re.compile(r"sbatch: (?:error|fatal):|allocation failure:|Batch job submission failed:")
@@ -369,16 +369,16 @@ def prepare(
     """The job of a run. `named` holds sbatch's options by name and `extra` whole ones, which win, and which the
     site may have restricted: raises UsageError for one that is not allowed. A network that the site asks for by
     SBATCH_NETWORK stands above that of a profile."""
-    check_allowed(extra, settings.texts("allowed_sbatch_args"))
+    check_allowed(extra, settings.get_list("allowed_sbatch_args"))
     folder = runs.absolute()
     network = "SBATCH_NETWORK" in surroundings
-    site = [option for option in settings.texts("sbatch_args") if not (network and option.startswith("--network"))]
+    site = [option for option in settings.get_list("sbatch_args") if not (network and option.startswith("--network"))]
     return JobRequest(
         spec=spec,
         run_dir=str(Path(run_dir).absolute()) if run_dir else f"{folder}/{spec.name}-%j",
         folder=folder / ".submitit",
         options=sbatch_options({}, site) + sbatch_options(dict(named), extra),
-        setup=(*settings.texts("setup"), *setup),
+        setup=(*settings.get_list("setup"), *setup),
         network=tuple(settings.variables().items()),
     )
 

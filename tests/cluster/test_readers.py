@@ -13,17 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.slurm.client import (
-    CommandReader,
-    Commands,
-    JobView,
-    SlurmClient,
-    SlurmReader,
-    Unknown,
-    Unreachable,
-    choose,
-)
-from slurm_ft.slurm.formats import NoTime, expand
+from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable, choose
+from slurm_ft.slurm.commands import Commands
+from slurm_ft.slurm.hostlist import expand
+from slurm_ft.slurm.reader import CommandReader, SlurmReader
+from slurm_ft.slurm.units import NoTime
 from slurm_ft.testing.devcluster import DevCluster
 from tests.waiting import wait_until
 

@@ -9,6 +9,7 @@ Secret; the controller gives it a name and a command.
 from __future__ import annotations
 
 import copy
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -104,6 +105,8 @@ def base_pod(wanted: Wanted, run: str, account: str) -> Manifest:
     for number, (claim, path) in enumerate(wanted.volumes):
         _mount(made, f"slurm-ft-{number}", {"persistentVolumeClaim": {"claimName": claim}}, path)
     _set(ours, env.ADDRESS, {"valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}})
+    if level := os.environ.get(env.LOG_LEVEL):  # pods do not inherit the environment
+        _set(ours, env.LOG_LEVEL, {"value": level})
     return made
 
 

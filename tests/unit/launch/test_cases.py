@@ -25,8 +25,8 @@ from slurm_ft.launch.srun import Allocation, step_argv, step_environment
 from slurm_ft.paths import RunPaths
 from slurm_ft.processes import tail
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable
-from slurm_ft.slurm.formats import NoTime, read_time
 from slurm_ft.slurm.states import Phase, parse_state
+from slurm_ft.slurm.units import NoTime, read_time
 from tests.world import World
 
 QUICK = Policy(in_place=Budget(1, 600.0), step=Budget(2, 1800.0), backoff=0.0)
@@ -64,7 +64,7 @@ def test_rw_01_a_state_field_with_words_after_it(text: str, name: str, uid: int 
 
 def test_rw_01_a_state_that_nobody_knows_is_never_taken_for_running() -> None:
     found = parse_state("BRAND_NEW")
-    assert found.state.phase is Phase.UNKNOWN and not found.state.running and "BRAND_NEW" in found.words
+    assert found.state.phase is Phase.UNKNOWN and not found.state.running and "BRAND_NEW" in found.description
 
 
 def test_rw_04_the_first_error_is_the_cause_and_what_it_causes_elsewhere_is_not() -> None:

@@ -15,8 +15,10 @@ from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.observe import accounting
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.slurm import rows
-from slurm_ft.slurm.client import NoAccounting, SlurmClient, Unreachable, decoded
-from slurm_ft.slurm.states import AccountRow, ExitCode, parse_state
+from slurm_ft.slurm.client import NoAccounting, SlurmClient, Unreachable
+from slurm_ft.slurm.commands import decode_output
+from slurm_ft.slurm.states import ExitCode, parse_state
+from slurm_ft.slurm.views import AccountRow
 
 RECORDED = Path(__file__).parents[2] / "recorded"
 
@@ -24,7 +26,7 @@ RECORDED = Path(__file__).parents[2] / "recorded"
 @pytest.fixture(params=sorted(place.name for place in RECORDED.iterdir() if place.name[0].isdigit()))
 def book(request: pytest.FixtureRequest) -> list[AccountRow]:
     """Job 1 of the recordings: replica 1's first step was killed, its second ended well."""
-    found = rows.account(decoded((RECORDED / request.param / "sacct.out").read_bytes()))
+    found = rows.account(decode_output((RECORDED / request.param / "sacct.out").read_bytes()))
     assert found is not None
     return [row for row in found if row.job_id == "1"]
 

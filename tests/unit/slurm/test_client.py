@@ -19,11 +19,11 @@ from slurm_ft.slurm.client import (
     Unknown,
     Unreachable,
     cluster_of,
-    command_environment,
     read_submission,
 )
-from slurm_ft.slurm.formats import NoTime
+from slurm_ft.slurm.commands import command_environment
 from slurm_ft.slurm.states import ExitCode
+from slurm_ft.slurm.units import NoTime
 
 RUNNING = b"1|1|RUNNING|None|3|node[1-3]|30:00|29:59|0|1|0|\n"
 WAITING = b"2|2|PENDING|Resources|4||UNLIMITED|UNLIMITED|0|1|0|\n"

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from slurm_ft.errors import HostlistError
-from slurm_ft.slurm.formats import MAX_HOSTS, compress, expand
+from slurm_ft.slurm.hostlist import MAX_HOSTS, compress, expand
 
 SCONTROL = shutil.which("scontrol")
 needs_scontrol = pytest.mark.skipif(SCONTROL is None, reason="scontrol is not installed here")

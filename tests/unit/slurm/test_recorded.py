@@ -14,20 +14,12 @@ from typing import Any
 import pytest
 
 from slurm_ft.slurm import rows
-from slurm_ft.slurm.client import (
-    CommandReader,
-    JobView,
-    NoAccounting,
-    SlurmClient,
-    Unknown,
-    Unreachable,
-    choose,
-    decoded,
-    pick,
-    version,
-)
-from slurm_ft.slurm.formats import NoTime
-from slurm_ft.slurm.states import AccountRow, ExitCode
+from slurm_ft.slurm.client import JobView, NoAccounting, SlurmClient, Unknown, Unreachable, choose, version
+from slurm_ft.slurm.commands import decode_output
+from slurm_ft.slurm.reader import CommandReader, pick
+from slurm_ft.slurm.states import ExitCode
+from slurm_ft.slurm.units import NoTime
+from slurm_ft.slurm.views import AccountRow
 
 RECORDED = Path(__file__).parents[2] / "recorded"
 RELEASES = sorted(place.name for place in RECORDED.iterdir() if place.name[0].isdigit())
@@ -36,7 +28,7 @@ NOW = 0.0
 
 
 def recorded(release: str, name: str) -> str:
-    return decoded((RECORDED / release / f"{name}.out").read_bytes())
+    return decode_output((RECORDED / release / f"{name}.out").read_bytes())
 
 
 @pytest.fixture(params=RELEASES)
@@ -180,13 +172,13 @@ def test_words_of_a_sites_wrapper_around_the_output_are_passed_over(release: str
     def wrapped(name: str) -> bytes:
         return around[0] + (RECORDED / release / f"{name}.out").read_bytes() + around[1]
 
-    text = rows.jobs(decoded(wrapped("squeue-names")), named=True)
+    text = rows.jobs(decode_output(wrapped("squeue-names")), named=True)
     assert text is not None
     assert {view.job_id: view.name for view in text}["6"] == UGLY
     assert len(text) == 9
-    document = rows.jobs_in_json(decoded(wrapped("squeue-json")), NOW)
+    document = rows.jobs_in_json(decode_output(wrapped("squeue-json")), NOW)
     assert document is not None and len(document) == 9
-    account = rows.account(decoded(wrapped("sacct")))
+    account = rows.account(decode_output(wrapped("sacct")))
     assert account == account_of(release, "text")
 
 
@@ -302,7 +294,7 @@ def test_an_unreadable_answer_of_sacct_is_asked_for_as_json(release: str) -> Non
             return subprocess.CompletedProcess(argv, 0, out, b"")
 
     found = SlurmClient(Wrapped({})).account(1)
-    assert found == rows.account_in_json(decoded(json_answer))
+    assert found == rows.account_in_json(decode_output(json_answer))
     # A time format of our own would make --json fail, and is not set there.
     assert not isinstance(found, NoAccounting | Unreachable)
 

@@ -6,24 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slurm_ft.slurm.states import (
-    REASONS,
-    STATES,
-    ExitCode,
-    Phase,
-    SlurmState,
-    parse_exit_code,
-    parse_state,
-    reason_words,
-    wait_words,
-)
+from slurm_ft.slurm.reasons import REASONS, describe_reason, explain_pending
+from slurm_ft.slurm.states import STATES, ExitCode, Phase, SlurmState, parse_exit_code, parse_state
 
 
 @pytest.mark.parametrize("state", STATES, ids=lambda state: state.name)
 def test_every_state_is_read_by_its_code_and_its_name_in_any_case(state: SlurmState) -> None:
     for text in (state.code, state.name, state.name.lower(), f" {state.name} ", f"{state.name}+"):
         assert parse_state(text).state is state
-    assert state.words
+    assert state.description
     assert state.phase is not Phase.UNKNOWN
     assert [state.pending, state.running, state.final].count(True) == (state.phase is not Phase.ENDING)
 
@@ -57,23 +48,23 @@ def test_rw01_a_state_field_is_read_by_its_first_word_and_the_user_is_kept(
 
 
 def test_rw01_who_cancelled_a_job_is_said() -> None:
-    assert parse_state("CANCELLED by 0").words == "cancelled by root"
-    assert parse_state("CANCELLED by 1000").words == "cancelled by user 1000"
-    assert parse_state("CANCELLED").words == "cancelled"
+    assert parse_state("CANCELLED by 0").description == "cancelled by root"
+    assert parse_state("CANCELLED by 1000").description == "cancelled by user 1000"
+    assert parse_state("CANCELLED").description == "cancelled"
 
 
 @pytest.mark.parametrize("text", ["HIBERNATING", "COMPLET+", "R+U", "", "  ", "RUN", "RUNNING,COMPLETING"])
 def test_rw01_a_state_that_is_not_in_the_table_is_unknown_and_shown_raw(text: str) -> None:
     field = parse_state(text)
     assert field.state.phase is Phase.UNKNOWN
-    assert field.words == f"unknown: {text.strip()}"
+    assert field.description == f"unknown: {text.strip()}"
     assert not (field.state.pending or field.state.running or field.state.final)
 
 
 @given(st.text())
 def test_no_text_makes_reading_a_state_a_reason_or_an_exit_code_fail(text: str) -> None:
     parse_state(text)
-    reason_words(text)
+    describe_reason(text)
     parse_exit_code(text)
 
 
@@ -103,7 +94,7 @@ def test_rw42_a_preempted_job_that_comes_back_is_never_final_on_its_way() -> Non
 def test_an_exit_code_pair_says_code_and_signal(text: str, expected: ExitCode, status: int, words: str) -> None:
     code = parse_exit_code(text)
     assert code == expected
-    assert (code.status, code.words) == (status, words)
+    assert (code.status, code.description) == (status, words)
 
 
 @pytest.mark.parametrize("text", ["", "N/A", "1:", ":9", "-1", "1:2:3", "one"])
@@ -130,7 +121,7 @@ def test_text_that_is_not_an_exit_code_is_none(text: str) -> None:
     ],
 )
 def test_a_pending_reason_is_said_in_plain_words_with_its_details(text: str, words: str) -> None:
-    assert reason_words(text) == words
+    assert describe_reason(text) == words
 
 
 @pytest.mark.parametrize(
@@ -146,14 +137,14 @@ def test_a_pending_reason_is_said_in_plain_words_with_its_details(text: str, wor
     ],
 )
 def test_a_reason_says_what_the_jobs_owner_can_do(text: str, words: str) -> None:
-    assert words in wait_words(text, "12")
+    assert words in explain_pending(text, "12")
 
 
 def test_every_reason_and_its_advice_are_one_short_phrase() -> None:
     for word, reason in REASONS.items():
-        assert reason.words and not reason.words.endswith("."), word
-        assert len(wait_words(word, "12")) < 160, word
+        assert reason.description and not reason.description.endswith("."), word
+        assert len(explain_pending(word, "12")) < 160, word
 
 
 def test_a_reason_nobody_has_heard_of_comes_back_as_slurm_wrote_it() -> None:
-    assert reason_words("MoonPhase (waxing), day 3") == "MoonPhase (waxing), day 3"
+    assert describe_reason("MoonPhase (waxing), day 3") == "MoonPhase (waxing), day 3"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from slurm_ft.errors import UsageError
-from slurm_ft.slurm.formats import NoTime, parse_time, read_memory, read_time
+from slurm_ft.slurm.units import NoTime, parse_time, read_memory, read_time
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ from slurm_ft.observe.jobs import job_of
 from slurm_ft.observe.status import ReplicaRow, Snapshot
 from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.paths import RunPaths, write_json
-from slurm_ft.slurm import formats
+from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import SlurmClient, StepView, SubmittedJob
 from slurm_ft.slurm.rows import SEPARATOR
 from slurm_ft.submit import batch_step, sbatch_lines, slurm_job
@@ -148,16 +148,19 @@ def test_steps_without_a_common_vni_are_told_with_the_line_to_write() -> None:
      ("RB:term@5", (15, 5, True)), ("0@120", (0, 120, False)), ("", None), ("B:NOPE", None)],
 )  # fmt: skip
 def test_a_signal_option_is_read(text: str, read: tuple[int, int, bool] | None) -> None:
-    assert formats.read(text) == read
+    assert job_signals.parse_signal(text) == read
 
 
 def test_programs_are_asked_to_save_by_the_signal_that_slurm_would_send_them() -> None:
-    asked = {text: formats.to_save({env.SIGNAL: text}) for text in ("USR1@90", "B:USR1@90", "TERM@90", "0@120", "")}
+    asked = {
+        text: job_signals.checkpoint_signal({env.SIGNAL: text})
+        for text in ("USR1@90", "B:USR1@90", "TERM@90", "0@120", "")
+    }
     assert asked == {"USR1@90": "SIGUSR1", "B:USR1@90": "", "TERM@90": "", "0@120": "", "": ""}
 
 
 def test_a_run_is_over_before_a_warning_that_would_end_it() -> None:
-    asked, early = formats.JobSignal(12, 300, True), formats.JobSignal(10, 90, False)
+    asked, early = job_signals.JobSignal(12, 300, True), job_signals.JobSignal(10, 90, False)
     assert batch_step.lead_seconds(Policy(), asked, deadly=False) == 300
     assert batch_step.lead_seconds(Policy(), asked, deadly=True) == 300 + 60 + 120
     assert batch_step.lead_seconds(Policy(save_within=600), early, deadly=False) == 660
@@ -193,7 +196,7 @@ def test_a_job_whose_number_was_swallowed_is_found_by_its_name(monkeypatch: pyte
 
 def test_a_job_whose_output_could_not_be_opened_says_so() -> None:
     row = "7|7|FAILED|RaisedSignal:53(Real-time_signal_19)|1|node1|1:00|0:59|0|1|53|\n"
-    assert "--output" in slurm(squeue=row).job(7).end_words  # type: ignore[union-attr]
+    assert "--output" in slurm(squeue=row).job(7).end_reason  # type: ignore[union-attr]
 
 
 def test_a_stopped_run_has_its_job_cancelled_if_it_is_the_batch_script_itself(

@@ -19,8 +19,8 @@ from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
 from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachable
-from slurm_ft.slurm.formats import NoTime
 from slurm_ft.slurm.states import parse_state
+from slurm_ft.slurm.units import NoTime
 from slurm_ft.submit import takeover
 from slurm_ft.submit.batch_step import seconds_until_warning
 from slurm_ft.submit.slurm_job import warning_seconds

@@ -27,15 +27,15 @@ from urllib.parse import urlsplit
 from slurm_ft.errors import UsageError
 from slurm_ft.storage import retry
 
-SHORTEST = 32
+MIN_SECRET_BYTES = 32
 
 
 def derived_key(secret: Path, purpose: bytes) -> bytes:
     """32 bytes for one purpose, of the secret in this file. Raises UsageError when it cannot be read, or by others."""
-    return hmac.new(retry(_read_own, secret), purpose, hashlib.sha256).digest()
+    return hmac.new(retry(_read_secret, secret), purpose, hashlib.sha256).digest()
 
 
-def _read_own(path: Path) -> bytes:
+def _read_secret(path: Path) -> bytes:
     try:
         with open(path, "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
@@ -45,8 +45,10 @@ def _read_own(path: Path) -> bytes:
         raise UsageError(f"the transport's secret `{path}` cannot be read: {error.strerror}", hint) from None
     if stat.S_IMODE(mode) & 0o077:
         raise UsageError(f"others can read the transport's secret `{path}`", "chmod 600 it, and make a new one")
-    if len(secret) < SHORTEST:
-        raise UsageError(f"the transport's secret `{path}` has fewer than {SHORTEST} bytes", "make a longer one")
+    if len(secret) < MIN_SECRET_BYTES:
+        raise UsageError(
+            f"the transport's secret `{path}` has fewer than {MIN_SECRET_BYTES} bytes", "make a longer one"
+        )
     return secret
 
 
@@ -66,7 +68,7 @@ LENGTH = struct.Struct("<Q")
 TIMEVAL = struct.Struct("@ll")
 MESSAGE_LIMIT = 1 << 28
 """Bytes of a message. The largest is the skeleton of a state: about 100 bytes a tensor."""
-PIECES = 512
+MAX_BUFFERS = 512
 """Buffers in one system call; Linux allows 1024."""
 HANDSHAKE_SECONDS = 5.0
 
@@ -119,10 +121,10 @@ class Connection:
         while left:
             self._arm()
             try:
-                sent = self.stream.sendmsg(left[:PIECES], [], socket.MSG_NOSIGNAL)
+                sent = self.stream.sendmsg(left[:MAX_BUFFERS], [], socket.MSG_NOSIGNAL)
             except OSError as error:
                 raise self._broken(error) from None
-            left = _after(left, sent)
+            left = _skip_bytes(left, sent)
 
     def receive_into(self, pieces: Sequence[memoryview]) -> None:
         """Fill all pieces in order, straight from the kernel."""
@@ -130,12 +132,12 @@ class Connection:
         while left:
             self._arm()
             try:
-                got, _, _, _ = self.stream.recvmsg_into(left[:PIECES], 0, socket.MSG_WAITALL)
+                got, _, _, _ = self.stream.recvmsg_into(left[:MAX_BUFFERS], 0, socket.MSG_WAITALL)
             except OSError as error:
                 raise self._broken(error) from None
             if not got:
                 raise PeerGone("the peer closed the connection")
-            left = _after(left, got)
+            left = _skip_bytes(left, got)
 
     def receive(self, count: int) -> bytes:
         buffer = bytearray(count)
@@ -162,7 +164,7 @@ class Connection:
         self.stream.close()
 
 
-def _after(pieces: list[memoryview], count: int) -> list[memoryview]:
+def _skip_bytes(pieces: list[memoryview], count: int) -> list[memoryview]:
     """What is left of the pieces after their first `count` bytes."""
     for place, piece in enumerate(pieces):
         if count < len(piece):
@@ -175,7 +177,7 @@ def _proof(key: bytes, role: bytes, nonces: bytes) -> bytes:
     return hmac.new(key, HELLO + role + nonces, hashlib.sha256).digest()
 
 
-def admit(connection: Connection, key: bytes) -> None:
+def server_handshake(connection: Connection, key: bytes) -> None:
     """The half of who listens. Raises Refused for a peer without the key."""
     mine = secrets.token_bytes(NONCE)
     connection.send([HELLO, mine])
@@ -185,7 +187,7 @@ def admit(connection: Connection, key: bytes) -> None:
     connection.send([_proof(key, b"donor", mine + theirs)])
 
 
-def introduce(connection: Connection, key: bytes) -> None:
+def client_handshake(connection: Connection, key: bytes) -> None:
     """The half of who connects. Raises Refused when the donor does not hold the key, or does not accept ours."""
     if connection.receive(len(HELLO)) != HELLO:
         raise Refused("the peer is no donor of this kind")

@@ -35,7 +35,7 @@ from slurm_ft.core import commits, hangs
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica
-from slurm_ft.launch import Ended
+from slurm_ft.launch.base import Ended
 from slurm_ft.paths import RunPaths
 
 START = 1_000_000.0

@@ -81,7 +81,7 @@ def lines(process: subprocess.Popen[str]) -> Iterator[list[str]]:
 def state_of_a_killed_rank(name: str, size: int) -> str:
     """The keeper holds live memory of the GPU: a rank that is killed goes on at the very step, and ends with the same
     weights as one that was left alone."""
-    from slurm_ft.keeper import socket_path
+    from slurm_ft.keeper.address import socket_path
 
     device = torch_device()
     rank = partial(started, str(HERE / "kept_rank.py"), str(STEPS), device, RANK="0", WORLD_SIZE="1")

@@ -25,8 +25,8 @@ from slurm_ft.agent.command import BOOTSTRAP, ZYGOTE, expand_titan, is_python, p
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.gpus import MASKS
-from slurm_ft.launch import Session
-from slurm_ft.launch.srun import APART, srun_argv, step_environment
+from slurm_ft.launch.base import Session
+from slurm_ft.launch.srun import INDEPENDENT_TASKS, srun_argv, step_environment
 from slurm_ft.paths import RunPaths
 
 PROGRAMS = {"apptainer": ("apptainer", "singularity"), "podman": ("podman",), "pyxis": ("srun",), "oci": ("srun",)}
@@ -156,7 +156,9 @@ def _step(
         raise UsageError("containers of Slurm's need a Slurm job")
     allocation = replace(Session.read(paths).allocation, options=tuple(spec.host.srun_args))
     cpus = allocation.cpus_per_host
-    argv = srun_argv(allocation, name, [host], (), *allocation.gpus, "--unbuffered", *APART, *options, cpus=cpus)
+    argv = srun_argv(
+        allocation, name, [host], (), *allocation.gpus, "--unbuffered", *INDEPENDENT_TASKS, *options, cpus=cpus
+    )
     environment = step_environment(surroundings, str(paths.root))
     if variables is None:
         environment = {n: value for n, value in environment.items() if n == "PATH" or not OF_HOST.fullmatch(n)}

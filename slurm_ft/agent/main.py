@@ -36,7 +36,7 @@ from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.faults.inject import inject
 from slurm_ft.gpus import all_gpus, bus_ids
 from slurm_ft.io_thread import IOThread
-from slurm_ft.launch import check_argv, check_environment, check_host
+from slurm_ft.launch.health_check import check_argv, check_environment, check_host
 from slurm_ft.paths import RunPaths, forgive, read_json
 from slurm_ft.peer_stream import address_towards
 from slurm_ft.processes import OomWatch, by_pyspy, catches, left_by, open_log

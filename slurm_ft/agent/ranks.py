@@ -31,7 +31,7 @@ from slurm_ft.agent.forker import Forker, Preload
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import RunSpec, parse_cpus
 from slurm_ft.gpus import gpu_numbers, rank_cpus, rank_surroundings, step_mask, visibility
-from slurm_ft.keeper import socket_path
+from slurm_ft.keeper.address import socket_path
 from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.processes import die_with_parent, open_log, signal_main_thread, signal_name
 from slurm_ft.slurm import job_signals

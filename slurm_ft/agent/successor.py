@@ -23,8 +23,9 @@ from slurm_ft import lease as leases
 from slurm_ft.core.events import Clock, Event, EventLog, Kind, newest
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
-from slurm_ft.launch import Session, start
-from slurm_ft.launch.srun import head_argv, let_go, step_environment
+from slurm_ft.launch.base import Session
+from slurm_ft.launch.process import start_detached
+from slurm_ft.launch.srun import detach_srun, head_argv, step_environment
 from slurm_ft.lease import RENEW, Claim, LeaseWatch
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
@@ -120,14 +121,14 @@ class Successor:
         _say(f"no head for {silence:.0f} s; starting one on {self._host} (epoch {claim.epoch})")
         try:
             argv, environment = self._command(claim.epoch)
-            process = start(argv, environment, self._paths.head_log)
+            process = start_detached(argv, environment, self._paths.head_log)
         except (OSError, SlurmFTError) as error:
             _say(f"a head cannot be started here: {error} (try {self._election.tries} of {MOST_TRIES})")
             return
         if not await self._is_up(claim, process):
             _say(f"the head on {self._host} did not come up (try {self._election.tries} of {MOST_TRIES})")
         if self._spec.cluster != "local":
-            let_go(process.pid)
+            detach_srun(process.pid)
             await asyncio.to_thread(process.wait)
 
     def _claim(self, seen: Claim, silence: float) -> Claim:
@@ -204,7 +205,7 @@ def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:
         return
     job = claim.job_id
     with contextlib.suppress(SlurmFTError, OSError):
-        job = Session.read(paths).allocation.ordered
+        job = Session.read(paths).allocation.slurm_id
     _say(f"{why}; releasing job {job}")
     while isinstance(answer := SlurmClient().cancel(job), Unreachable):
         _say(f"job {job} cannot be released yet: {answer.reason}")

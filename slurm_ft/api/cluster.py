@@ -71,13 +71,13 @@ class Cluster:
         announce(spec, self._runs, folder)
         since = written(RunPaths(folder).events) if folder and "%j" not in folder else 0
         if self.kind == "local":
-            submitted = local_run.start(spec, local_run.place_for(spec, self._runs, folder))
+            submitted = local_run.start(spec, local_run.new_submission(spec, self._runs, folder))
         else:
             settings = config.settings(os.environ, Path.cwd())
             below = {name: value for name, value in settings.defaults().items() if name in FROM_SETTINGS}
             named, flags = _sbatch_options({**below, **self._options})
             job = slurm_job.prepare(spec, self._runs, folder, named, flags, self._setup, settings)
-            submitted = slurm_job.to_slurm(job, self._shared)
+            submitted = slurm_job.submit_run(job, self._shared)
         run = Run(submitted.paths.root, submitted.job_id, since, submitted.cluster)
         self._submitted.append(run)
         return run

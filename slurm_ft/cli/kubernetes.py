@@ -39,9 +39,9 @@ def kubernetes_options(function: F) -> F:
 
 def submit_to_kubernetes(options: dict[str, Any]) -> None:
     """Submit the run, and show how it gets on unless that is not wanted."""
-    from slurm_ft.launch.kubernetes.api import Api, usual_namespace
-    from slurm_ft.launch.kubernetes.manifests import Wanted, memory, volume
-    from slurm_ft.submit import kubernetes
+    from slurm_ft.launch.kubernetes.api import Api, default_namespace
+    from slurm_ft.launch.kubernetes.manifests import PodOptions, parse_memory, parse_volume
+    from slurm_ft.submit import kubernetes_job
 
     for item in click.get_current_context().command.params:
         if item.name in SLURM_ONLY and was_typed(item.name):
@@ -53,16 +53,16 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
         1 if options["replicas"] is None else options["replicas"],
         options["ranks_per_node"] or gpus or 1,
     )
-    wanted = Wanted(
+    wanted = PodOptions(
         image=options["image"],
-        volumes=tuple(volume(text) for text in options["volumes"]),
+        volumes=tuple(parse_volume(text) for text in options["volumes"]),
         gpus=gpus,
         gpu_resource=options["gpu_resource"],
         cpus=options["cpus_per_node"] or 0,
-        memory=memory(options["mem"]) if options["mem"] else "",
-        template=kubernetes.read_template(options["pod_template"]) if options["pod_template"] else None,
+        memory=parse_memory(options["mem"]) if options["mem"] else "",
+        template=kubernetes_job.read_template(options["pod_template"]) if options["pod_template"] else None,
     )
-    request = kubernetes.prepare(
+    request = kubernetes_job.prepare(
         spec,
         wanted,
         options["runs"],
@@ -73,10 +73,10 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
         options["verbose"],
     )
     if options["dry_run"]:
-        click.echo(kubernetes.as_yaml(request.manifests(options["namespace"] or usual_namespace())), nl=False)
+        click.echo(kubernetes_job.as_yaml(request.manifests(options["namespace"] or default_namespace())), nl=False)
         return
     api = Api(options["namespace"] or "")
-    kubernetes.submit(request, api)
+    kubernetes_job.submit(request, api)
     if options["parsable"]:
         click.echo(request.run)
         return
@@ -85,7 +85,7 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
     if options["no_wait"]:
         return
     try:
-        code = kubernetes.follow(api, request.run, click.echo, lambda words: say(f"warning: {words}"))
+        code = kubernetes_job.follow(api, request.run, click.echo, lambda words: say(f"warning: {words}"))
     except KeyboardInterrupt:
         kubectl = f"kubectl -n {api.namespace}"
         say(f"left the run to itself; `{kubectl} logs -f job/{request.run}` shows it")

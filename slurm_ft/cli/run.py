@@ -19,27 +19,27 @@ from slurm_ft.controller.head import HeadPlace, look_after, open_run
 from slurm_ft.controller.requeue import is_over
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.launch import StepRequest, assign
+from slurm_ft.launch.base import StepRequest
+from slurm_ft.launch.layout import assign
 from slurm_ft.launch.srun import allocation_from, step_argv
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm import job_signals
 from slurm_ft.staging import copy_of, start_argv
 from slurm_ft.submit.batch_step import (
-    alarm,
-    allocation_place,
-    check_gpus,
-    doubts,
+    cancel_job_if_stopped,
     folder_in_job,
-    is_second,
-    local_place,
-    show_as_stopped,
-    telling,
-    wait_for_first,
+    is_secondary_task,
+    job_warnings,
+    wait_for_first_task,
 )
+from slurm_ft.submit.job_log import stream_to_job_log
+from slurm_ft.submit.job_script import job_script_args, job_script_environ
 from slurm_ft.submit.local_run import new_job_id
-from slurm_ft.submit.script import lines_of_job, told_by_script, without_suffix
-from slurm_ft.submit.starting_point import warn_of_namesake
+from slurm_ft.submit.placement import allocation_placement, check_gpus, local_placement
+from slurm_ft.submit.script import without_suffix
+from slurm_ft.submit.starting_point import warn_if_name_reused
+from slurm_ft.submit.time_limit import time_limit_alarm
 
 EPILOG = """\b
 Examples:
@@ -60,8 +60,8 @@ def given(words: Sequence[str], origin: str) -> dict[str, Any]:
 def _with_the_scripts(options: dict[str, Any]) -> dict[str, Any]:
     """These options above those of the script's `# SLURM_FT` lines, and below those of `slurm-ft submit SCRIPT`."""
     own = {name: value for name, value in options.items() if was_typed(name)}
-    os.environ.update(told_by_script(os.environ))
-    lines = given(lines_of_job(os.environ), "# SLURM_FT lines")
+    os.environ.update(job_script_environ(os.environ))
+    lines = given(job_script_args(os.environ), "# SLURM_FT lines")
     above = given(shlex.split(os.environ.get(env.OPTIONS, "")), f"${env.OPTIONS}")
     environment = [*lines.get("environment", ()), *own.get("environment", ()), *above.get("environment", ())]
     return options | lines | own | above | {"environment": environment}
@@ -89,7 +89,7 @@ def run_command(**options: Any) -> None:
     local = options["cluster"] == "local"
     options["signal_is_warning"] = not options["save_signal"]
     options["save_signal"] = options["save_signal"] or ("" if local else job_signals.checkpoint_signal(os.environ))
-    place = None if local else allocation_place(os.environ)
+    place = None if local else allocation_placement(os.environ)
     if not options["name"] and not local and os.environ.get("SLURM_JOB_NAME"):
         options["name"] = folder_name(without_suffix(os.environ["SLURM_JOB_NAME"]))
     spec = _spec(options, place)
@@ -97,7 +97,7 @@ def run_command(**options: Any) -> None:
     check_launcher(spec.replica)
     runs = Path(options["runs"])
     if place is None:
-        place = local_place(spec, new_job_id(runs, spec.name))
+        place = local_placement(spec, new_job_id(runs, spec.name))
     if len(place.hosts) < spec.hosts:
         raise UsageError(
             f"the run needs {spec.hosts} hosts and the allocation has {len(place.hosts)}",
@@ -111,14 +111,14 @@ def run_command(**options: Any) -> None:
     if options["dry_run"]:
         click.echo(dry_run(paths, spec, place))
         return
-    if not local and is_second(os.environ):
-        wait_for_first(paths.lease)
+    if not local and is_secondary_task(os.environ):
+        wait_for_first_task(paths.lease)
         return
     if not paths.spec.exists():
         if paths.root != RunPaths(root).root:
             click.echo(f"note: this job has used {root} already; this is a new run, without its checkpoints", err=True)
         elif not options["run_dir"]:
-            warn_of_namesake(runs, spec.name)
+            warn_if_name_reused(runs, spec.name)
     sys.exit(_look_after(paths, spec, place, options["tail"], local, options["verbose"]))
 
 
@@ -143,15 +143,15 @@ def _look_after(paths: RunPaths, spec: RunSpec, place: HeadPlace, tail: str, loc
     if not local:
         for name, value in config.settings(os.environ, Path.cwd()).variables().items():
             os.environ.setdefault(name, value)
-        for words in doubts(os.environ):
+        for words in job_warnings(os.environ):
             click.echo(f"warning: {words}", err=True)
     click.echo(f"run folder: {paths.root}", err=True)
-    with telling(paths, tail, verbose):
-        code = look_after(paths, place, *(() if local else alarm(spec.policy, place.job_id)), spec=spec)
+    with stream_to_job_log(paths, tail, verbose):
+        code = look_after(paths, place, *(() if local else time_limit_alarm(spec.policy, place.job_id)), spec=spec)
     for line in exit_summary(paths, code):
         click.echo(line, err=True)
     if not local:
-        show_as_stopped(code, os.environ)
+        cancel_job_if_stopped(code, os.environ)
     return code
 
 

@@ -141,13 +141,13 @@ def _job(surroundings: Mapping[str, str]) -> Iterator[VariableRow]:
 
 
 def _step(surroundings: Mapping[str, str]) -> Iterator[VariableRow]:
-    from slurm_ft.launch.srun import KEPT, step_environment
+    from slurm_ft.launch.srun import INHERITED_VARIABLES, step_environment
 
     after = step_environment(surroundings, "")
     gone = (
         sorted(set(surroundings) - set(after)) if "SLURM_JOB_ID" in surroundings else ["SLURM_*", "SRUN_*", "SBATCH_*"]
     )
-    kept = ", ".join(sorted(KEPT))
+    kept = ", ".join(sorted(INHERITED_VARIABLES))
     for name in gone:
         yield VariableRow("step", name, "dropped", f"each option of a step is written out; kept: {kept}")
     for name in sorted(set(step_environment({}, ""))):

@@ -43,19 +43,21 @@ from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
 from slurm_ft.submit import launch_line, local_run, sbatch_lines, slurm_job
 from slurm_ft.submit import script as scripts
-from slurm_ft.submit.batch_step import local_place
-from slurm_ft.submit.script import Script, Submission
+from slurm_ft.submit.chain import record_chain, submit_chain
+from slurm_ft.submit.placement import local_placement
+from slurm_ft.submit.script import Script
+from slurm_ft.submit.script_checks import check_launch, late_signal_warning, limit_and_warning, script_warnings
+from slurm_ft.submit.script_submission import Submission, as_chain_link, missing_options, submit_script
 from slurm_ft.submit.slurm_job import (
     Submitted,
     after_submission,
     check_allowed,
-    folder_for,
     prepare,
-    to_slurm,
-    too_short,
-    warning_seconds,
+    reserve_run_folder,
+    submit_run,
 )
-from slurm_ft.submit.starting_point import announce, warn_of_namesake
+from slurm_ft.submit.starting_point import announce, warn_if_name_reused
+from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
 from slurm_ft.submit.titan_check import check_titan
 
 SBATCH = {"time_limit": "time", "partition": "partition", "account": "account", "qos": "qos",
@@ -76,14 +78,14 @@ def submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str
     Raises UsageError for lines that `slurm-ft run` would not understand, or that ask for too few nodes.
     """
     context = click.get_current_context()
-    script = replace(script, options={**script.options, **sbatch_lines.of_variables(os.environ)})
+    script = replace(script, options={**script.options, **sbatch_lines.options_from_environ(os.environ)})
     if options["setup"]:
         raise UsageError("--setup goes into a script that slurm-ft writes", f"put the line into {script.path}")
     typed = {item.name for item in context.command.params if item.name and was_typed(item.name)}
     words = [
         word for item in run.run_command.params if item.name in typed for word in _words(item, options[item.name or ""])
     ]
-    lines = run.given(script.words, f"{script.path}, # SLURM_FT lines")
+    lines = run.given(script.run_args, f"{script.path}, # SLURM_FT lines")
     own, program = _own_run(script)
     chosen = lines | own | {name: options[name] for name in typed}
     run_dir = _run_dir(script, options, chosen)
@@ -102,16 +104,16 @@ def submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str
     named = [f"--{name}={value}" for name, value in asked.items()]
     warning = warning_seconds(Policy(save_within=chosen.get("save_within") or Policy().save_within))
     asked_here = (*named, *options["sbatch_args"])
-    arguments = (*scripts.missing(script, warning), *asked_here)
-    late = scripts.warned_late(script, options["sbatch_args"], warning)
-    short = too_short(*scripts.limit(script, arguments, warning))
+    arguments = (*missing_options(script, warning), *asked_here)
+    late = late_signal_warning(script, options["sbatch_args"], warning)
+    short = short_limit_warning(*limit_and_warning(script, arguments, warning))
     script_here = replace(script, options=scripts.options_with(script, asked_here))
-    launch = scripts.check_launch(script_here)
+    launch = check_launch(script_here)
     ranks = chosen.get("ranks_per_node", sbatch_lines.gpus_per_node(script_here.options))
     if program and ranks:
         check_launcher(ReplicaSpec(program, chosen.get("nodes_per_replica") or 1, ranks))
         _check_titan_in_script(program, options["command"][1:], ranks, chosen)
-    for trouble in filter(None, (*scripts.remarks(script), launch, late, short)):
+    for trouble in filter(None, (*script_warnings(script), launch, late, short)):
         click.echo(f"warning: {trouble}", err=True)
     only_run = len(re.findall(r"^[^#\n]*slurm-ft\s+run\b", script.text, re.MULTILINE)) == 1
     _check_resume(run_dir, program if only_run else (), bool(chosen.get("force_resume")))
@@ -123,7 +125,7 @@ def submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str
 def _check_resume(run_dir: str, program: tuple[str, ...], force: bool) -> None:
     """Check what is known before the script runs; its `slurm-ft run` checks the rest. Raises RunFolderError."""
     if run_dir.endswith("-%j"):
-        warn_of_namesake(Path(run_dir).parent, Path(run_dir).name.removesuffix("-%j"))
+        warn_if_name_reused(Path(run_dir).parent, Path(run_dir).name.removesuffix("-%j"))
     elif program and _is_literal(program):
         check_same_training(RunPaths(run_dir), RunSpec("script", ReplicaSpec(program), force_resume=force))
 
@@ -272,7 +274,7 @@ def _gpus(options: dict[str, Any], cluster: str) -> int | None:
         return options["gpus_per_node"]  # type: ignore[no-any-return]
     nodes = (options["replicas"] or 1) * options["nodes_per_replica"] + options["spares"]
     site = config.settings(os.environ, Path.cwd()).get_list("sbatch_args")
-    more = sbatch_lines.options(word for option in (*site, *options["sbatch_args"]) for word in option.split())
+    more = sbatch_lines.parse_options(word for option in (*site, *options["sbatch_args"]) for word in option.split())
     asked = sbatch_lines.gpus_per_node({"nodes": str(nodes), **more})
     if was_typed("gpus_per_node") or asked is None:
         return options["gpus_per_node"]  # type: ignore[no-any-return]
@@ -299,11 +301,11 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
         slurm_job.check_shared(Path(run_dir), nodes)
 
     def link(number: int, first: str, after: tuple[str, ...]) -> SubmittedJob:
-        return scripts.submit(scripts.link(request, number, run_dir.replace("%j", first), after) if number else request)
+        return submit_script(as_chain_link(request, number, run_dir.replace("%j", first), after) if number else request)
 
     since = _written(run_dir)
-    with folder_for(run_dir):
-        links = slurm_job.submit_links(options["chain"], link)
+    with reserve_run_folder(run_dir):
+        links = submit_chain(options["chain"], link)
     first = links[0]
     if "%j" in run_dir and "array" in scripts.options_with(script, request.options):
         _show_array(options, script.name, first.job_id, run_dir)
@@ -312,7 +314,7 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
     with after_submission(links):
         paths.create()
         write_json(paths.submitted, {"job_id": first.job_id, "name": script.name})
-        slurm_job.record(paths, links)
+        record_chain(paths, links)
     _show(options, script.name, first.job_id, paths, "slurm", since, first.cluster)
 
 
@@ -370,9 +372,9 @@ def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     if options["tail"]:
         raise UsageError("--tail writes into the log of a job, and here is none", "`slurm-ft logs 0/0 -f` shows it")
     announce(spec, Path(options["runs"]), options["run_dir"])
-    place = local_run.place_for(spec, Path(options["runs"]), options["run_dir"])
+    place = local_run.new_submission(spec, Path(options["runs"]), options["run_dir"])
     if options["dry_run"]:
-        click.echo(run.dry_run(place.paths, spec, local_place(spec, place.job_id)))
+        click.echo(run.dry_run(place.paths, spec, local_placement(spec, place.job_id)))
         return None
     return local_run.start(spec, place)
 
@@ -384,7 +386,7 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
         spec = replace(spec, policy=replace(spec.policy, requeue=False))
 
     named = {word: options[name] for name, word in SBATCH.items()}
-    short = too_short(options["time_limit"], warning_seconds(spec.policy))
+    short = short_limit_warning(options["time_limit"], warning_seconds(spec.policy))
     if short:
         click.echo(f"warning: {short}", err=True)
     settings = config.settings(os.environ, Path.cwd())
@@ -399,7 +401,7 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
         click.echo(f"# sbatch {request.folder}/submission_file_<id>.sh")
         click.echo(slurm_job.render(request, slurm_job.batch_command(request.folder)), nl=False)
         return None
-    return to_slurm(request, options["local_run_dir"], options["chain"])
+    return submit_run(request, options["local_run_dir"], options["chain"])
 
 
 def _wait(paths: RunPaths, job_id: str, cluster: str, where: str = "", since: int = 0, verbose: bool = False) -> int:

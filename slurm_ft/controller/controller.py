@@ -59,7 +59,8 @@ from slurm_ft.core.state import RANKS_RUN, STEP_EXISTS, STOP_WORDS, Replica, Run
 from slurm_ft.core.timeouts import life_interval
 from slurm_ft.errors import EXIT_TRY_AGAIN, LaunchError
 from slurm_ft.io_thread import IOThread
-from slurm_ft.launch import Ended, Launcher, assign
+from slurm_ft.launch.base import Ended, Launcher
+from slurm_ft.launch.layout import assign
 from slurm_ft.lease import LeaseHolder
 from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.storage import retry
@@ -153,7 +154,7 @@ class Controller:
         )
         self._teller = Teller(spec.on_event, paths, spec.name)
         self._comment = JobComment(launcher.allocation)
-        self._asks_hosts, launcher.note = launcher.asks_hosts, self._note
+        self._asks_hosts, launcher.note = launcher.can_probe_hosts, self._note
         self._calm_since = self._recorded_at = self._sampled_at = 0.0
         self._missing = MissingRanks(spec.policy.agent_timeout + self._every - 1.0)
         self._said: dict[int, str] = {}

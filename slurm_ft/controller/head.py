@@ -43,7 +43,9 @@ from slurm_ft.errors import (
     TryAgain,
     UsageError,
 )
-from slurm_ft.launch import Allocation, Session, WatchedProcess, local
+from slurm_ft.launch import local
+from slurm_ft.launch.base import Allocation, Session
+from slurm_ft.launch.process import WatchedProcess
 from slurm_ft.launch.srun import allocation_from
 from slurm_ft.lease import RENEW, Deposed, Lease, LeaseWatch
 from slurm_ft.paths import RunPaths, forgive, read_json, write_atomic, write_json

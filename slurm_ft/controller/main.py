@@ -21,7 +21,7 @@ from slurm_ft.channel import Server
 from slurm_ft.controller.controller import EXIT_CRASHED, Controller
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.launch import Launcher, Session
+from slurm_ft.launch.base import Launcher, Session
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.launch.srun import SrunLauncher
 from slurm_ft.lease import Lease, LeaseHolder
@@ -69,7 +69,7 @@ async def _main(options: argparse.Namespace) -> int:
     server = Server(paths, options.address, holder.epoch)
     launcher: Launcher
     if spec.cluster == "kubernetes":
-        from slurm_ft.launch.kubernetes import KubernetesLauncher  # its client is not installed everywhere
+        from slurm_ft.launch.kubernetes.launcher import KubernetesLauncher  # its client is not installed everywhere
 
         launcher = KubernetesLauncher(spec, session)
     elif spec.cluster == "local":

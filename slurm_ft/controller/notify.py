@@ -24,7 +24,9 @@ from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RunState, State
 from slurm_ft.errors import UsageError
 from slurm_ft.io_thread import IOThread
-from slurm_ft.launch import GONE_WITHIN, Allocation, check_argv, check_environment, exit_words
+from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.health_check import KILL_TIMEOUT, check_argv, check_environment
+from slurm_ft.launch.process import describe_exit
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
 
@@ -140,8 +142,8 @@ class Teller:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
                 with contextlib.suppress(TimeoutError):  # what hangs in a dead file system is left to the kernel
-                    await asyncio.wait_for(process.wait(), GONE_WITHIN)
-        return f"{exit_words(code)}{said and ': '}{said}" if code else ""
+                    await asyncio.wait_for(process.wait(), KILL_TIMEOUT)
+        return f"{describe_exit(code)}{said and ': '}{said}" if code else ""
 
 
 READ_AT_ONCE = 1 << 16
@@ -181,7 +183,7 @@ class JobComment:
     own. `ends` is when the job reaches its time limit, as far as Slurm says that."""
 
     def __init__(self, allocation: Allocation | None, client: SlurmClient | None = None) -> None:
-        self._job = "" if allocation is None else allocation.ordered
+        self._job = "" if allocation is None else allocation.slurm_id
         self._client = client or SlurmClient(timeout=SLURM_WITHIN)
         self._allowed = True
         self._thread: IOThread | None = None

@@ -30,7 +30,7 @@ from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachab
 from slurm_ft.storage import retry
 
 if TYPE_CHECKING:
-    from slurm_ft.launch import Session
+    from slurm_ft.launch.base import Session
 
 
 REQUEUE_TRIES, REQUEUE_PAUSE = 5, 4.0
@@ -190,7 +190,7 @@ def requeue_or_end(
     """Do what is to be done for the job whose session has just ended with this exit code; gives what was done. With
     `idle` sessions without progress do not count: those of a program that reports none."""
     client = client or SlurmClient()
-    job_id, name = session.job_id, session.allocation.ordered
+    job_id, name = session.job_id, session.allocation.slurm_id
     left = links_after(paths, job_id)
     if not left and code != EXIT_TRY_AGAIN:
         return RequeuePlan()

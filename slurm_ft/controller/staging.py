@@ -24,7 +24,10 @@ from pathlib import Path
 from slurm_ft.agent.command import expand_titan, is_python
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch import Allocation, Ended, StepHandle, WatchedProcess, srun, start
+from slurm_ft.launch import srun
+from slurm_ft.launch.base import Allocation, Ended, StepHandle
+from slurm_ft.launch.keeper import LocalKeeper, launch_service_step
+from slurm_ft.launch.process import WatchedProcess, start_detached
 from slurm_ft.paths import RunPaths
 from slurm_ft.staging import sent_name
 from slurm_ft.staging.host import HERE
@@ -131,8 +134,8 @@ class Staging:
         request = HoldersRequest(self._paths, hosts, self._copy, archive, "", self._spec.policy.orphan_timeout)
         before = request.log.stat().st_size if request.log.exists() else 0
         if self._allocation is None:
-            process = start(request.agent_argv(), os.environ, request.log)
-            self._holders = srun.LocalKeeper(WatchedProcess(process.pid, process))
+            process = start_detached(request.agent_argv(), os.environ, request.log)
+            self._holders = LocalKeeper(WatchedProcess(process.pid, process))
             missing = await self._answers(self._holders, (HERE,), request.log, before)
             return dict.fromkeys(hosts, missing[HERE]) if missing else {}  # all hosts are this machine
         sent = sent_name(self._copy, secrets.token_hex(16))
@@ -140,7 +143,7 @@ class Staging:
         if code:
             log.warning("hosts read the packed Python environment from the shared file system: %s", words)
         cpus = self._allocation.cpus_per_host
-        (self._holders,) = srun.launch_by_srun(replace(request, sent=sent), self._allocation, cpus)
+        (self._holders,) = launch_service_step(replace(request, sent=sent), self._allocation, cpus)
         return await self._answers(self._holders, hosts, request.log, before)
 
     async def _answers(self, holders: StepHandle, hosts: tuple[str, ...], log: Path, before: int) -> dict[str, str]:
@@ -171,7 +174,7 @@ class Staging:
         if self._over is not None:
             self._over.cancel()
         if self._holders is not None:
-            self._holders.let_go()
+            self._holders.detach()
 
 
 def pythons(command: Sequence[str], surroundings: Mapping[str, str]) -> list[str]:

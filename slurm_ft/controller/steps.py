@@ -27,9 +27,11 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.errors import LaunchError
 from slurm_ft.health.hosts import on_slingshot
-from slurm_ft.launch import Allocation, Ended, Launcher, StandbyRequest, StepHandle, StepRequest, check_host, srun
+from slurm_ft.launch.base import Allocation, Ended, Launcher, StandbyRequest, StepHandle, StepRequest
 from slurm_ft.launch.group import StepGroup
-from slurm_ft.launch.srun import BRIEF, srun_argv, step_environment
+from slurm_ft.launch.health_check import check_host
+from slurm_ft.launch.keeper import KeeperRequest, adopt_keeper, launch_local_keepers, launch_service_step
+from slurm_ft.launch.srun import PROBE_OPTIONS, srun_argv, step_environment
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
@@ -87,12 +89,12 @@ class Steps:
     def left(self, replica: int, step: int) -> None:
         """All agents of a step have said that they leave."""
         if self._numbers.get(replica) == step:
-            self._steps[replica][0].left()
+            self._steps[replica][0].mark_agents_exited()
 
     def let_go(self) -> None:
         """The steps belong to somebody else now: end what we have of them here, and nothing of theirs."""
         for handle, _ in self._steps.values():
-            handle.let_go()
+            handle.detach()
 
     def _request(self, replica: Replica, step: int, name: str = "") -> StepRequest:
         return StepRequest(self._paths, replica.id, step, replica.hosts, name)
@@ -126,7 +128,7 @@ class Steps:
             await handle.terminate()
             await agents_leave(ESCALATE_AFTER)
         if not over.is_set():
-            await handle.kill(out_of_reach=bool(lost()) and all(lost()))
+            await handle.kill(unreachable=bool(lost()) and all(lost()))
 
 
 def _combine(steps: Mapping[str, StepHandle]) -> tuple[str, StepHandle]:
@@ -227,10 +229,10 @@ class Standbys:
 
     def let_go(self) -> None:
         for _, handle in self._steps.values():
-            handle.let_go()
+            handle.detach()
 
     async def end(self) -> None:
-        await asyncio.gather(*(handle.kill(out_of_reach=True) for _, handle in self._steps.values()))
+        await asyncio.gather(*(handle.kill(unreachable=True) for _, handle in self._steps.values()))
 
 
 def _link(log: Path, name: Path) -> None:
@@ -278,13 +280,13 @@ class Keepers:
             return
         for pid, data in self._running.items():
             request = self._request(data["hosts"], int(data["start"]))
-            self._watch(srun.adopt(request, self._allocation, pid), data["hosts"])
+            self._watch(adopt_keeper(request, self._allocation, pid), data["hosts"])
         if not self._running:
             self._launch(list(hosts))
 
-    def _request(self, hosts: list[str], start: int) -> srun.KeeperRequest:
+    def _request(self, hosts: list[str], start: int) -> KeeperRequest:
         copies = self._spec.replica.copies
-        return srun.KeeperRequest.of(self._paths, hosts, start, self._spec.policy.orphan_timeout, copies)
+        return KeeperRequest.of(self._paths, hosts, start, self._spec.policy.orphan_timeout, copies)
 
     def _launch(self, hosts: list[str]) -> None:
         if not self._starts:  # what the keepers of an earlier job held is gone with them
@@ -294,7 +296,7 @@ class Keepers:
         for group in self._launcher.keeper_steps(hosts):
             request, allocation = self._request(group, self._starts), self._allocation
             try:
-                handles = srun.launch_by_srun(request, allocation) if allocation else srun.launch_here(request)
+                handles = launch_service_step(request, allocation) if allocation else launch_local_keepers(request)
             except LaunchError as error:
                 self._take(Kind.KEEPER, what="failed", hosts=group, why=error.message)
                 continue
@@ -325,7 +327,7 @@ class Keepers:
         for task in list(self._watching):
             task.cancel()
         for handle in self._handles:
-            handle.let_go()
+            handle.detach()
 
     async def end(self) -> None:
         """End all. Returns when they are gone, or have been told often enough."""
@@ -363,7 +365,7 @@ class SpareWatch:
 
     async def look(self, host: str) -> None:
         """Look at one spare, and record what has changed with it."""
-        way = self._launcher.look(host, self._spec.health_check)
+        way = self._launcher.health_check_command(host, self._spec.health_check)
         if way is None:
             return
         argv, environ = way
@@ -423,7 +425,7 @@ class ReturnWatch:
                 pause = FIRST / 2
                 continue
             pause = min(1.5 * pause, 3 * MOST_AWAITED)
-            job = await asyncio.to_thread(SlurmClient(timeout=PROBE_SECONDS).job, self._allocation.ordered)
+            job = await asyncio.to_thread(SlurmClient(timeout=PROBE_SECONDS).job, self._allocation.slurm_id)
             if isinstance(job, JobView) and job.nodelist and not (state := self._state()).stop:
                 known = {*state.spares, *state.lost, *(host for r in state.replicas for host in r.hosts)}
                 for host in sorted(known - state.removed - set(expand(job.nodelist))):
@@ -463,4 +465,8 @@ def _next(since: float, looked: tuple[int, float] | None, most: float = MOST) ->
 def probe_argv(allocation: Allocation | None, host: str) -> list[str]:
     """The command line of the look at a lost host: its slurmd answers, and this Python has this package. Pure."""
     works = [sys.executable, "-c", "import slurm_ft.agent.main"]
-    return works if allocation is None else srun_argv(allocation, f"sft-probe-{host}", [host], works, *BRIEF, LOOK_SOON)
+    return (
+        works
+        if allocation is None
+        else srun_argv(allocation, f"sft-probe-{host}", [host], works, *PROBE_OPTIONS, LOOK_SOON)
+    )

@@ -31,8 +31,8 @@ from slurm_ft.agent.network import reachable
 from slurm_ft.gpus import VNIS
 from slurm_ft.health import fabric, node
 from slurm_ft.health.node import Check, Wanted, bounded, checks, folder_faults, nearest
-from slurm_ft.launch import Allocation
-from slurm_ft.launch.srun import BRIEF, site_allocation, srun_argv, step_environment
+from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.srun import PROBE_OPTIONS, site_allocation, srun_argv, step_environment
 
 PART = 400
 """Characters of an answer in one line. Slurm tears lines of more than 1024 bytes, and those of other hosts come in
@@ -270,7 +270,7 @@ def command(
     argv = [sys.executable, "-m", "slurm_ft.health.hosts"]
     environ = {**step_environment(surroundings, ""), env.CHECK: json.dumps(order)}
     allocation = site_allocation(surroundings)
-    return srun_argv(allocation, "sft-check", hosts, argv, *allocation.gpus, *BRIEF), environ
+    return srun_argv(allocation, "sft-check", hosts, argv, *allocation.gpus, *PROBE_OPTIONS), environ
 
 
 def _ask(hosts: Sequence[str], order: Mapping[str, Any]) -> tuple[list[dict[str, Any]], str]:
@@ -365,7 +365,7 @@ def vni_fault(allocation: Allocation, hosts: Sequence[str]) -> str:
     environ = step_environment(os.environ, "")
     steps = {
         host: subprocess.Popen(
-            srun_argv(allocation, "sft-check-vni", [host], ["/bin/sh", "-c", f'echo "${{{VNIS}}}"'], *BRIEF),
+            srun_argv(allocation, "sft-check-vni", [host], ["/bin/sh", "-c", f'echo "${{{VNIS}}}"'], *PROBE_OPTIONS),
             env=environ, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
         )
         for host in hosts[:2]

@@ -1,7 +1,7 @@
-"""Copies of a host's snapshots in a neighbour's memory (`--copies 2`): a spare that takes the place of a dead host goes
+"""Copies of a host's snapshots in a neighbor's memory (`--copies 2`): a spare that takes the place of a dead host goes
 on from there.
 
-Each keeper does three things: it sends what its ranks have kept to the neighbour that neighbours.py names (`run`),
+Each keeper does three things: it sends what its ranks have kept to the neighbor that neighbors.py names (`run`),
 takes what others send (`_hold`), and when a rank claims a state that is newer elsewhere, brings it first (`bring`).
 
 A copy needs as much memory as the state itself: two snapshots, so that one is whole while the other arrives. It is held
@@ -23,34 +23,41 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from slurm_ft.keeper import META_BYTES, NAME, KeeperRefused
-from slurm_ft.keeper.memory_format import SnapshotFile, WholeSnapshot
-from slurm_ft.keeper.neighbours import Directory, Neighbour, Place, best_first
+from slurm_ft.keeper.memory_format import SnapshotFile, SnapshotInfo
+from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry, Neighbor, rank_neighbors
+from slurm_ft.keeper.protocol import META_BYTES, NAME_PATTERN, KeeperRefused
 from slurm_ft.keeper.sending import (
-    Known,
-    WrittenOver,
+    ChunkDigests,
+    SnapshotOverwritten,
+    allocation_timeout,
     await_ready,
-    head_of,
-    patient,
-    ready,
+    layout_digest,
     receive_snapshot,
+    send_ready,
     send_snapshot,
 )
-from slurm_ft.keeper.shelf import Held, Shelf
-from slurm_ft.peer_stream import HANDSHAKE_SECONDS, Connection, Refused, TransportError, admit, introduce
+from slurm_ft.keeper.store import Entry, MemoryStore
+from slurm_ft.peer_stream import (
+    HANDSHAKE_SECONDS,
+    Connection,
+    Refused,
+    TransportError,
+    client_handshake,
+    server_handshake,
+)
 
 PURPOSE = b"slurm-ft copies of kept state, version 1"
 PREFIX = "copy."
-SHARE = 0.25
+DUTY_CYCLE = 0.25
 """Of the time in which a copy is sent. The rest is the training's."""
-LOOK = 0.2
+POLL_INTERVAL = 0.2
 """Seconds between two looks for new snapshots, and for the end of the keeper."""
-STALL = 10.0
-REACH = 2.0
+STALL_TIMEOUT = 10.0
+CONNECT_TIMEOUT = 2.0
 """Seconds within which a keeper that is there answers a connection."""
-AGAIN = 30.0
-"""Seconds for which a keeper that failed, or has no room, is not asked again, and a list of neighbours is used."""
-SETTLE = 3.0
+RETRY_DELAY = 30.0
+"""Seconds for which a keeper that failed, or has no room, is not asked again, and a list of neighbors is used."""
+STARTUP_DELAY = 3.0
 """Seconds in which keepers that are started together are all there: before that all might choose the first one."""
 KEEPALIVE = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
@@ -59,13 +66,13 @@ KEEPALIVE = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
 )
 """A host that is gone without a word is found after 11 s, also while nothing is to be sent."""
-STRANGERS = 64
+MAX_UNAUTHENTICATED = 64
 """Connections that have not proved themselves; more than that are closed at once."""
 
 FAILURES = (OSError, TransportError, KeeperRefused, ValueError)
 
 
-def in_common(found: Mapping[str, Sequence[WholeSnapshot]]) -> dict[str, WholeSnapshot]:
+def latest_common_snapshots(found: Mapping[str, Sequence[SnapshotInfo]]) -> dict[str, SnapshotInfo]:
     """For each name its newest snapshot of a step that all ranks of its replica on this host have: what they go on from
     must be of one step."""
     groups: dict[str, list[str]] = {}
@@ -79,12 +86,12 @@ def in_common(found: Mapping[str, Sequence[WholeSnapshot]]) -> dict[str, WholeSn
     return chosen
 
 
-class Sent(NamedTuple):
-    """What a neighbour has of a name: in which memory, the number of its newest snapshot there, and its chunks."""
+class RemoteCopy(NamedTuple):
+    """What a neighbor has of a name: in which memory, the number of its newest snapshot there, and its chunks."""
 
     memory: str
     number: int
-    known: Known
+    known: ChunkDigests
 
 
 class _Listener(socketserver.ThreadingTCPServer):
@@ -92,7 +99,7 @@ class _Listener(socketserver.ThreadingTCPServer):
 
     daemon_threads, block_on_close = True, False
 
-    def __init__(self, copies: Copies) -> None:
+    def __init__(self, copies: Replicator) -> None:
         dual = socket.has_dualstack_ipv6()
         self.address_family = socket.AF_INET6 if dual else socket.AF_INET
         super().__init__(("", 0), None, bind_and_activate=False)  # type: ignore[arg-type]
@@ -104,27 +111,29 @@ class _Listener(socketserver.ThreadingTCPServer):
         self._copies.serve(request)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._copies.strangers < STRANGERS
+        return self._copies.strangers < MAX_UNAUTHENTICATED
 
 
-class Copies:
+class Replicator:
     """The copies of one keeper. Whatever goes wrong with them is a line in the keeper's log."""
 
-    def __init__(self, shelf: Shelf, directory: Directory, host: str, address: str, switch: str, key: bytes) -> None:
+    def __init__(
+        self, shelf: MemoryStore, directory: KeeperRegistry, host: str, address: str, switch: str, key: bytes
+    ) -> None:
         """Listens from now on. Raises OSError."""
         self._shelf, self._directory, self._host, self._key = shelf, directory, host, key
         self._listener = _Listener(self)
-        self._place = Place(address, self._listener.socket.getsockname()[1], switch)
+        self._place = KeeperAddress(address, self._listener.socket.getsockname()[1], switch)
         self.strangers = 0
         self._lock = threading.Lock()
         self._writers: dict[str, Connection] = {}
         self._names: dict[str, threading.Lock] = {}
-        self._done: dict[str, WholeSnapshot] = {}
-        self._sent: dict[str, Sent] = {}
+        self._done: dict[str, SnapshotInfo] = {}
+        self._sent: dict[str, RemoteCopy] = {}
         self._hurried: set[str] = set()
-        self._whole: dict[str, tuple[tuple[int, int], list[WholeSnapshot]]] = {}
-        self._neighbour = ""
-        self._near: list[Neighbour] = []
+        self._whole: dict[str, tuple[tuple[int, int], list[SnapshotInfo]]] = {}
+        self._neighbor = ""
+        self._near: list[Neighbor] = []
         self._near_until = 0.0
         self._avoided: dict[str, float] = {}
         self._told: dict[str, str] = {}
@@ -133,7 +142,7 @@ class Copies:
     def listen(self) -> None:
         """Take copies of others."""
         threading.Thread(
-            target=self._listener.serve_forever, args=(LOOK,), name="copies of others", daemon=True
+            target=self._listener.serve_forever, args=(POLL_INTERVAL,), name="copies of others", daemon=True
         ).start()
         self._directory.enter(self._host, self._place)
 
@@ -157,8 +166,8 @@ class Copies:
 
     def run(self) -> None:
         """Send new snapshots until the keeper ends."""
-        self._shelf.stopped.wait(SETTLE)
-        while not self._shelf.stopped.wait(LOOK):
+        self._shelf.stopped.wait(STARTUP_DELAY)
+        while not self._shelf.stopped.wait(POLL_INTERVAL):
             self.look()
 
     def look(self) -> None:
@@ -168,23 +177,23 @@ class Copies:
         for name, item in held.items():
             with contextlib.suppress(ValueError, OSError):
                 found[name] = self._snapshots(name, SnapshotFile(item.descriptors[0]))
-        for name, snapshot in in_common(found).items():
+        for name, snapshot in latest_common_snapshots(found).items():
             if self._done.get(name) != snapshot:
                 self._copy(name, held[name], snapshot)
 
-    def _snapshots(self, name: str, source: SnapshotFile) -> list[WholeSnapshot]:
+    def _snapshots(self, name: str, source: SnapshotFile) -> list[SnapshotInfo]:
         """Records are read only when there is a new one."""
         about = source.inode, source.word
         if name not in self._whole or self._whole[name][0] != about:
-            self._whole[name] = about, source.whole()
+            self._whole[name] = about, source.snapshots()
         return self._whole[name][1]
 
-    def _copy(self, name: str, item: Held, snapshot: WholeSnapshot) -> None:
+    def _copy(self, name: str, item: Entry, snapshot: SnapshotInfo) -> None:
         source, begin = SnapshotFile(item.descriptors[0]), time.monotonic()
-        for host, place in self._neighbours():
+        for host, place in self._neighbors():
             try:
                 self._send(name, item, source, snapshot, host, place)
-            except WrittenOver:
+            except SnapshotOverwritten:
                 # The rank takes its next ones later, and this time nothing is waited for.
                 source.tell_away(2 * (time.monotonic() - begin))
                 if name in self._hurried:
@@ -192,38 +201,38 @@ class Copies:
                 self._hurried.add(name)
                 return
             except FAILURES as error:
-                self._avoided[host] = time.monotonic() + AGAIN
+                self._avoided[host] = time.monotonic() + RETRY_DELAY
                 self._sent.pop(name, None)
                 self._say(f"{host} takes no copy of {name}: {error}")
                 continue
             source.tell_away(time.monotonic() - begin)
             self._hurried.discard(name)
-            self._neighbour, self._done[name] = host, snapshot
+            self._neighbor, self._done[name] = host, snapshot
             return
 
-    def _neighbours(self) -> list[Neighbour]:
+    def _neighbors(self) -> list[Neighbor]:
         """Who may take a copy, the best first."""
         now = time.monotonic()
         if now >= self._near_until:
-            self._near = self._directory.neighbours(self._host)
-            self._near_until = now + (AGAIN if self._near else SETTLE)
+            self._near = self._directory.neighbors(self._host)
+            self._near_until = now + (RETRY_DELAY if self._near else STARTUP_DELAY)
         able = [item for item in self._near if self._avoided.get(item[0], 0.0) < now]
-        return best_first(able, self._place.switch, self._neighbour)
+        return rank_neighbors(able, self._place.switch, self._neighbor)
 
     def _send(
-        self, name: str, item: Held, source: SnapshotFile, snapshot: WholeSnapshot, host: str, place: Place
+        self, name: str, item: Entry, source: SnapshotFile, snapshot: SnapshotInfo, host: str, place: KeeperAddress
     ) -> None:
         with self._connected(place) as connection:
-            about = {"op": "hold", "name": name, "bytes": source.size, "meta": item.meta, "head": head_of(source)}
-            answer = _ask(connection, about)
+            about = {"op": "hold", "name": name, "bytes": source.size, "meta": item.meta, "head": layout_digest(source)}
+            answer = _request(connection, about)
             memory, number = str(answer["memory"]), int(answer["number"])
             last = self._sent.pop(name, None)
             known = last.known if last is not None and (last.memory, last.number) == (memory, number) else {}
-            share = 1.0 if name in self._hurried else SHARE
+            share = 1.0 if name in self._hurried else DUTY_CYCLE
             send_snapshot(connection, source, snapshot, number + 1, known, share, self._shelf.stopped)
-            self._sent[name] = Sent(memory, number + 1, known)
+            self._sent[name] = RemoteCopy(memory, number + 1, known)
         if self._told.get(name) != host:
-            _, before = self._directory.copy_of(name)
+            _, before = self._directory.locate_copy(name)
             self._directory.tell_copy(name, self._host, host)
             self._told[name] = host
             if before not in ("", host):
@@ -234,25 +243,25 @@ class Copies:
         place = self._directory.find(host)
         if place is not None:
             with contextlib.suppress(*FAILURES), self._connected(place) as connection:
-                _ask(connection, {"op": "drop", "name": name})
+                _request(connection, {"op": "drop", "name": name})
 
     @contextlib.contextmanager
-    def _connected(self, place: Place) -> Iterator[Connection]:
-        with socket.create_connection((place.address, place.port), timeout=REACH) as stream:
+    def _connected(self, place: KeeperAddress) -> Iterator[Connection]:
+        with socket.create_connection((place.address, place.port), timeout=CONNECT_TIMEOUT) as stream:
             for level, option, value in KEEPALIVE:
                 stream.setsockopt(level, option, value)
-            connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, STALL)
-            introduce(connection, self._key)
+            connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, STALL_TIMEOUT)
+            client_handshake(connection, self._key)
             connection.deadline = math.inf
             yield connection
 
     # --- what comes back -------------------------------------------------------------------------------
 
     def bring(self, name: str, pid: int, both: bool) -> str:
-        """Have here, for process `pid`, what a neighbour holds of this name, if that is newer than what there is; with
-        `both` the snapshot before the newest, too. Gives the neighbour, or '' when all stays as it is."""
+        """Have here, for process `pid`, what a neighbor holds of this name, if that is newer than what there is; with
+        `both` the snapshot before the newest, too. Gives the neighbor, or '' when all stays as it is."""
         self._told.pop(name, None)  # another host may have written since
-        origin, holder = self._directory.copy_of(name)
+        origin, holder = self._directory.locate_copy(name)
         own = self._newest(name)
         place = self._directory.find(holder) if holder else None
         if place is None or (origin == self._host and own >= 0):
@@ -270,18 +279,18 @@ class Copies:
         """The step of the newest snapshot here; -1 when there is none."""
         with contextlib.suppress(KeeperRefused, ValueError, OSError):
             item, _ = self._shelf.get(name, 0, claim=False, wait=0.0)
-            return max((snapshot.step for snapshot in SnapshotFile(item.descriptors[0]).whole()), default=-1)
+            return max((snapshot.step for snapshot in SnapshotFile(item.descriptors[0]).snapshots()), default=-1)
         return -1
 
     def _fetch(self, connection: Connection, name: str, pid: int, both: bool, newer_than: int) -> None:
-        answer = _ask(connection, {"op": "give", "name": name, "both": both, "newer_than": newer_than})
+        answer = _request(connection, {"op": "give", "name": name, "both": both, "newer_than": newer_than})
         size = int(answer["bytes"])
         descriptor = self._shelf.make(size)
         try:
-            ready(connection)
+            send_ready(connection)
             for _ in range(int(answer["snapshots"])):
                 receive_snapshot(connection, descriptor, size)
-                ready(connection)
+                send_ready(connection)
             self._shelf.put(name, dict(answer["meta"]), [descriptor], pid)
         except BaseException:
             os.close(descriptor)
@@ -291,26 +300,26 @@ class Copies:
 
     def serve(self, stream: socket.socket) -> None:
         """One connection, from its first byte to its last."""
-        connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, STALL)
+        connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, STALL_TIMEOUT)
         with self._lock:
             self.strangers += 1
         try:
             try:
-                admit(connection, self._key)
+                server_handshake(connection, self._key)
                 asked = connection.receive_message()
             finally:
                 with self._lock:
                     self.strangers -= 1
             connection.deadline = math.inf
             self._answer(connection, asked)
-        except (*FAILURES, WrittenOver) as error:
+        except (*FAILURES, SnapshotOverwritten) as error:
             self._say(f"a keeper's connection ended: {error}")
 
     def _answer(self, connection: Connection, asked: dict[str, Any]) -> None:
         operations = {"hold": self._hold, "give": self._give, "drop": self._drop}
         try:
             name = str(asked["name"])
-            if not NAME.fullmatch(PREFIX + name):
+            if not NAME_PATTERN.fullmatch(PREFIX + name):
                 raise KeeperRefused("this is no name")
             operations[str(asked["op"])](connection, PREFIX + name, asked)
         except KeeperRefused as error:
@@ -329,7 +338,7 @@ class Copies:
                 number = SnapshotFile(held.descriptors[0]).word
                 connection.send_message({"ok": True, "memory": held.meta["memory"], "number": number})
                 receive_snapshot(connection, held.descriptors[0], size)
-                ready(connection)
+                send_ready(connection)
                 return
             about = {"head": head, "meta": meta, "memory": secrets.token_hex(8)}
             descriptor = self._shelf.make(size)
@@ -340,12 +349,12 @@ class Copies:
             except BaseException:
                 os.close(descriptor)
                 raise
-            ready(connection)
+            send_ready(connection)
 
     def _give(self, connection: Connection, name: str, asked: dict[str, Any]) -> None:
         held = self._held(name)
         source = SnapshotFile(held.descriptors[0]) if held is not None else None
-        found = source.whole()[: 2 if asked["both"] else 1] if source is not None else []
+        found = source.snapshots()[: 2 if asked["both"] else 1] if source is not None else []
         if held is None or source is None or not found:
             raise KeeperRefused("there is no copy of it here")
         if found[0].step <= int(asked["newer_than"]):
@@ -360,7 +369,7 @@ class Copies:
         self._shelf.drop(name, os.getpid())
         connection.send_message({"ok": True})
 
-    def _held(self, name: str) -> Held | None:
+    def _held(self, name: str) -> Entry | None:
         with contextlib.suppress(KeeperRefused):
             return self._shelf.get(name, os.getpid(), claim=False, wait=0.0)[0]
         return None
@@ -383,10 +392,10 @@ class Copies:
                         del self._writers[name]
 
 
-def _ask(connection: Connection, message: dict[str, Any]) -> dict[str, Any]:
+def _request(connection: Connection, message: dict[str, Any]) -> dict[str, Any]:
     """The answer. Raises Refused in the other keeper's words."""
     connection.send_message(message)
-    with patient(connection):
+    with allocation_timeout(connection):
         answer = connection.receive_message()
     if answer.get("ok") is not True:
         raise Refused(str(answer.get("why", "it gives no reason")))

@@ -3,7 +3,7 @@ copy it to each other. Standard library alone.
 
     0       header: what this is, and where its parts are; written once
     64      the commit word: one aligned store of 8 bytes that makes a new state the valid one
-    72      seconds that the last copy to a neighbour took; the keeper writes it
+    72      seconds that the last copy to a neighbor took; the keeper writes it
     4096    a ring of records: the small part of a state, each with its number and checksum
             the layout, as JSON
             tensors (in slots, for snapshots)
@@ -21,15 +21,15 @@ MAGIC = b"SFTKEPT1"
 FORMAT = 2
 TENSORS, COPIES, MORE, ON_DEVICE = 1, 2, 3, 4
 HEADER = struct.Struct("<8sII6Q")
-COMMIT_AT, AWAY_AT = 64, 72
-WORD, AWAY = struct.Struct("<Q"), struct.Struct("<d")
+COMMIT_AT, COPY_SECONDS_AT = 64, 72
+WORD, COPY_SECONDS = struct.Struct("<Q"), struct.Struct("<d")
 RECORD = struct.Struct("<QQII")
 """Number, bytes, checksum of what follows, a filler."""
 SLOTS = 2
 """Snapshots in one memory: the one that is valid, and the one that is written."""
 
 
-def up(value: int, to: int) -> int:
+def round_up(value: int, to: int) -> int:
     """The next multiple."""
     return -(-value // to) * to
 
@@ -46,14 +46,14 @@ class Parts(NamedTuple):
 
     @classmethod
     def of(cls, layout: bytes, capacity: int, ring: int) -> Parts:
-        layout_at, room = PAGE + up(capacity, PAGE) * ring, up(capacity, PAGE) if ring else capacity
-        return cls(PAGE, room, ring, layout_at, len(layout), layout_at + up(len(layout), PAGE))
+        layout_at, room = PAGE + round_up(capacity, PAGE) * ring, round_up(capacity, PAGE) if ring else capacity
+        return cls(PAGE, room, ring, layout_at, len(layout), layout_at + round_up(len(layout), PAGE))
 
     def record_at(self, number: int) -> int:
         return self.records + (number % self.ring) * self.capacity
 
 
-class WholeSnapshot(NamedTuple):
+class SnapshotInfo(NamedTuple):
     """A snapshot in a memory. Two with the same `step` and `checksum` are the same."""
 
     number: int
@@ -101,7 +101,7 @@ class SnapshotFile:
         data = os.pread(self.descriptor, RECORD.size + size - WORD.size, at + WORD.size)
         return data if self.holds(number) else b""
 
-    def whole(self) -> list[WholeSnapshot]:
+    def snapshots(self) -> list[SnapshotInfo]:
         """The whole snapshots, newest first. Their tensors are not checked."""
         found = []
         for number in (self.word, self.word - 1):
@@ -111,9 +111,9 @@ class SnapshotFile:
                     step = int(json.loads(record[RECORD.size - WORD.size :])["step"])
                 except (ValueError, KeyError, TypeError):
                     continue
-                found.append(WholeSnapshot(number, step, checksum))
+                found.append(SnapshotInfo(number, step, checksum))
         return found
 
     def tell_away(self, seconds: float) -> None:
         """Have the rank know how long a copy of a snapshot takes."""
-        os.pwrite(self.descriptor, AWAY.pack(seconds), AWAY_AT)
+        os.pwrite(self.descriptor, COPY_SECONDS.pack(seconds), COPY_SECONDS_AT)

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Iterator
 
-from slurm_ft.keeper.memory_format import COMMIT_AT, HEADER, WORD, SnapshotFile, WholeSnapshot
+from slurm_ft.keeper.memory_format import COMMIT_AT, HEADER, WORD, SnapshotFile, SnapshotInfo
 from slurm_ft.peer_stream import Connection, Refused
 
 try:
@@ -24,21 +24,21 @@ except ImportError:  # then every chunk is sent
     xxhash = None  # type: ignore[assignment]
 
 CHUNK_BYTES = 4 << 20
-PIECE = struct.Struct("<QQ")
+SEGMENT_HEADER = struct.Struct("<QQ")
 """Place and length of what follows; the length 0 ends a snapshot."""
 READY = b"+"
-PATIENCE = 600.0
+ALLOCATION_TIMEOUT = 600.0
 """Seconds for the other end to have its memory: many GiB take as many seconds to be filled with pages."""
 
-Known = dict[int, bytes]
+ChunkDigests = dict[int, bytes]
 """Digests of what the other end has, by place."""
 
 
-class WrittenOver(Exception):
+class SnapshotOverwritten(Exception):
     """The rank has taken two more snapshots before this one was sent."""
 
 
-def head_of(source: SnapshotFile) -> str:
+def layout_digest(source: SnapshotFile) -> str:
     """Equal for memories with the same tensors at the same places."""
     parts = source.parts
     layout = os.pread(source.descriptor, parts.layout_bytes, parts.layout_at)
@@ -48,9 +48,9 @@ def head_of(source: SnapshotFile) -> str:
 def send_snapshot(
     connection: Connection,
     source: SnapshotFile,
-    snapshot: WholeSnapshot,
+    snapshot: SnapshotInfo,
     number: int,
-    known: Known,
+    known: ChunkDigests,
     share: float,
     stopped: threading.Event,
 ) -> None:
@@ -60,7 +60,7 @@ def send_snapshot(
     """
     record, parts = source.record(snapshot.number), source.parts
     if not record:
-        raise WrittenOver
+        raise SnapshotOverwritten
     place = parts.record_at(number)
     for at, size in ((0, HEADER.size), (parts.layout_at, parts.layout_bytes)):
         _send(connection, at, os.pread(source.descriptor, size, at))
@@ -76,18 +76,18 @@ def send_snapshot(
             _send(connection, at, chunk)
         known[at] = mark
         if stopped.wait((time.monotonic() - begin) * (1 / share - 1)):
-            raise WrittenOver
+            raise SnapshotOverwritten
     if not source.holds(snapshot.number):
-        raise WrittenOver
+        raise SnapshotOverwritten
     _send(connection, place + WORD.size, record)
     _send(connection, place, WORD.pack(number))
     _send(connection, COMMIT_AT, WORD.pack(number))
-    connection.send([PIECE.pack(0, 0)])
+    connection.send([SEGMENT_HEADER.pack(0, 0)])
     await_ready(connection)
 
 
 def _send(connection: Connection, at: int, data: bytes | memoryview) -> None:
-    connection.send([PIECE.pack(at, len(data)), data])
+    connection.send([SEGMENT_HEADER.pack(at, len(data)), data])
 
 
 def receive_snapshot(connection: Connection, descriptor: int, size: int) -> None:
@@ -95,7 +95,7 @@ def receive_snapshot(connection: Connection, descriptor: int, size: int) -> None
     Refused for a piece that has no place there."""
     buffer = memoryview(bytearray(CHUNK_BYTES))
     while True:
-        at, length = PIECE.unpack(connection.receive(PIECE.size))
+        at, length = SEGMENT_HEADER.unpack(connection.receive(SEGMENT_HEADER.size))
         if not length:
             return
         if at + length > size:
@@ -107,22 +107,22 @@ def receive_snapshot(connection: Connection, descriptor: int, size: int) -> None
             at, length = at + len(piece), length - len(piece)
 
 
-def ready(connection: Connection) -> None:
+def send_ready(connection: Connection) -> None:
     """Tell the other end that there is memory for a snapshot, or that it is there and held."""
     connection.send([READY])
 
 
 def await_ready(connection: Connection) -> None:
     """Raises Refused when the other end says something else."""
-    with patient(connection):
+    with allocation_timeout(connection):
         if connection.receive(len(READY)) != READY:
             raise Refused("it could not hold the snapshot")
 
 
 @contextlib.contextmanager
-def patient(connection: Connection) -> Iterator[None]:
+def allocation_timeout(connection: Connection) -> Iterator[None]:
     """Within, a silence is no fault; a host that is gone is found by the kernel."""
-    connection.stall, stall = PATIENCE, connection.stall
+    connection.stall, stall = ALLOCATION_TIMEOUT, connection.stall
     try:
         yield
     finally:

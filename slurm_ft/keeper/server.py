@@ -25,64 +25,75 @@ import time
 from pathlib import Path
 from typing import Any
 
-from slurm_ft import keeper
 from slurm_ft.errors import UsageError
-from slurm_ft.keeper import Absent, KeeperRefused, Packet, close_all, private_folder, socket_path
-from slurm_ft.keeper.copies import PURPOSE, Copies
-from slurm_ft.keeper.neighbours import Directory, switch_of
-from slurm_ft.keeper.shelf import Shelf
+from slurm_ft.keeper.address import make_private_directory, socket_path
+from slurm_ft.keeper.copies import PURPOSE, Replicator
+from slurm_ft.keeper.neighbors import KeeperRegistry, switch_of
+from slurm_ft.keeper.protocol import (
+    MAX_CLAIM_WAIT,
+    META_BYTES,
+    NAME_PATTERN,
+    VERSION,
+    EntryNotFound,
+    KeeperRefused,
+    Packet,
+    close_all,
+    receive,
+    send,
+)
+from slurm_ft.keeper.store import MemoryStore
 from slurm_ft.paths import RunPaths, forgive
 from slurm_ft.peer_stream import address_towards, derived_key
 from slurm_ft.slurm import job_signals
 
-MOST_CONNECTIONS = 512
+MAX_CONNECTIONS = 512
 TICK = 1.0
-LOOK_AT_MOST = 30.0
+MAX_POLL_INTERVAL = 30.0
 """Seconds between two looks at state.json: it lies on a file system that all hosts share."""
-ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
-class _Told(Exception):
+class _StopRequested(Exception):
     """A signal that asks us to end has come."""
 
 
-def _tell(*_: object) -> None:
-    raise _Told
+def _raise_stop(*_: object) -> None:
+    raise _StopRequested
 
 
-def answer(
-    shelf: Shelf, packet: Packet, descriptors: list[int], pid: int, copies: Copies | None = None
+def handle_request(
+    shelf: MemoryStore, packet: Packet, descriptors: list[int], pid: int, copies: Replicator | None = None
 ) -> tuple[Packet, list[int], Any]:
     """(answer, descriptors for it, what must live until they are sent). Raises KeeperRefused.
 
     Descriptors of the packet that are held are taken out of the list; the rest is the caller's to close.
     """
-    if packet.get("v") != keeper.VERSION:
-        raise KeeperRefused(f"version {packet.get('v')!r}; this keeper speaks {keeper.VERSION}")
+    if packet.get("v") != VERSION:
+        raise KeeperRefused(f"version {packet.get('v')!r}; this keeper speaks {VERSION}")
     operation = packet.get("op")
     if operation == "make":
-        made = shelf.make(_number(packet, "bytes", 1, 1 << 50))
-        return {"ok": True}, [made], _Closed(made)
+        made = shelf.make(_read_number(packet, "bytes", 1, 1 << 50))
+        return {"ok": True}, [made], _OwnedDescriptor(made)
     if operation == "list":
         return {"ok": True, "held": shelf.names()}, [], None
     name = packet.get("name")
-    if not isinstance(name, str) or not keeper.NAME.fullmatch(name):
+    if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
         raise KeeperRefused("a name has 1 to 100 letters, digits and _ . = + -")
     if operation == "put":
         meta = packet.get("meta", {})
-        if not isinstance(meta, dict) or len(repr(meta)) > keeper.META_BYTES:
-            raise KeeperRefused(f"meta is no object of at most {keeper.META_BYTES} bytes")
+        if not isinstance(meta, dict) or len(repr(meta)) > META_BYTES:
+            raise KeeperRefused(f"meta is no object of at most {META_BYTES} bytes")
         if not descriptors:
             raise KeeperRefused("there is no descriptor to hold")
         shelf.put(name, meta, descriptors, pid)
         descriptors.clear()
         return {"ok": True}, [], None
     if operation == "get":
-        wait = float(_number(packet, "wait", 0, keeper.LONGEST_WAIT))
+        wait = float(_read_number(packet, "wait", 0, MAX_CLAIM_WAIT))
         claim = packet.get("claim") is True
-        neighbour = copies.bring(name, pid, packet.get("both") is True) if copies is not None and claim else ""
+        neighbor = copies.bring(name, pid, packet.get("both") is True) if copies is not None and claim else ""
         item, owner = shelf.get(name, pid, claim, wait)
-        about = {"meta": item.meta, "owner": owner, "bytes": item.bytes, "neighbour": neighbour}
+        about = {"meta": item.meta, "owner": owner, "bytes": item.bytes, "neighbour": neighbor}
         return {"ok": True, **about}, item.descriptors, item
     if operation == "drop":
         shelf.drop(name, pid)
@@ -90,7 +101,7 @@ def answer(
     raise KeeperRefused(f"the operation {str(operation)[:40]!r} is unknown")
 
 
-class _Closed:
+class _OwnedDescriptor:
     """Closes a descriptor with itself."""
 
     def __init__(self, descriptor: int) -> None:
@@ -100,7 +111,7 @@ class _Closed:
         os.close(self._descriptor)
 
 
-def _number(packet: Packet, name: str, least: float, most: float) -> Any:
+def _read_number(packet: Packet, name: str, least: float, most: float) -> Any:
     value = packet.get(name, 0)
     if isinstance(value, bool) or not isinstance(value, int | float) or not least <= value <= most:
         raise KeeperRefused(f"{name} is no number between {least:g} and {most:g}")
@@ -110,10 +121,10 @@ def _number(packet: Packet, name: str, least: float, most: float) -> Any:
 class KeeperServer:
     """Listens, and ends when nobody needs it any more. Raises OSError when the socket cannot be had."""
 
-    copies: Copies | None = None
+    copies: Replicator | None = None
     """Asked first when a rank claims what is kept of it."""
 
-    def __init__(self, path: Path, shelf: Shelf, state: Path, orphan_timeout: float) -> None:
+    def __init__(self, path: Path, shelf: MemoryStore, state: Path, orphan_timeout: float) -> None:
         self._path, self._shelf, self._state, self._orphan_timeout = path, shelf, state, orphan_timeout
         self._connections = 0
         self._lock = threading.Lock()
@@ -131,17 +142,17 @@ class KeeperServer:
     def run(self) -> str:
         """Serve; gives the reason why it ended. Meanwhile, and only then, ENDING signals are taken."""
         try:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
             return self._run()
-        except _Told:
+        except _StopRequested:
             return "it was told to"
         finally:
-            signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
+            signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
             self._shelf.stopped.set()
 
     def _run(self) -> str:
         seen, changed = self._written(), time.monotonic()
-        look, every = changed, min(max(self._orphan_timeout / 10, TICK), LOOK_AT_MOST)
+        look, every = changed, min(max(self._orphan_timeout / 10, TICK), MAX_POLL_INTERVAL)
         while True:
             with contextlib.suppress(TimeoutError):
                 self._take(self._socket.accept()[0])
@@ -171,7 +182,7 @@ class KeeperServer:
     def _take(self, connection: socket.socket) -> None:
         pid, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         with self._lock:
-            if uid != os.getuid() or self._connections >= MOST_CONNECTIONS:
+            if uid != os.getuid() or self._connections >= MAX_CONNECTIONS:
                 connection.close()
                 return
             self._connections += 1
@@ -189,24 +200,24 @@ class KeeperServer:
     def _one(self, connection: socket.socket, pid: int) -> bool:
         """Take and answer one request; False at the end of the connection."""
         try:
-            received = keeper.receive(connection)
+            received = receive(connection)
         except ValueError as error:
-            keeper.send(connection, {"ok": False, "why": f"this is no request: {error}"})
+            send(connection, {"ok": False, "why": f"this is no request: {error}"})
             return True
         if received is None:
             return False
         packet, descriptors = received
         try:
-            reply, given, _alive = answer(self._shelf, packet, descriptors, pid, self.copies)
-            keeper.send(connection, reply, given)
+            reply, given, _alive = handle_request(self._shelf, packet, descriptors, pid, self.copies)
+            send(connection, reply, given)
         except KeeperRefused as error:
-            keeper.send(connection, {"ok": False, "why": str(error), "absent": isinstance(error, Absent)})
+            send(connection, {"ok": False, "why": str(error), "absent": isinstance(error, EntryNotFound)})
         finally:
             close_all(descriptors)
         return True
 
 
-def only_one(folder: Path) -> int | None:
+def acquire_lock(folder: Path) -> int | None:
     """The lock of this host's keeper of the run, or None when another one has it."""
     descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -217,12 +228,12 @@ def only_one(folder: Path) -> int | None:
     return descriptor
 
 
-def make_copies(paths: RunPaths, shelf: Shelf, host: str) -> Copies | None:
+def start_replicator(paths: RunPaths, shelf: MemoryStore, host: str) -> Replicator | None:
     """None, with a word, when there can be none: what ranks keep here is kept all the same."""
     try:
         address = address_towards(paths.endpoint.read_text())
         key = derived_key(paths.transport_secret, PURPOSE)
-        copies = Copies(shelf, Directory(paths), host, address, switch_of(os.environ), key)
+        copies = Replicator(shelf, KeeperRegistry(paths), host, address, switch_of(os.environ), key)
     except (OSError, UsageError) as error:
         print(f"slurm-ft keeper: there are no copies of what {host} keeps: {error}", file=sys.stderr)
         return None
@@ -238,19 +249,21 @@ def main() -> int:
     parser.add_argument("--limit", type=int, default=0, metavar="BYTES", help="hold at most; the host's memory if 0")
     parser.add_argument("--copies", type=int, default=1, metavar="N", help="2: send snapshots to another host, too")
     options = parser.parse_args()
-    signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)  # told to end while it starts, it still takes its folder away
+    signal.pthread_sigmask(
+        signal.SIG_BLOCK, STOP_SIGNALS
+    )  # told to end while it starts, it still takes its folder away
     forgive()
     host = options.host or os.environ.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0]
     path = socket_path(options.run_dir, host)
     try:
-        private_folder(path.parent)
-        lock = only_one(path.parent)
+        make_private_directory(path.parent)
+        lock = acquire_lock(path.parent)
         if lock is None:
             print("slurm-ft keeper: there is one already", file=sys.stderr)
             return 0
-        shelf = Shelf(options.limit or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
-        for number in ENDING:
-            signal.signal(number, _tell)
+        shelf = MemoryStore(options.limit or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
+        for number in STOP_SIGNALS:
+            signal.signal(number, _raise_stop)
         for each in {int(signal.SIGUSR1), int(signal.SIGUSR2), job_signals.step_warning_signal(os.environ)} - {0}:
             signal.signal(each, signal.SIG_IGN)  # Slurm's word to all steps that the time limit is near
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -261,7 +274,7 @@ def main() -> int:
         print(f"slurm-ft keeper: cannot listen on {path}: {error.strerror or error}", file=sys.stderr)
         return 1
     if options.copies > 1:
-        server.copies = make_copies(paths, shelf, host)
+        server.copies = start_replicator(paths, shelf, host)
     why = server.run()
     server.close()
     print(f"slurm-ft keeper: leaves, since {why}", file=sys.stderr, flush=True)

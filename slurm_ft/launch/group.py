@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Mapping
 
 from slurm_ft.core.transitions import NODE_FAILURE
-from slurm_ft.launch import Ended, StepHandle
+from slurm_ft.launch.base import Ended, StepHandle
 
 
 class StepGroup:
@@ -44,13 +44,13 @@ class StepGroup:
     async def terminate(self) -> None:
         await asyncio.gather(*(step.terminate() for step in self._steps))
 
-    async def kill(self, out_of_reach: bool = False) -> None:
-        await asyncio.gather(*(step.kill(out_of_reach) for step in self._steps))
+    async def kill(self, unreachable: bool = False) -> None:
+        await asyncio.gather(*(step.kill(unreachable) for step in self._steps))
 
-    def left(self) -> None:
+    def mark_agents_exited(self) -> None:
         for step in self._steps:
-            step.left()
+            step.mark_agents_exited()
 
-    def let_go(self) -> None:
+    def detach(self) -> None:
         for step in self._steps:
-            step.let_go()
+            step.detach()

@@ -17,29 +17,17 @@ import logging
 import os
 import re
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from slurm_ft import config, env
 from slurm_ft.core.transitions import AGENT_DIED, NODE_FAILURE
 from slurm_ft.errors import EXIT_LAUNCH, LaunchError, SlurmFTError
 from slurm_ft.io_thread import IOThread
-from slurm_ft.launch import (
-    Allocation,
-    Ended,
-    Request,
-    StepHandle,
-    WatchedProcess,
-    check_argv,
-    check_environment,
-    exit_words,
-    start,
-)
-from slurm_ft.paths import RunPaths
+from slurm_ft.launch.base import Allocation, Ended, Request
+from slurm_ft.launch.health_check import check_argv, check_environment
+from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
 from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.commands import SLURM_CONF_VARS, SLURMCTLD_UNREACHABLE
 from slurm_ft.slurm.hostlist import compress
@@ -47,33 +35,33 @@ from slurm_ft.staging import start_argv
 
 log = logging.getLogger("slurm_ft.controller")
 
-GONE_WITHIN = 5.0
+CANCEL_TIMEOUT = 5.0
 """Seconds for which a cancelled step is awaited. Slurm lists a dead host's steps for longer: that list is
 not to be believed, and a step that does not go is left to Slurm."""
 
-LOOKS = (0.0, 2.0, 5.0)
+FIRST_POLL_DELAYS = (0.0, 2.0, 5.0)
 """Seconds after which a step that has just lost its client is looked up: whoever killed the client may have
 ended the step too. srun's own guard, its second process, does."""
-WORDS_WITHIN = 2.0
-ANSWER_SECONDS = 20.0
+LOG_READ_TIMEOUT = 2.0
+SLURM_TIMEOUT = 20.0
 """For one question to Slurm about a step."""
-LOOK_INTERVAL = 60.0
+POLL_INTERVAL = 60.0
 """Seconds between two questions to Slurm about all detached steps."""
 
-JOB = {"SLURM_JOB_ID", "SLURM_JOBID", "SLURM_CLUSTERS", "SLURM_CLUSTER_NAME", "SLURM_HET_SIZE"}
-KEPT = SLURM_CONF_VARS | JOB
+JOB_ID_VARIABLES = {"SLURM_JOB_ID", "SLURM_JOBID", "SLURM_CLUSTERS", "SLURM_CLUSTER_NAME", "SLURM_HET_SIZE"}
+INHERITED_VARIABLES = SLURM_CONF_VARS | JOB_ID_VARIABLES
 """The only variables of Slurm's that a step's srun sees: where Slurm is, and in which job. Of a heterogeneous job srun
 takes the first component, if it knows by the last of these that it is one."""
 
-OF_JOB = re.compile(r"SLURM_(ARRAY|SUBMIT)_\w+|SLURM_TMPDIR|SLURM_RESTART_COUNT")
+JOB_INFO_VARIABLES = re.compile(r"SLURM_(ARRAY|SUBMIT)_\w+|SLURM_TMPDIR|SLURM_RESTART_COUNT")
 """What programs ask of their job, and srun takes for no option."""
 
 
-TOGETHER = ("--exact", "--kill-on-bad-exit=1", "--wait=60", "--unbuffered")
+COUPLED_TASKS = ("--exact", "--kill-on-bad-exit=1", "--wait=60", "--unbuffered")
 """Of a step that is over when one of its tasks is."""
-APART = ("--kill-on-bad-exit=0", "--wait=0")
+INDEPENDENT_TASKS = ("--kill-on-bad-exit=0", "--wait=0")
 """Of a step whose tasks do not depend on each other."""
-BRIEF = ("--time=1", *APART)
+PROBE_OPTIONS = ("--time=1", *INDEPENDENT_TASKS)
 """Of a look at hosts: Slurm ends it after a minute, in case that whoever waits for it is gone."""
 
 
@@ -108,7 +96,7 @@ def srun_argv(
 
 def step_argv(request: Request, allocation: Allocation, copy: str = "") -> list[str]:
     """The srun command line of an agent's step. `copy` as in Session."""
-    options, argv = (*allocation.gpus, *TOGETHER), start_argv(copy, request.agent_argv())
+    options, argv = (*allocation.gpus, *COUPLED_TASKS), start_argv(copy, request.agent_argv())
     if len(request.hosts) > 1:  # if the head's node dies, the other agents must survive to elect a new head
         options += ("--no-kill",)
     return srun_argv(allocation, request.name, request.hosts, argv, *options, cpus=allocation.cpus_per_host)
@@ -125,11 +113,11 @@ def head_argv(host: str, epoch: int, allocation: Allocation, argv: Sequence[str]
 
     It may use all of the host's CPUs, as the agent beside it may, and none of its GPUs.
     """
-    options = ("--gres=none", *TOGETHER)
+    options = ("--gres=none", *COUPLED_TASKS)
     return srun_argv(allocation, f"sft-head-{epoch}", [host], argv, *options, cpus=allocation.cpus_per_host)
 
 
-def let_go(pid: int) -> None:
+def detach_srun(pid: int) -> None:
     """End an srun client and leave its step alone.
 
     srun's second process, a child of the first, ends the step when it sees the first one die: it goes first.
@@ -145,8 +133,8 @@ def step_environment(surroundings: Mapping[str, str], run: str) -> dict[str, str
     inherited = {
         name: value
         for name, value in surroundings.items()
-        if name in KEPT
-        or OF_JOB.fullmatch(name)
+        if name in INHERITED_VARIABLES
+        or JOB_INFO_VARIABLES.fullmatch(name)
         or name.startswith("SLURM_FT_")
         or not name.startswith(("SLURM_", "SRUN_", "SBATCH_"))
     }
@@ -156,11 +144,11 @@ def step_environment(surroundings: Mapping[str, str], run: str) -> dict[str, str
 
 
 class SrunLauncher:
-    asks_hosts = True
+    can_probe_hosts = True
 
     def __init__(self, allocation: Allocation, copy: str = "") -> None:
         self.allocation, self._copy = allocation, copy
-        self._listing = Listing(allocation.ordered)
+        self._listing = StepListing(allocation.slurm_id)
         self.note: Callable[[str], None] = print
 
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
@@ -169,21 +157,21 @@ class SrunLauncher:
     def launch(self, request: Request) -> SrunStep:
         environ = step_environment(os.environ, str(request.paths.root))
         try:
-            process = start(step_argv(request, self.allocation, self._copy), environ, request.log)
+            process = start_detached(step_argv(request, self.allocation, self._copy), environ, request.log)
         except OSError as error:
             raise LaunchError(f"srun cannot be started: {error.strerror}", "is Slurm's client on the PATH?") from None
         return SrunStep(request, self._listing, WatchedProcess(process.pid, process))
 
-    def look(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
+    def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
         name = f"sft-check-{host}"
-        argv = srun_argv(self.allocation, name, [host], check_argv(command), *self.allocation.gpus, *BRIEF)
+        argv = srun_argv(self.allocation, name, [host], check_argv(command), *self.allocation.gpus, *PROBE_OPTIONS)
         return argv, check_environment(step_environment(os.environ, os.environ.get(env.RUN, "")))
 
     def adopt(self, request: Request, pid: int) -> SrunStep:
-        return SrunStep(request, self._listing, _watched(pid, f"--job-name={request.name}"))
+        return SrunStep(request, self._listing, watch_if_same(pid, f"--job-name={request.name}"))
 
 
-def _watched(pid: int, word: str) -> WatchedProcess:
+def watch_if_same(pid: int, word: str) -> WatchedProcess:
     """A process that is known by a number from the log, if that is still the one with this word in its command line."""
     try:
         same = word.encode() in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
@@ -192,7 +180,7 @@ def _watched(pid: int, word: str) -> WatchedProcess:
     return WatchedProcess(pid if same else 0)
 
 
-class Listing:
+class StepListing:
     """The steps of a job as Slurm lists them, asked for all at once and not more often than need be.
 
     Slurm goes on listing a dead host's steps: that a step is listed says little, that it is not says that it
@@ -201,7 +189,7 @@ class Listing:
 
     def __init__(self, job_id: str, slurm: SlurmClient | None = None) -> None:
         self._job_id = job_id
-        self._slurm = slurm or SlurmClient(timeout=ANSWER_SECONDS)
+        self._slurm = slurm or SlurmClient(timeout=SLURM_TIMEOUT)
         self._at = float("-inf")
         self._ids: dict[str, list[str]] | None = None
         self._asking = asyncio.Lock()
@@ -233,7 +221,7 @@ class Listing:
 class SrunStep:
     """A step, and the srun client that stands for it as long as there is one."""
 
-    def __init__(self, request: Request, listing: Listing, client: WatchedProcess) -> None:
+    def __init__(self, request: Request, listing: StepListing, client: WatchedProcess) -> None:
         self.pid = client.pid
         self.request = request
         self._listing = listing
@@ -248,17 +236,17 @@ class SrunStep:
             errors: list[str] = []
             # The log is in the run folder, whose file system may be away.
             with contextlib.suppress(TimeoutError), contextlib.closing(IOThread("words")) as aside:
-                errors = await asyncio.wait_for(aside.do(self._errors), WORDS_WITHIN)
+                errors = await asyncio.wait_for(aside.do(self._errors), LOG_READ_TIMEOUT)
             unanswered = code == EXIT_LAUNCH and any(map(SLURMCTLD_UNREACHABLE.search, errors))
-            return Ended(code, ": ".join([f"srun {exit_words(code)}", *cause(errors)]), unanswered)
-        log.info("%s goes on without its srun client, which %s", self.request.name, exit_words(code))
-        looks = iter(LOOKS)
+            return Ended(code, ": ".join([f"srun {describe_exit(code)}", *root_cause(errors)]), unanswered)
+        log.info("%s goes on without its srun client, which %s", self.request.name, describe_exit(code))
+        looks = iter(FIRST_POLL_DELAYS)
         while not self._told.is_set():
-            pause = next(looks, LOOK_INTERVAL)
+            pause = next(looks, POLL_INTERVAL)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._told.wait(), pause)
             if await self._listing.ids(self.request.name, max(0.5, pause - 1.0)) == []:
-                return Ended(None, f"Slurm no longer has the step, whose srun {exit_words(code)}")
+                return Ended(None, f"Slurm no longer has the step, whose srun {describe_exit(code)}")
         if self._killed:
             await self._make_sure_it_is_gone()
         return Ended(None, "its agents have left" if self._left else "the step was ended")
@@ -266,8 +254,8 @@ class SrunStep:
     async def terminate(self) -> None:
         await self._cancel(signal.SIGTERM)
 
-    async def kill(self, out_of_reach: bool = False) -> None:
-        self._killed = not out_of_reach
+    async def kill(self, unreachable: bool = False) -> None:
+        self._killed = not unreachable
         self._told.set()
         self._order_kill()
         self._client.signal(signal.SIGKILL)
@@ -278,18 +266,18 @@ class SrunStep:
         if self._order is None or self._order.done():
             self._order = asyncio.ensure_future(self._cancel(signal.SIGKILL))
 
-    def left(self) -> None:
+    def mark_agents_exited(self) -> None:
         self._left = True
         self._told.set()
 
-    def let_go(self) -> None:
+    def detach(self) -> None:
         if not self._client.over:
-            let_go(self.pid)
+            detach_srun(self.pid)
 
     async def _make_sure_it_is_gone(self) -> None:
         """Cancel it until Slurm has forgotten it, for GONE_WITHIN; the time in which Slurm does not answer does
         not count, since a new step must wait for Slurm too."""
-        left = GONE_WITHIN
+        left = CANCEL_TIMEOUT
         while left > 0:
             began = time.monotonic()
             ids = await self._listing.ids(self.request.name, 0.2)
@@ -312,7 +300,7 @@ class SrunStep:
         return [line for line in lines if line.startswith(("srun: error", "slurmstepd: error", "srun: fatal"))]
 
 
-def cause(errors: Sequence[str]) -> list[str]:
+def root_cause(errors: Sequence[str]) -> list[str]:
     """The one of srun's error lines that says why the step has ended, if there is one. That is a host that Slurm has
     given up, or the first agent that died: the others were ended after it."""
     for pattern in (NODE_FAILURE, AGENT_DIED):
@@ -346,96 +334,3 @@ def array_task(surroundings: Mapping[str, str]) -> str:
     """`100_1` in a task of a job array, else ''."""
     array, task = surroundings.get("SLURM_ARRAY_JOB_ID"), surroundings.get("SLURM_ARRAY_TASK_ID")
     return f"{array}_{task}" if array and task else ""
-
-
-KEEPER = "slurm_ft.keeper.server"
-
-
-@dataclass(frozen=True)
-class KeeperRequest:
-    """What to start: a keeper on each of `hosts`, outside of every replica's step, so that those may come and go. Its
-    `start` is counted from 1."""
-
-    paths: RunPaths
-    hosts: tuple[str, ...]
-    start: int
-    orphan_timeout: float
-    copies: int = 1
-
-    @classmethod
-    def of(
-        cls, paths: RunPaths, hosts: Sequence[str], start: int, orphan_timeout: float, copies: int = 1
-    ) -> KeeperRequest:
-        return cls(paths, tuple(hosts), start, orphan_timeout, copies)
-
-    @property
-    def name(self) -> str:
-        return f"sft-keeper-{self.start}"
-
-    @property
-    def log(self) -> Path:
-        return self.paths.root / "keeper.log"
-
-    def agent_argv(self) -> list[str]:
-        options = (f"--run-dir={self.paths.root}", f"--orphan-timeout={self.orphan_timeout:g}")
-        copies = (f"--copies={self.copies}",) if self.copies > 1 else ()
-        return [sys.executable, "-m", KEEPER, *options, *copies]
-
-
-def keeper_argv(request: Request, allocation: Allocation, cpus: int = 1) -> list[str]:
-    """The srun command line of the keepers' step, or of another that stands beside the replicas. Unlike theirs it does
-    not end when one of its hosts dies or one of its tasks ends. What is kept is charged to it. Pure."""
-    options = ("--gres=none", "--exact", "--no-kill", "--unbuffered", *APART)
-    return srun_argv(allocation, request.name, request.hosts, request.agent_argv(), *options, cpus=cpus)
-
-
-def launch_by_srun(request: Request, allocation: Allocation, cpus: int = 1) -> list[StepHandle]:
-    """Raises LaunchError when srun cannot be started."""
-    environ = step_environment(os.environ, str(request.paths.root))
-    process = _start_keeper(keeper_argv(request, allocation, cpus), environ, request.log)
-    return [SrunStep(request, Listing(allocation.ordered), WatchedProcess(process.pid, process))]
-
-
-def launch_here(request: KeeperRequest) -> list[StepHandle]:
-    """Each is a process with the mark by which what is left of a run is found. Raises LaunchError."""
-    handles: list[StepHandle] = []
-    for host in request.hosts:
-        surroundings = {**os.environ, env.STEP: f"{request.paths.root}#keeper.{host}"}
-        process = _start_keeper([*request.agent_argv(), f"--host={host}"], surroundings, request.log)
-        handles.append(LocalKeeper(WatchedProcess(process.pid, process)))
-    return handles
-
-
-def _start_keeper(argv: list[str], environ: dict[str, str], log: Path) -> subprocess.Popen[bytes]:
-    try:
-        return start(argv, environ, log)
-    except OSError as error:
-        raise LaunchError(f"`{argv[0]}` cannot be started: {error.strerror}") from None
-
-
-class LocalKeeper:
-    def __init__(self, watched: WatchedProcess) -> None:
-        self.pid = watched.pid
-        self._watched = watched
-
-    async def wait(self) -> Ended:
-        code = await self._watched.wait()
-        return Ended(code, f"the keeper {exit_words(code)}")
-
-    async def terminate(self) -> None:
-        self._watched.signal(signal.SIGTERM)
-
-    async def kill(self, out_of_reach: bool = False) -> None:
-        self._watched.signal(signal.SIGKILL)
-
-    def left(self) -> None:
-        """It has no agents."""
-
-    def let_go(self) -> None:
-        """Nothing stands for it."""
-
-
-def adopt(request: KeeperRequest, allocation: Allocation | None, pid: int) -> StepHandle:
-    """Take over a keeper, or a keepers' step, that an earlier controller has started."""
-    watched = _watched(pid, KEEPER)
-    return LocalKeeper(watched) if allocation is None else SrunStep(request, Listing(allocation.ordered), watched)

@@ -19,7 +19,8 @@ from slurm_ft import env
 from slurm_ft.channel import make_keys
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import SpecError, UsageError
-from slurm_ft.launch import Launcher, assign
+from slurm_ft.launch.base import Launcher
+from slurm_ft.launch.layout import assign
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.launch.local import hosts as local_hosts
 from slurm_ft.launch.srun import SrunLauncher, site_allocation
@@ -64,11 +65,11 @@ class Allocation:
     @staticmethod
     def here(surroundings: Mapping[str, str] | None = None) -> Allocation:
         """The Slurm job around this process. Raises UsageError where there is none."""
-        from slurm_ft.submit.batch_step import allocation_place  # brings much that a local mesh does not need
+        from slurm_ft.submit.placement import allocation_placement  # brings much that a local mesh does not need
 
         around = dict(os.environ if surroundings is None else surroundings)
         try:
-            place = allocation_place(around)
+            place = allocation_placement(around)
         except UsageError as error:
             raise UsageError(
                 error.message, "run this program in an sbatch script or under salloc, or use Allocation.local()"

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from slurm_ft.errors import UsageError
-from slurm_ft.launch import Launcher
+from slurm_ft.launch.base import Launcher
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.framing import Header

@@ -19,7 +19,8 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from slurm_ft.core.spec import Policy
-from slurm_ft.launch import Layout, StepHandle
+from slurm_ft.launch.base import StepHandle
+from slurm_ft.launch.layout import Layout
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.decisions import Repair
 from slurm_ft.mesh.errors import MeshFailure

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch import Launcher, StepHandle
+from slurm_ft.launch.base import Launcher, StepHandle
 from slurm_ft.mesh.decisions import Action, Decision, Loss, decide, follow
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Region

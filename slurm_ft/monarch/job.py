@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.errors import UsageError
-from slurm_ft.launch import Launcher, local
+from slurm_ft.launch import local
+from slurm_ft.launch.base import Launcher
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.launch.srun import SrunLauncher, site_allocation
 from slurm_ft.monarch.slots import Slot, Slots
 from slurm_ft.monarch.tls import hand_over, prepare_client
 from slurm_ft.paths import RunPaths
-from slurm_ft.submit.batch_step import LOOPBACK, allocation_place
+from slurm_ft.submit.placement import LOOPBACK, allocation_placement
 
 CLIENT_FOLDER = prepare_client(os.environ)  # Monarch reads the certificate when it is first imported
 
@@ -46,7 +47,7 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # Monarch's types are not rea
         self._count = sum(self._meshes.values())
         slurm = "SLURM_JOB_ID" in os.environ if cluster == "auto" else cluster == "slurm"
         if slurm:
-            place = allocation_place(os.environ)
+            place = allocation_placement(os.environ)
             self._hosts, self._address = list(place.hosts), place.address
             self._launcher: Callable[[], Launcher] = partial(SrunLauncher, site_allocation(os.environ))
             folder = folder or Path("runs", f"monarch-{place.job_id}")

@@ -20,7 +20,7 @@ from typing import Any
 from slurm_ft.channel import Message, Server, make_keys
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import LaunchError, RunFailed
-from slurm_ft.launch import Launcher, StepHandle
+from slurm_ft.launch.base import Launcher, StepHandle
 from slurm_ft.mesh.decisions import Action, Loss, Repair, decide
 from slurm_ft.mesh.host_step import HostStep
 from slurm_ft.paths import RunPaths

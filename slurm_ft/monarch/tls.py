@@ -25,7 +25,7 @@ import trustme
 
 from slurm_ft.errors import UsageError
 from slurm_ft.paths import write_atomic
-from slurm_ft.submit.batch_step import LOOPBACK, allocation_place
+from slurm_ft.submit.placement import LOOPBACK, allocation_placement
 
 VARIABLES = ("HYPERACTOR_TLS_CERT", "HYPERACTOR_TLS_KEY", "HYPERACTOR_TLS_CA")
 """Where Monarch's transport looks for them."""
@@ -42,7 +42,7 @@ def prepare_client(surroundings: Mapping[str, str]) -> Path:
     write_atomic(folder / "authority.key", authority.private_key_pem.bytes().decode(), 0o600)
     addresses = {LOOPBACK}
     if "SLURM_JOB_ID" in surroundings:
-        addresses.add(allocation_place(surroundings).address)
+        addresses.add(allocation_placement(surroundings).address)
     use_certificate(folder, sorted(addresses), "client")
     return folder
 

@@ -25,7 +25,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from slurm_ft import env, lease
-from slurm_ft.keeper import private_folder
+from slurm_ft.keeper.address import make_private_directory
 from slurm_ft.lease import LeaseWatch
 from slurm_ft.paths import RunPaths, forgive
 from slurm_ft.slurm import job_signals
@@ -56,7 +56,7 @@ def receive(copy: Path, sent: Path | None, archive: Path, sha256: str) -> None:
     """
     if not copy.parent.parent.is_dir():
         raise NoCopy(f"there is no folder {copy.parent.parent}")
-    private_folder(copy)
+    make_private_directory(copy)
     with _alone(copy.parent):
         clear_forgotten(copy)
         with contextlib.suppress(OSError):

@@ -96,7 +96,7 @@ TRAINS = re.compile(r"(?:train|tune)[\w-]*\.(?:py|sh)\b|-m [\w.]*(?:train|tune)"
 SHELLS = ("sh", "bash", "zsh", "dash", "ksh", "csh", "tcsh")
 SOURCES = ("source", ".")
 
-SRUN_ALONE = sbatch_lines.ALONE | sbatch_lines.AT_WILL | sbatch_lines.names(
+SRUN_ALONE = sbatch_lines.NO_VALUE | sbatch_lines.OPTIONAL_VALUE | sbatch_lines.names(
     "async bcast compress debugger-test disable-status exact external-launcher immediate interactive "
     "kill-on-bad-exit label multi-prog no-allocate overlap preserve-env pty quit-on-interrupt send-libs "
     "unbuffered wait-for-children whole x11"

@@ -22,10 +22,10 @@ from slurm_ft.errors import LaunchError, SlurmFTError
 from slurm_ft.observe.liveness import session_start
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths, read_json
-from slurm_ft.submit.batch_step import local_place
+from slurm_ft.submit.placement import local_placement
 from slurm_ft.submit.slurm_job import Submitted
 
-STARTS_WITHIN = 120.0
+START_TIMEOUT = 120.0
 
 
 def new_job_id(runs: Path, name: str) -> str:
@@ -56,14 +56,14 @@ def start(spec: RunSpec, place: Submitted) -> Submitted:
             stderr=log,
             start_new_session=True,
         )
-    give_up = time.monotonic() + STARTS_WITHIN
+    give_up = time.monotonic() + START_TIMEOUT
     while session_start(paths, size) is None:
         if head.poll() is not None or time.monotonic() > give_up:
             head.terminate()  # what comes up late must not run without anybody knowing
             head.wait()
             words = paths.head_log.read_bytes()[before:].decode(errors="replace").strip()
             timed_out = time.monotonic() > give_up
-            words = f"timeout after {STARTS_WITHIN:g} s" if timed_out else words or f"exit code {head.returncode}"
+            words = f"timeout after {START_TIMEOUT:g} s" if timed_out else words or f"exit code {head.returncode}"
             raise LaunchError(f"the run did not start: {words.removeprefix('error: ')}", f"see {paths.head_log}")
         time.sleep(0.02)
     # It outlives us; as long as we are there, its end leaves no zombie.
@@ -76,7 +76,7 @@ def main() -> None:
     try:
         request = sys.stdin.read()
         spec = RunSpec.from_json(json.loads(request) if request else read_json(paths.spec))
-        code = look_after(paths, local_place(spec, sys.argv[2]), spec=spec)
+        code = look_after(paths, local_placement(spec, sys.argv[2]), spec=spec)
         for line in exit_summary(paths, code):
             print(line, file=sys.stderr)
         sys.exit(code)
@@ -85,7 +85,7 @@ def main() -> None:
         sys.exit(error.exit_code)
 
 
-def place_for(spec: RunSpec, runs: Path, run_dir: str | None) -> Submitted:
+def new_submission(spec: RunSpec, runs: Path, run_dir: str | None) -> Submitted:
     """The number and the folder that a run on this machine is to have."""
     job_id = new_job_id(runs, spec.name)
     return Submitted(job_id, RunPaths(run_dir or runs / f"{spec.name}-{job_id}"))

@@ -15,111 +15,43 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import math
 import os
 import re
 import shlex
-import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib.resources import files
 from pathlib import Path
-from typing import Any
 
 import click
 import jinja2
 
-from slurm_ft import __version__, env
+from slurm_ft import __version__
 from slurm_ft.agent.environ import submission_environment
 from slurm_ft.config import Settings
 from slurm_ft.control import clear_stop
-from slurm_ft.controller import exclusion
-from slurm_ft.controller.head import look_after, open_run
-from slurm_ft.controller.requeue import is_over
-from slurm_ft.core.spec import Policy, RunSpec
-from slurm_ft.errors import LaunchError, RunFolderError, SlurmFTError, TryAgain, UsageError
-from slurm_ft.paths import RunPaths, write_json
-from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable, read_submission
-from slurm_ft.slurm.units import parse_time
+from slurm_ft.controller.head import open_run
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import RunFolderError, SlurmFTError, UsageError
+from slurm_ft.paths import RunPaths
+from slurm_ft.slurm.client import SubmittedJob
 from slurm_ft.submit import sbatch_lines
+from slurm_ft.submit.chain import record_chain, submit_chain
+from slurm_ft.submit.job_main import SuperviseRun
+from slurm_ft.submit.sbatch import (
+    is_unreachable,
+    nodes_unavailable_warning,
+    rejection_error,
+    rejection_reason,
+    run_sbatch,
+    strip_error_prefixes,
+    submitted_job,
+)
+from slurm_ft.submit.time_limit import warning_seconds
 
-WRAPPING = re.compile(r"sbatch: (?:error|fatal):|allocation failure:|Batch job submission failed:")
-
-
-def sbatch(
-    argv: Sequence[str], script: str | None = None, environ: Mapping[str, str] | None = None
-) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(argv, input=script, env=environ, capture_output=True, text=True, errors="replace")
-
-
-def refusal(done: subprocess.CompletedProcess[str]) -> str:
-    """Slurm's reason in one line; '' when it took what was asked."""
-    if not done.returncode:
-        return ""
-    return reason(done.stderr) or f"sbatch ended with {done.returncode}"
-
-
-def reason(stderr: str) -> str:
-    """sbatch's own words without what stands before each of them."""
-    return " ".join(WRAPPING.sub("", stderr).split())
-
-
-def job_in(answer: str, name: str) -> SubmittedJob:
-    """The job that sbatch has taken. A site's wrapper may swallow its answer: then it is the newest job of ours with
-    this name. Raises LaunchError where there is none."""
-    try:
-        return read_submission(answer)
-    except LaunchError:
-        jobs = SlurmClient().my_jobs()
-        found = [int(view.job_id) for view in jobs if view.name == name] if isinstance(jobs, list) else []
-        if not found:
-            raise
-        return SubmittedJob(str(max(found)))
-
-
-def unanswered(words: str) -> bool:
-    return "contact slurm controller" in words or "timed out" in words
-
-
-def refused(words: str, doubt: str, hint: str) -> SlurmFTError:
-    """The error for a job that sbatch did not take. `doubt` is what the test said before, '' when it was content."""
-    if unanswered(words):
-        return TryAgain(f"Slurm does not answer: {words}", "try again in a few minutes")
-    if doubt:
-        return UsageError(f"Slurm cannot give what was asked: {words}", hint)
-    return LaunchError(f"Slurm refused the job: {words}", "see the call with `slurm-ft submit --dry-run`")
-
-
-def waits_for_nodes(doubt: str) -> str:
-    """What to say of a job that is in the queue and could not start today."""
-    return (
-        f"with the nodes that are up the job could not start ({doubt}); it waits in the queue, and `sinfo -R` says "
-        "which nodes are away"
-    )
-
-
-WARNING_SECONDS = 120
-"""How long before the time limit Slurm warns the run, at least: more than KillWait, and time to save."""
-SLACK_SECONDS = 30
-"""Slurm sends the warning up to a minute early and looks at limits every 30 s; and the head has to leave."""
-
-
-def warning_seconds(policy: Policy) -> int:
-    """How long before the time limit a run with this policy is to be warned: to save, to stop, and some slack."""
-    return max(WARNING_SECONDS, math.ceil(policy.save_within + policy.stop_grace + SLACK_SECONDS))
-
-
-def too_short(time_limit: str | None, warning: int) -> str:
-    """Why this limit leaves no time to train, or ''; the run is warned `warning` seconds before it. Raises UsageError
-    for what sbatch would not read as a limit."""
-    seconds = parse_time(time_limit) if time_limit else None
-    if seconds is None or seconds > warning:
-        return ""
-    return (
-        f"the time limit is {seconds} s and the run is warned {warning} s before it, to save and to stop: "
-        "it has to end as soon as it has begun"
-    )
+LookAfter = SuperviseRun
+"""Compatibility alias: jobs queued by earlier releases unpickle this name."""
 
 
 @dataclass(frozen=True)
@@ -141,47 +73,7 @@ class JobRequest:
     verbose: bool = False
 
 
-@dataclass(frozen=True)
-class LookAfter:
-    """What the job runs, on its first host. Leaves with the run's exit code, which is then the job's. `signal` is a
-    --signal of the user's own and `tail` the rank whose output goes into the job's log, '' without one."""
-
-    spec: dict[str, Any]
-    run_dir: str
-    signal: str = ""
-    tail: str = ""
-    verbose: bool = False
-
-    def __call__(self) -> None:
-        from slurm_ft.observe.summary import exit_summary
-        from slurm_ft.submit.batch_step import alarm, allocation_place, check_gpus, doubts, show_as_stopped, telling
-
-        spec = RunSpec.from_json(self.spec)
-        try:
-            os.environ.setdefault(env.SIGNAL, self.signal or f"B:USR2@{warning_seconds(spec.policy)}")
-            place = allocation_place(os.environ)
-            check_gpus(place, os.environ)
-            paths = RunPaths(self.run_dir.replace("%j", place.job_id))
-            over = is_over(paths, os.environ)
-            if over:
-                print(over, file=sys.stderr)
-                return
-            open_run(paths, spec)
-            for words in doubts():
-                print(f"warning: {words}", file=sys.stderr)
-            with telling(paths, self.tail, self.verbose):
-                code = look_after(paths, place, *alarm(spec.policy, place.job_id), spec=spec)
-            print(*exit_summary(paths, code), sep="\n", file=sys.stderr)
-        except SlurmFTError as error:
-            error.show()
-            code = error.exit_code
-        show_as_stopped(code, os.environ)
-        if code:
-            # Not an exception for submitit: its traceback would hide the report of what really failed.
-            raise SystemExit(code)
-
-
-def directive(value: str) -> str:
+def quote_directive(value: str) -> str:
     """A value for an #SBATCH line, which sbatch reads with quoting rules of its own: double quotes hold
     everything but themselves and the backslash. Raises UsageError for a line break, which nothing holds."""
     if "\n" in value or "\r" in value:
@@ -196,7 +88,9 @@ def render(request: JobRequest, command: str) -> str:
     environment = jinja2.Environment(
         undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True, keep_trailing_newline=True
     )
-    environment.filters.update(directive=directive, oneline=lambda value: " ".join(value.split()), quote=shlex.quote)
+    environment.filters.update(
+        directive=quote_directive, oneline=lambda value: " ".join(value.split()), quote=shlex.quote
+    )
     template = files("slurm_ft").joinpath("sbatch_templates/submit.sbatch.j2").read_text(encoding="utf-8")
     return environment.from_string(template).render(
         version=__version__,
@@ -234,7 +128,7 @@ def submit(request: JobRequest) -> SubmittedJob:
         @staticmethod
         def _get_job_id_from_submission_command(string: bytes | str) -> str:
             answer = string if isinstance(string, str) else string.decode(errors="replace")
-            told.append(job_in(answer, request.spec.name))
+            told.append(submitted_job(answer, request.spec.name))
             return told[-1].job_id
 
     try:
@@ -249,30 +143,32 @@ def submit(request: JobRequest) -> SubmittedJob:
             "choose another with --runs",
         ) from None
     with submission_environment(request.options):
-        doubt = ask_whether_possible(request)
+        doubt = preflight(request)
         try:
             executor = Executor(folder=request.folder, max_num_timeout=0)
             executor.update_parameters(nodes=request.spec.hosts, use_srun=False)
-            signal = sbatch_lines.options(request.options).get("signal", "")
-            executor.submit(LookAfter(request.spec.to_json(), request.run_dir, signal, request.tail, request.verbose))
+            signal = sbatch_lines.parse_options(request.options).get("signal", "")
+            executor.submit(
+                SuperviseRun(request.spec.to_json(), request.run_dir, signal, request.tail, request.verbose)
+            )
         except submitit.core.utils.FailedJobError as error:
-            raise refused(_refusal(str(error)), doubt, _what_was_asked(request)) from None
+            raise rejection_error(_extract_sbatch_error(str(error)), doubt, _describe_request(request)) from None
     if doubt and request.chain < 2:
-        click.echo(f"warning: {waits_for_nodes(doubt)}", err=True)
+        click.echo(f"warning: {nodes_unavailable_warning(doubt)}", err=True)
     return told[-1]
 
 
-def ask_whether_possible(request: JobRequest) -> str:
+def preflight(request: JobRequest) -> str:
     """Ask Slurm whether the job could start on the nodes that are up; gives its reason where it could not. That is no
     refusal: a job may wait in the queue until a maintenance is over. Raises TryAgain when Slurm does not answer."""
     script = render(request, "true")
-    doubt = refusal(sbatch(["sbatch", "--test-only"], script))
-    if unanswered(doubt):
-        raise refused(doubt, doubt, "")
+    doubt = rejection_reason(run_sbatch(["sbatch", "--test-only"], script))
+    if is_unreachable(doubt):
+        raise rejection_error(doubt, doubt, "")
     return doubt
 
 
-def _what_was_asked(request: JobRequest) -> str:
+def _describe_request(request: JobRequest) -> str:
     spec = request.spec
     return (
         f"{spec.hosts} nodes were asked for ({spec.replicas} replicas of {spec.replica.hosts}, {spec.spares} spares)"
@@ -280,10 +176,10 @@ def _what_was_asked(request: JobRequest) -> str:
     )
 
 
-def _refusal(text: str) -> str:
+def _extract_sbatch_error(text: str) -> str:
     """Slurm's words in what submitit says of an sbatch that has failed."""
     lines = [line.strip() for line in text.splitlines() if line.strip().startswith(("sbatch:", "error:"))]
-    return reason(" ".join(lines) or text)
+    return strip_error_prefixes(" ".join(lines) or text)
 
 
 def check_shared(run_dir: Path, hosts: int) -> None:
@@ -299,51 +195,11 @@ def check_shared(run_dir: Path, hosts: int) -> None:
 
 def sbatch_options(chosen: dict[str, str | int | None], extra: Sequence[str]) -> tuple[str, ...]:
     """sbatch's options as they stand in the script, the user's own last, so that they win."""
-    found = [f"--{name}={directive(str(value))}" for name, value in chosen.items() if value not in (None, "")]
+    found = [f"--{name}={quote_directive(str(value))}" for name, value in chosen.items() if value not in (None, "")]
     for text in extra:
         name, equals, value = text.partition("=")
-        found.append(f"{name}={directive(value)}" if equals and name.startswith("--") else text)
+        found.append(f"{name}={quote_directive(value)}" if equals and name.startswith("--") else text)
     return tuple(found)
-
-
-# --- a chain -----------------------------------------------------------------------------------------------------
-
-
-SubmitLink = Callable[[int, str, tuple[str, ...]], SubmittedJob]
-"""Submits link number n (from 1; 0 for a job that is in no chain) of the chain whose first job is `first` ('' for that
-one itself) with these further options of sbatch's; gives the job."""
-
-
-def submit_links(count: int, submit_link: SubmitLink) -> list[SubmittedJob]:
-    """Submit all links; gives them. When one is refused, those before it are cancelled, each on its cluster, and the
-    error raised, which names those that are still in the queue."""
-    links: list[SubmittedJob] = []
-    try:
-        for number in range(1, count + 1) if count > 1 else (0,):
-            after = (f"--dependency=afterany:{links[-1].job_id}",) if links else ()
-            links.append(submit_link(number, links[0].job_id if links else "", after))
-    except SlurmFTError as error:
-        left = [
-            link.job_id
-            for link in reversed(links)
-            if isinstance(SlurmClient(cluster=link.cluster).cancel(link.job_id), Unreachable)
-        ]
-        if not left:
-            raise
-        words = f"{error.message}; could not be cancelled: {', '.join(left)} (`scancel {' '.join(left)}` does it)"
-        raise type(error)(words, error.hint) from None
-    return links
-
-
-def record(paths: RunPaths, links: list[SubmittedJob]) -> None:
-    """Let the run know its chain, if it has one, and keep its jobs off the nodes that it has found bad before."""
-    if len(links) > 1:
-        write_json(paths.chain, {"links": [link.job_id for link in links]})
-    if bad := exclusion.bad_hosts(paths):
-        exclusion.exclude(bad, [link.job_id for link in links], SlurmClient(cluster=links[0].cluster))
-
-
-# --- from a RunSpec and a few choices to a submitted run ------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -392,7 +248,7 @@ def check_allowed(arguments: Sequence[str], allowed: Sequence[str]) -> None:
             raise UsageError(f"--sbatch-arg `{argument}` is not allowed here", f"allowed: {', '.join(sorted(names))}")
 
 
-def to_slurm(request: JobRequest, shared: bool = False, count: int = 1) -> Submitted:
+def submit_run(request: JobRequest, shared: bool = False, count: int = 1) -> Submitted:
     """Submit the job of a run, or a chain of `count` jobs; gives the first. `shared` says that the run folder is shared
     although its place looks local.
 
@@ -406,12 +262,12 @@ def to_slurm(request: JobRequest, shared: bool = False, count: int = 1) -> Submi
 
     if not shared:
         check_shared(Path(request.run_dir), request.spec.hosts)
-    with folder_for(request.run_dir, request.spec):
-        links = submit_links(count, link)
+    with reserve_run_folder(request.run_dir, request.spec):
+        links = submit_chain(count, link)
     paths = RunPaths(request.run_dir.replace("%j", links[0].job_id))
     with after_submission(links):
         open_run(paths, request.spec)
-        record(paths, links)
+        record_chain(paths, links)
     return Submitted(links[0].job_id, paths, links[0].cluster)
 
 
@@ -430,7 +286,7 @@ def after_submission(links: Sequence[SubmittedJob]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def folder_for(run_dir: str, spec: RunSpec | None = None) -> Iterator[None]:
+def reserve_run_folder(run_dir: str, spec: RunSpec | None = None) -> Iterator[None]:
     """While a job is submitted: its run folder, where its name is known by then, can be written and, where the spec is
     known, holds no other run. What the run is, is not written down yet: Slurm may refuse it, and then a folder that
     was made for it goes again. Raises RunFolderError."""

@@ -16,14 +16,14 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.observe import runs
 from slurm_ft.paths import RunPaths
 
-MOST_NAMESAKES = 20
+MAX_EARLIER_RUNS = 20
 """How many earlier runs of the same name are read: a sweep may have thousands."""
 
 
 def announce(spec: RunSpec, runs_folder: Path, run_dir: str | None) -> None:
     """Print what a submission resumes and changes. Raises RunFolderError for the folder of an unrelated training."""
     if not run_dir:
-        warn_of_namesake(runs_folder, spec.name)
+        warn_if_name_reused(runs_folder, spec.name)
     elif written((paths := RunPaths(run_dir)).events):
         check_same_training(paths, spec)
         history, _ = by_snapshot(History(), paths.events, paths.history)
@@ -31,11 +31,11 @@ def announce(spec: RunSpec, runs_folder: Path, run_dir: str | None) -> None:
             click.echo(note, err=True)
 
 
-def warn_of_namesake(runs_folder: Path, name: str) -> None:
+def warn_if_name_reused(runs_folder: Path, name: str) -> None:
     """Warn that a new run does not resume an earlier one of the same name that has made progress."""
     pattern = re.compile(rf"{re.escape(name)}-L?\d+")
     namesakes = [RunPaths(folder) for folder in runs.all_runs(runs_folder) if pattern.fullmatch(folder.name)]
-    for paths in namesakes[:MOST_NAMESAKES]:
+    for paths in namesakes[:MAX_EARLIER_RUNS]:
         checkpoints = recorded_checkpoints(paths)
         if step := checkpoints[0]["step"] if checkpoints else runs.read(paths, time.time()).snapshot.step:
             click.echo(

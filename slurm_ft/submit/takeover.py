@@ -19,27 +19,26 @@ from slurm_ft.controller.head import HeadPlace, give_back, govern
 from slurm_ft.controller.requeue import requeue_or_end
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
-from slurm_ft.launch import Session
+from slurm_ft.launch.base import Session
 from slurm_ft.lease import Deposed, Lease
 from slurm_ft.paths import RunPaths, forgive, read_json
 from slurm_ft.processes import open_log
 from slurm_ft.slurm.client import SlurmClient, Unreachable
 from slurm_ft.storage import retry
-from slurm_ft.submit.batch_step import seconds_until_warning
-from slurm_ft.submit.slurm_job import warning_seconds
+from slurm_ft.submit.time_limit import seconds_until_warning, warning_seconds
 
-BATCH_ENDS_WITHIN = 4.0
-ASK_AGAIN = 30.0
+BATCH_EXIT_GRACE = 4.0
+RETRY_DELAY = 30.0
 SUBMITIT_TASK = "slurm_ft.submitit_plugin.task"
 """Stands in the command of a submitit job's run, before submitit's folder."""
 
 
 def end_job(job_id: str) -> None:
     """End the job, which outlives its batch script's host. Tries until Slurm answers."""
-    time.sleep(BATCH_ENDS_WITHIN)
+    time.sleep(BATCH_EXIT_GRACE)
     while isinstance(answer := SlurmClient().cancel(job_id), Unreachable):
         print(f"slurm-ft: job {job_id} cannot be ended yet: {answer.reason}", file=sys.stderr, flush=True)
-        time.sleep(ASK_AGAIN)
+        time.sleep(RETRY_DELAY)
 
 
 def main() -> None:
@@ -68,7 +67,7 @@ def take_over(paths: RunPaths, epoch: int, host: str, address: str) -> int:
     on_slurm = spec.cluster == "slurm"
     place = HeadPlace(session.job_id, session.hosts, host, address)
     try:
-        warn_in = partial(seconds_until_warning, session.allocation.ordered, warning_seconds(spec.policy))
+        warn_in = partial(seconds_until_warning, session.allocation.slurm_id, warning_seconds(spec.policy))
         code = govern(paths, spec, place, lease, warn_in if on_slurm else lambda: None)
     except Deposed:
         return 0
@@ -76,21 +75,21 @@ def take_over(paths: RunPaths, epoch: int, host: str, address: str) -> int:
     if on_slurm:
         back = False
         try:
-            back = _end(paths, spec, session, code)
+            back = _finish_job(paths, spec, session, code)
         finally:
             if not back:
-                end_job(session.allocation.ordered)
+                end_job(session.allocation.slurm_id)
     return code
 
 
-def _end(paths: RunPaths, spec: RunSpec, session: Session, code: int) -> bool:
+def _finish_job(paths: RunPaths, spec: RunSpec, session: Session, code: int) -> bool:
     """What the batch script would have done at the end of the run. Is the job back in the queue?"""
     command = spec.replica.command
     if SUBMITIT_TASK in command:
-        from slurm_ft.submitit_plugin.batch import finish
+        from slurm_ft.submit.submitit_results import finish_submitit_job
 
         folder = command[command.index(SUBMITIT_TASK) + 1]
-        return finish(paths, spec, folder, session.allocation.ordered, code) == EXIT_TRY_AGAIN
+        return finish_submitit_job(paths, spec, folder, session.allocation.slurm_id, code) == EXIT_TRY_AGAIN
     # Such a job is not put back, but a chain may have to be cancelled.
     if words := requeue_or_end(paths, session, code, may_requeue=False).words:
         print(f"slurm-ft: {words}", file=sys.stderr, flush=True)

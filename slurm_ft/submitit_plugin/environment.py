@@ -13,44 +13,21 @@ from submitit.core.utils import JobPaths
 from submitit.slurm.slurm import SlurmJobEnvironment
 
 from slurm_ft import env
+from slurm_ft.submit.submitit_files import attempt_result, requeue_marker
 
 NAME = "slurm_ft"
 THREADS = "OMP_NUM_THREADS"
 """Where it is empty a function computes on all CPUs of its task, as under srun. Unset, an agent makes it 1."""
-TOGETHER, ONE_LOG = "--together", "--one-log"
+SINGLE_REPLICA, ONE_LOG = "--together", "--one-log"
 """Words to a task (task.py): all nodes are one training, as far as is known; stderr goes where stdout goes."""
 
 
-NO_OUTCOME = "has not produced any output"
-"""submitit's words for a task that ended without a result and without an exception."""
-
-
-def run_folder(folder: str | Path, job_id: str) -> Path:
-    """The run folder of a job."""
-    return Path(JobPaths(folder, job_id=job_id).folder, f"{job_id}_run")
-
-
-def joined(run: str | Path) -> Path:
-    """The mark of a run whose function has joined a Lighthouse. It outlives the run folder."""
-    return Path(f"{run}.torchft")
-
-
-class UnfinishedPaths(JobPaths):  # type: ignore[misc]  # submitit's types are not read here
+class AttemptPaths(JobPaths):  # type: ignore[misc]  # submitit's types are not read here
     """A task's files, with the result under a name of the attempt: what an attempt leaves is no result yet."""
 
     @property
     def result_pickle(self) -> Path:
-        return unfinished(super().result_pickle)
-
-
-def unfinished(result: Path) -> Path:
-    """Where a task puts the outcome of an attempt, until it is known to be final."""
-    return result.with_name(f"{result.name}.attempt")
-
-
-def asks_back(outcome: Path) -> Path:
-    """The mark of an attempt that was interrupted, and whose job is to come back."""
-    return outcome.with_suffix(".again")
+        return attempt_result(super().result_pickle)
 
 
 class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
@@ -62,32 +39,32 @@ class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
 
     @property
     def paths(self) -> JobPaths:
-        return UnfinishedPaths(os.environ["SUBMITIT_FOLDER"], job_id=self.job_id, task_id=self.global_rank)
+        return AttemptPaths(os.environ["SUBMITIT_FOLDER"], job_id=self.job_id, task_id=self.global_rank)
 
     @property
     def num_tasks(self) -> int:
-        return _number(env.NUM_REPLICA_GROUPS, 1) * int(super().num_tasks)
+        return _env_int(env.NUM_REPLICA_GROUPS, 1) * int(super().num_tasks)
 
     @property
     def num_nodes(self) -> int:
-        return _number(env.NUM_REPLICA_GROUPS, 1) * int(super().num_nodes)
+        return _env_int(env.NUM_REPLICA_GROUPS, 1) * int(super().num_nodes)
 
     @property
     def hostnames(self) -> list[str]:
-        if env.RUN not in os.environ or _number(env.NUM_REPLICA_GROUPS, 1) == 1:
+        if env.RUN not in os.environ or _env_int(env.NUM_REPLICA_GROUPS, 1) == 1:
             return list(super().hostnames)
-        from slurm_ft.launch import Session  # submitit imports this module in all tasks of all clusters
+        from slurm_ft.launch.base import Session  # submitit imports this module in all tasks of all clusters
         from slurm_ft.paths import RunPaths
 
         return list(Session.read(RunPaths(os.environ[env.RUN])).hosts)
 
     @property
     def node(self) -> int:
-        return _number(env.REPLICA) * int(super().num_nodes) + int(super().node)
+        return _env_int(env.REPLICA) * int(super().num_nodes) + int(super().node)
 
     @property
     def global_rank(self) -> int:
-        return _number(env.REPLICA) * int(super().num_tasks) + int(super().global_rank)
+        return _env_int(env.REPLICA) * int(super().num_tasks) + int(super().global_rank)
 
     def _handle_signals(self, paths: JobPaths, submission: Any) -> None:
         """As submitit does. But the time of a task that was repaired counts from the job's start, or it would be taken
@@ -100,9 +77,9 @@ class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
 
     def _requeue(self, countdown: int) -> None:
         """The batch step, which had the signal sent, puts the job back when it finds this."""
-        asks_back(self._outcome).touch()
+        requeue_marker(self._outcome).touch()
         get_logger().info(f"slurm-ft requeues the job ({countdown} remaining timeouts)")
 
 
-def _number(name: str, default: int = 0) -> int:
+def _env_int(name: str, default: int = 0) -> int:
     return int(os.environ.get(name) or default)

@@ -175,7 +175,7 @@ class Donor:
             connection = wire.Connection(stream, time.monotonic() + wire.HANDSHAKE_SECONDS, self._stall)
             try:
                 try:
-                    wire.admit(connection, self._key)
+                    wire.server_handshake(connection, self._key)
                     connection.deadline = time.monotonic() + self._timeout
                     asked = connection.receive_message()
                 finally:
@@ -322,7 +322,7 @@ class Fetch:
         )
         try:
             try:
-                wire.introduce(connection, self._key)
+                wire.client_handshake(connection, self._key)
             except TimeoutError:
                 if time.monotonic() >= self._deadline:
                     raise

@@ -39,9 +39,9 @@ from slurm_ft.peer_stream import Connection as Connection
 from slurm_ft.peer_stream import PeerGone as PeerGone
 from slurm_ft.peer_stream import Refused as Refused
 from slurm_ft.peer_stream import TransportError as TransportError
-from slurm_ft.peer_stream import admit as admit
+from slurm_ft.peer_stream import client_handshake as client_handshake
 from slurm_ft.peer_stream import derived_key
-from slurm_ft.peer_stream import introduce as introduce
+from slurm_ft.peer_stream import server_handshake as server_handshake
 from slurm_ft.train.transport_chunks import on_gpu
 
 PURPOSE = b"slurm-ft checkpoint transport, version 1"

@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 from slurm_ft.core.events import Kind
-from slurm_ft.keeper import socket_path
+from slurm_ft.keeper.address import socket_path
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, Job, _processes_with, submit
 from tests.waiting import wait_until

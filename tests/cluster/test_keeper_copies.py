@@ -16,9 +16,11 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.keeper import KeeperClient, close_all, socket_path
+from slurm_ft.keeper.address import socket_path
+from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.keeper.memory_format import SnapshotFile
-from slurm_ft.keeper.neighbours import Directory
+from slurm_ft.keeper.neighbors import KeeperRegistry
+from slurm_ft.keeper.protocol import close_all
 from slurm_ft.paths import RunPaths
 from slurm_ft.testing import devcluster_processes
 from slurm_ft.testing.devcluster import DevCluster
@@ -55,13 +57,13 @@ def end(cluster: DevCluster, job: Job) -> None:
 
 def copied_step(job: Job) -> int:
     """Of the newest copy of the victim's state; -1 without one."""
-    _, holder = Directory(RunPaths(job.run)).copy_of(NAME)
+    _, holder = KeeperRegistry(RunPaths(job.run)).locate_copy(NAME)
     if not holder:
         return -1
     with KeeperClient.connect(socket_path(job.run, holder)) as keeper:
         found = keeper.get(f"copy.{NAME}")
     assert found is not None
-    step = max(snapshot.step for snapshot in SnapshotFile(found.descriptors[0]).whole())
+    step = max(snapshot.step for snapshot in SnapshotFile(found.descriptors[0]).snapshots())
     close_all(found.descriptors)
     return step
 
@@ -96,7 +98,7 @@ def test_a_spare_goes_on_from_the_last_copy_of_a_dead_hosts_state(cluster: DevCl
         end(cluster, job)
     (healed,) = [event.data for event in job.events(Kind.PHASE, VICTIM) if event.data.get("source")]
     assert healed["source"] == "neighbour" and healed["source_step"] >= STEPS // 4
-    assert "state from: a neighbour's memory" in job.slurm_ft("report", str(job.run))
+    assert "state from: a neighbor's memory" in job.slurm_ft("report", str(job.run))
     for replica, attempt in ((0, 1), (VICTIM, 2)):
         log = (job.run / f"replicas/{replica}/attempt_{attempt}/0.log").read_text()
         assert f"synchronised after step {STEPS} with 4 replicas" in log

@@ -204,7 +204,7 @@ class Run:
     def ours(self) -> list[tuple[int, str]]:
         """Head, controller and Lighthouse of this run: those with its folder on their command line; and all
         that bears the mark of one of its steps."""
-        found = [(member.pid, member.mark) for member in local.members(f"{self.paths.root}#")]
+        found = [(member.pid, member.marker) for member in local.members(f"{self.paths.root}#")]
         for name in os.listdir("/proc"):
             if not name.isdigit() or int(name) == os.getpid():
                 continue

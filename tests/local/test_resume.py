@@ -80,10 +80,10 @@ KUBERNETES_HEAD = """
 import sys
 from slurm_ft import ReplicaSpec, RunSpec
 from slurm_ft.paths import RunPaths
-from slurm_ft.submit import batch_step, kubernetes
+from slurm_ft.submit import kubernetes, placement
 
 spec = RunSpec("r", ReplicaSpec(tuple(sys.argv[2:])), cluster="local")
-sys.exit(kubernetes._until_its_end(RunPaths(sys.argv[1]), batch_step.local_place(spec, "new-job"), spec))
+sys.exit(kubernetes._supervise_or_wait(RunPaths(sys.argv[1]), placement.local_placement(spec, "new-job"), spec))
 """
 
 

@@ -16,7 +16,8 @@ import pytest
 import replicas
 
 from slurm_ft import env
-from slurm_ft.keeper import KeeperClient, socket_path
+from slurm_ft.keeper.address import socket_path
+from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.processes import die_with_parent
 from tests.waiting import wait_until
 

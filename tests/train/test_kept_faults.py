@@ -15,7 +15,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from slurm_ft import env  # noqa: E402
-from slurm_ft.keeper import Found, KeeperRefused  # noqa: E402
+from slurm_ft.keeper.client import KeeperEntry  # noqa: E402
+from slurm_ft.keeper.protocol import KeeperRefused  # noqa: E402
 from slurm_ft.syscalls import memfd_create, seal_size  # noqa: E402
 from slurm_ft.train.kept import Kept, keep, live, snapshots, state  # noqa: E402
 from slurm_ft.train.kept.memory import Entry  # noqa: E402
@@ -29,7 +30,7 @@ class Keeper:
     """What a keeper does, in this process. `room` is how many memories it makes."""
 
     def __init__(self) -> None:
-        self.held: dict[str, Found] = {}
+        self.held: dict[str, KeeperEntry] = {}
         self.room = 100
 
     def make(self, size: int) -> int:
@@ -43,14 +44,14 @@ class Keeper:
 
     def put(self, name: str, meta: dict[str, Any], descriptors: list[int]) -> None:
         self.drop(name)
-        self.held[name] = Found(meta, [os.dup(each) for each in descriptors], 0)
+        self.held[name] = KeeperEntry(meta, [os.dup(each) for each in descriptors], 0)
 
-    def get(self, name: str, claim: bool, wait: float, both: bool = False) -> Found | None:
+    def get(self, name: str, claim: bool, wait: float, both: bool = False) -> KeeperEntry | None:
         found = self.held.get(name)
         return found and found._replace(descriptors=[os.dup(each) for each in found.descriptors])
 
     def drop(self, name: str) -> None:
-        for descriptor in self.held.pop(name, Found({}, [], 0)).descriptors:
+        for descriptor in self.held.pop(name, KeeperEntry({}, [], 0)).descriptors:
             os.close(descriptor)
 
     def close(self) -> None:

@@ -354,7 +354,7 @@ def the_donor_waits_for_its_readers_but_not_for_ever() -> None:
     from slurm_ft.train import transport_wire as wire
 
     connection = wire.Connection(hanging, time.monotonic() + 20, 20)
-    wire.introduce(connection, KEY)
+    wire.client_handshake(connection, KEY)
     connection.send_message({"step": 2, "seconds": 20, "skeleton": True})
     assert connection.receive_message()["ok"]
     began = time.monotonic()

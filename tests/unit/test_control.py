@@ -15,7 +15,7 @@ from slurm_ft import control, lease
 from slurm_ft.control import POLL_SECONDS, Cancellation, Deadline
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
-from slurm_ft.launch import Session
+from slurm_ft.launch.base import Session
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.paths import RunPaths, write_json

@@ -15,7 +15,7 @@ from slurm_ft.channel import Server
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.main import prepare
 from slurm_ft.core.spec import Budget, Policy, ReplicaSpec, RunSpec
-from slurm_ft.launch import Ended, Request
+from slurm_ft.launch.base import Ended, Request
 from slurm_ft.lease import Lease, LeaseHolder
 from slurm_ft.paths import RunPaths
 
@@ -36,15 +36,15 @@ class Step:
 
     kill = terminate
 
-    def left(self) -> None:
+    def mark_agents_exited(self) -> None:
         self._over.set()
 
-    let_go = left
+    detach = mark_agents_exited
 
 
 class PretendedLauncher:
     allocation = None
-    asks_hosts = False
+    can_probe_hosts = False
 
     def __init__(self, pipe: int) -> None:
         self._pipe, self._pid = pipe, 1 << 22  # above all numbers of processes
@@ -61,7 +61,7 @@ class PretendedLauncher:
     def adopt(self, request: Request, pid: int) -> Step:
         return Step(pid)
 
-    def look(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
+    def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
         return ["true"], {}
 
 

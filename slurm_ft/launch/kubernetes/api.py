@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from slurm_ft.errors import TryAgain, UsageError
-from slurm_ft.launch.kubernetes import words
-from slurm_ft.launch.kubernetes.manifests import OURS, Manifest
+from slurm_ft.launch.kubernetes.manifests import APP_NAME, Manifest
+from slurm_ft.launch.kubernetes.status import describe_refusal, shorten
 
 KINDS = {
     "Pod": "api/v1",
@@ -26,13 +26,13 @@ KINDS = {
     "Role": "apis/rbac.authorization.k8s.io/v1",
     "RoleBinding": "apis/rbac.authorization.k8s.io/v1",
 }
-BUSY = frozenset({408, 429, 500, 502, 503, 504})
+RETRYABLE_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
 """Answers after which the same request may succeed."""
-ANSWERS_WITHIN = 30.0
-PAGE = 500
+REQUEST_TIMEOUT = 30.0
+PAGE_SIZE = 500
 WATCH_SECONDS = 300
 """A watch ends after so long and is renewed: a connection that is dead without a word is noticed."""
-IN_POD = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
+POD_NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 
 class Refused(UsageError):
@@ -52,7 +52,7 @@ class Busy(TryAgain):
         self.after = after
 
 
-class TooOld(Exception):
+class WatchExpired(Exception):
     """A watch cannot go on from where it was: what there is must be listed anew."""
 
 
@@ -69,7 +69,7 @@ class Api:
             raise UsageError("the client for Kubernetes is not installed here", hint) from None
         self._settings = kubernetes.client.Configuration()
         try:
-            default = _find_cluster(kubernetes.config, self._settings)
+            default = _load_config(kubernetes.config, self._settings)
         except (kubernetes.config.ConfigException, OSError) as error:
             hint = "`kubectl get pods` must work here; see KUBECONFIG"
             raise UsageError(f"no way to a Kubernetes cluster: {error}", hint) from None
@@ -105,7 +105,7 @@ class Api:
     def pods(self, selector: str) -> tuple[list[Manifest], str]:
         """All with these labels, and the version of the list, from which a watch goes on."""
         found: list[Manifest] = []
-        query = {"labelSelector": selector, "limit": str(PAGE)}
+        query = {"labelSelector": selector, "limit": str(PAGE_SIZE)}
         while True:
             page = self._json("GET", "Pod", "list", query=query)
             found += page["items"]
@@ -126,19 +126,19 @@ class Api:
             "labelSelector": selector, "watch": "true", "allowWatchBookmarks": "true", "resourceVersion": version,
             "timeoutSeconds": str(WATCH_SECONDS),
         }  # fmt: skip
-        with self._call("GET", "Pod", "watch", query=query, quiet=WATCH_SECONDS + ANSWERS_WITHIN) as answer:
+        with self._call("GET", "Pod", "watch", query=query, quiet=WATCH_SECONDS + REQUEST_TIMEOUT) as answer:
             for line in self._lines(answer):
                 event = json.loads(line)
                 if event["type"] != "ERROR":
                     yield event["type"], event["object"]
                 elif event["object"].get("code") == 410:
-                    raise TooOld
+                    raise WatchExpired
                 else:
                     raise Busy(f"the watch of pods broke: {event['object'].get('message')}")
 
     def log(self, pod: str, follow: bool = False) -> Iterator[bytes]:
         """The lines that our container has printed, and with `follow` those that it prints."""
-        query = {"container": OURS, **({"follow": "true"} if follow else {})}
+        query = {"container": APP_NAME, **({"follow": "true"} if follow else {})}
         with self._call("GET", "Pod", "read the log of", f"{pod}/log", query, quiet=None) as answer:
             yield from self._lines(answer)
 
@@ -170,7 +170,7 @@ class Api:
         name: str = "",
         query: Mapping[str, str] | None = None,
         body: Any = None,
-        quiet: float | None = ANSWERS_WITHIN,
+        quiet: float | None = REQUEST_TIMEOUT,
     ) -> Any:
         """The answer, whose body is still to be read; it may be `quiet` for so many seconds. Raises FileNotFoundError
         for an object that is not there."""
@@ -189,7 +189,7 @@ class Api:
                 fields=dict(query or {}),
                 headers=headers,
                 body=None if body is None else json.dumps(body),
-                timeout=self._timeout(connect=ANSWERS_WITHIN, read=quiet),
+                timeout=self._timeout(connect=REQUEST_TIMEOUT, read=quiet),
                 preload_content=False,
                 retries=False,
             )
@@ -205,16 +205,16 @@ class Api:
             message = str(json.loads(said).get("message", ""))
         except (ValueError, AttributeError):
             message = said.decode(errors="replace")
-        if answer.status in BUSY:
+        if answer.status in RETRYABLE_STATUSES:
             after = answer.headers.get("Retry-After", "")
-            words_ = f"Kubernetes cannot answer now: {words.short(message)}"
+            words_ = f"Kubernetes cannot answer now: {shorten(message)}"
             raise Busy(words_, float(after) if after.isdigit() else 0.0)
         if answer.status == 404 and name:
             raise FileNotFoundError(message)
-        raise Refused(answer.status, *words.refusal(answer.status, message, what, self.namespace))
+        raise Refused(answer.status, *describe_refusal(answer.status, message, what, self.namespace))
 
 
-def usual_namespace() -> str:
+def default_namespace() -> str:
     """The one that `kubectl` takes without a word. No cluster is asked."""
     try:
         return Api().namespace
@@ -222,11 +222,11 @@ def usual_namespace() -> str:
         return "default"
 
 
-def _find_cluster(config: Any, settings: Any) -> str:
+def _load_config(config: Any, settings: Any) -> str:
     """Fill in where the cluster is and who we are; gives the namespace that is meant without a word."""
-    if "KUBERNETES_SERVICE_HOST" in os.environ and IN_POD.exists():
+    if "KUBERNETES_SERVICE_HOST" in os.environ and POD_NAMESPACE_FILE.exists():
         config.load_incluster_config(client_configuration=settings)
-        return IN_POD.read_text().strip()
+        return POD_NAMESPACE_FILE.read_text().strip()
     file = os.environ.get("KUBECONFIG")  # the client looks at it only once, when it is imported
     config.load_kube_config(file, client_configuration=settings)
     _, context = config.list_kube_config_contexts(file)
@@ -236,4 +236,4 @@ def _find_cluster(config: Any, settings: Any) -> str:
 def _cause(error: BaseException) -> str:
     """The innermost reason: urllib3 wraps it several times."""
     reason = getattr(error, "reason", None)
-    return _cause(reason) if isinstance(reason, BaseException) else words.short(str(error))
+    return _cause(reason) if isinstance(reason, BaseException) else shorten(str(error))

@@ -15,24 +15,24 @@ import sys
 import threading
 
 ENTRY = os.path.abspath(__file__)
-MOUNTED = "/etc/slurm-ft"
+SECRET_DIR = "/etc/slurm-ft"
 """Where every pod has the run's Secret."""
-KEYS = "/dev/shm/slurm-ft-keys"
+KEYS_DIR = "/dev/shm/slurm-ft-keys"
 """Where its keys are for our user alone: of a Secret's files Kubernetes knows no owner but root."""
-LAST_WORDS_WITHIN = 1.0
+FLUSH_TIMEOUT = 1.0
 
 
-def take_keys() -> None:
-    os.makedirs(KEYS, 0o700, exist_ok=True)
-    for name in os.listdir(MOUNTED):
+def copy_keys() -> None:
+    os.makedirs(KEYS_DIR, 0o700, exist_ok=True)
+    for name in os.listdir(SECRET_DIR):
         if ".key" in name:
-            with open(os.path.join(MOUNTED, name), "rb") as file:
-                key = os.open(os.path.join(KEYS, name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+            with open(os.path.join(SECRET_DIR, name), "rb") as file:
+                key = os.open(os.path.join(KEYS_DIR, name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
                 os.write(key, file.read())
                 os.close(key)
 
 
-def commands(words: list[str]) -> list[list[str]]:
+def split_commands(words: list[str]) -> list[list[str]]:
     """The command lines between the `--`."""
     found: list[list[str]] = []
     for word in words:
@@ -43,7 +43,7 @@ def commands(words: list[str]) -> list[list[str]]:
     return found
 
 
-def copy_lines(source: int, path: str) -> None:
+def tee_output(source: int, path: str) -> None:
     """Write what comes to our own output and into the file."""
     log = -1
     while piece := os.read(source, 65536):
@@ -57,12 +57,12 @@ def copy_lines(source: int, path: str) -> None:
 
 
 def main() -> int:
-    path, first, *others = sys.argv[1], *commands(sys.argv[2:])
-    take_keys()
+    path, first, *others = sys.argv[1], *split_commands(sys.argv[2:])
+    copy_keys()
     out, copier = None, None
     if path:
         source, out = os.pipe()
-        copier = threading.Thread(target=copy_lines, args=(source, path), daemon=True)
+        copier = threading.Thread(target=tee_output, args=(source, path), daemon=True)
         copier.start()
     process = subprocess.Popen(first, stdout=out, stderr=out)
     for other in others:
@@ -81,7 +81,7 @@ def main() -> int:
         if pid == process.pid:
             break
     if copier is not None:
-        copier.join(LAST_WORDS_WITHIN)
+        copier.join(FLUSH_TIMEOUT)
     code = os.waitstatus_to_exitcode(status)
     return 128 - code if code < 0 else code
 

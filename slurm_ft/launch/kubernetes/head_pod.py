@@ -12,14 +12,14 @@ import time
 from pathlib import Path
 
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.launch import Session
+from slurm_ft.launch.base import Session
 from slurm_ft.launch.kubernetes.api import Api
-from slurm_ft.launch.kubernetes.entry import ENTRY, MOUNTED
+from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
 from slurm_ft.launch.kubernetes.manifests import HEAD, HEAD_FILE, RUN, STEP, owner, step_pod
-from slurm_ft.launch.kubernetes.words import end
+from slurm_ft.launch.kubernetes.status import exit_status
 from slurm_ft.paths import RunPaths, read_json
 
-LOOK_EVERY = 2.0
+POLL_INTERVAL = 2.0
 
 
 def head_argv(paths: RunPaths, epoch: int, host: str) -> list[str]:
@@ -33,14 +33,14 @@ def finish_job(api: Api, run: str) -> None:
     while True:
         pods, _ = api.pods(f"{RUN}={run},{STEP}={HEAD}")
         others = [pod for pod in pods if pod["metadata"].get("finalizers")]  # only a Job's have some
-        left = [pod["metadata"] for pod in others if end(pod) is None]
+        left = [pod["metadata"] for pod in others if exit_status(pod) is None]
         if others and not left:
             return
         for about in left:
             if "deletionTimestamp" in about:
                 api.delete("Pod", about["name"], 0)
                 api.patch("Pod", about["name"], {"metadata": {"finalizers": None}})
-        time.sleep(LOOK_EVERY)
+        time.sleep(POLL_INTERVAL)
 
 
 def main() -> None:
@@ -50,9 +50,9 @@ def main() -> None:
     name = f"{run}-head-{epoch}"
     try:
         api = Api()
-        api.create(step_pod(read_json(Path(MOUNTED, HEAD_FILE)), name, HEAD, host, argv, owner(run, os.environ)))
-        while (pod := api.get("Pod", name)) is not None and end(pod) is None:
-            time.sleep(LOOK_EVERY)
+        api.create(step_pod(read_json(Path(SECRET_DIR, HEAD_FILE)), name, HEAD, host, argv, owner(run, os.environ)))
+        while (pod := api.get("Pod", name)) is not None and exit_status(pod) is None:
+            time.sleep(POLL_INTERVAL)
     except SlurmFTError as error:
         error.show()
         sys.exit(error.exit_code)

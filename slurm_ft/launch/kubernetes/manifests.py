@@ -17,11 +17,11 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.launch.kubernetes.entry import MOUNTED
+from slurm_ft.launch.kubernetes.entry import SECRET_DIR
 
 Manifest = dict[str, Any]
 
-OURS = "slurm-ft"
+APP_NAME = "slurm-ft"
 """The name of our container in a pod, and of what all runs of a namespace share."""
 RUN, STEP, HOST = "slurm-ft/run", "slurm-ft/step", "slurm-ft/host"
 """Labels."""
@@ -29,25 +29,25 @@ HEAD = "head"
 """The step of heads."""
 JOB_UID = "JOB_UID"
 """The variable that tells the head which Job its run's pods belong to."""
-POD_FILE, HEAD_FILE, SPEC_FILE, PACKAGE, NEEDS = (
+POD_FILE, HEAD_FILE, SPEC_FILE, PACKAGE_FILE, REQUIREMENTS_FILE = (
     "pod.json",
     "head.json",
     "run.json",
     "slurm_ft.tar.gz",
     "requirements.txt",
 )
-ENDED = (137, 143)
+KILLED_EXIT_CODES = (137, 143)
 """Exit codes of a head that was killed, or whose pod is taken away: its Job makes another one. Any other says that the
 run is over."""
 STOP_SECONDS = 45
 """From TERM to KILL for a pod: more than a policy's `stop_grace`."""
-MANY = 1_000
-LONGEST_NAME = 35
+BACKOFF_LIMIT = 1_000
+MAX_NAME_LENGTH = 35
 """Letters of a run's name in those of its pods, which have 63 at most."""
 
 
 @dataclass(frozen=True)
-class Wanted:
+class PodOptions:
     """What was asked for: the image, claims with their places, and what each pod may use."""
 
     image: str = ""
@@ -55,16 +55,16 @@ class Wanted:
     gpus: int = 0
     gpu_resource: str = "amd.com/gpu"
     cpus: int = 0
-    memory: str = ""
+    parse_memory: str = ""
     template: Mapping[str, Any] | None = None
 
 
 def object_name(text: str) -> str:
     """A name as Kubernetes takes it."""
-    return re.sub(r"[^a-z0-9-]+", "-", text.lower()).strip("-")[:LONGEST_NAME].strip("-") or "run"
+    return re.sub(r"[^a-z0-9-]+", "-", text.lower()).strip("-")[:MAX_NAME_LENGTH].strip("-") or "run"
 
 
-def volume(text: str) -> tuple[str, str]:
+def parse_volume(text: str) -> tuple[str, str]:
     """CLAIM:/PATH. Raises UsageError."""
     claim, colon, path = text.partition(":")
     if not claim or not colon or not path.startswith("/"):
@@ -72,7 +72,7 @@ def volume(text: str) -> tuple[str, str]:
     return claim, path.rstrip("/") or "/"
 
 
-def memory(text: str) -> str:
+def parse_memory(text: str) -> str:
     """What sbatch takes for --mem, as Kubernetes writes it: a number alone is in MiB there, and in bytes here. Raises
     UsageError."""
     found = re.fullmatch(r"(\d+)([KMGT]?)i?B?", text.strip(), re.IGNORECASE)
@@ -81,14 +81,14 @@ def memory(text: str) -> str:
     return f"{found[1]}{found[2].upper() or 'M'}i"
 
 
-def base_pod(wanted: Wanted, run: str, account: str) -> Manifest:
+def base_pod(wanted: PodOptions, run: str, account: str) -> Manifest:
     """What the pods of heads and agents have in common: the user's template with what a run needs. Agents have the
     rights of a head, since one of them may have to start one. Raises UsageError for a template that leaves no room for
     it."""
     made: Manifest = copy.deepcopy(dict(wanted.template or {}))
     made |= {"apiVersion": "v1", "kind": "Pod"}
     metadata = made.setdefault("metadata", {})
-    metadata["labels"] = {**(metadata.get("labels") or {}), "app.kubernetes.io/name": OURS, RUN: run}
+    metadata["labels"] = {**(metadata.get("labels") or {}), "app.kubernetes.io/name": APP_NAME, RUN: run}
     spec = made.setdefault("spec", {})
     if spec.get("shareProcessNamespace"):
         raise UsageError("the pod template has shareProcessNamespace", "leave it out: our process must be the first")
@@ -99,14 +99,14 @@ def base_pod(wanted: Wanted, run: str, account: str) -> Manifest:
         ours["image"] = wanted.image
     if not ours.get("image"):
         raise UsageError("no image is named", "give --image IMAGE, or a template whose container has one")
-    _mount(made, "slurm-ft-run", {"secret": {"secretName": run, "defaultMode": 0o444}}, MOUNTED)
+    _mount(made, "slurm-ft-run", {"secret": {"secretName": run, "defaultMode": 0o444}}, SECRET_DIR)
     if "/dev/shm" not in {mount["mountPath"] for mount in ours["volumeMounts"]}:  # 64 MB is too little for data loaders
         _mount(made, "slurm-ft-shm", {"emptyDir": {"medium": "Memory"}}, "/dev/shm")
     for number, (claim, path) in enumerate(wanted.volumes):
         _mount(made, f"slurm-ft-{number}", {"persistentVolumeClaim": {"claimName": claim}}, path)
-    _set(ours, env.ADDRESS, {"valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}})
+    _set_default_env(ours, env.ADDRESS, {"valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}})
     if level := os.environ.get(env.LOG_LEVEL):  # pods do not inherit the environment
-        _set(ours, env.LOG_LEVEL, {"value": level})
+        _set_default_env(ours, env.LOG_LEVEL, {"value": level})
     return made
 
 
@@ -114,8 +114,8 @@ def container(made: Manifest) -> Manifest:
     """Ours among the containers of a pod: the one of our name, else the first."""
     containers: list[Manifest] = made["spec"].setdefault("containers", None) or [{}]
     made["spec"]["containers"] = containers
-    ours = next((each for each in containers if each.get("name") == OURS), containers[0])
-    ours["name"] = OURS
+    ours = next((each for each in containers if each.get("name") == APP_NAME), containers[0])
+    ours["name"] = APP_NAME
     return ours
 
 
@@ -124,14 +124,14 @@ def _mount(made: Manifest, name: str, source: Manifest, path: str) -> None:
     container(made).setdefault("volumeMounts", []).append({"name": name, "mountPath": path})
 
 
-def _set(ours: Manifest, name: str, value: Manifest) -> None:
+def _set_default_env(ours: Manifest, name: str, value: Manifest) -> None:
     """Set a variable, unless the template does."""
     variables = ours.setdefault("env", [])
     if not any(each.get("name") == name for each in variables):
         variables.append({"name": name, **value})
 
 
-def agent_pod(wanted: Wanted, run: str, account: str) -> Manifest:
+def agent_pod(wanted: PodOptions, run: str, account: str) -> Manifest:
     """The pod of every agent, without its name and command."""
     made = base_pod(wanted, run, account)
     asked = {wanted.gpu_resource: wanted.gpus, "cpu": wanted.cpus, "memory": wanted.memory}
@@ -157,13 +157,13 @@ def step_pod(
     metadata["labels"] = {**metadata["labels"], STEP: step, HOST: host}
     if job:
         metadata["ownerReferences"] = [{"apiVersion": "batch/v1", "kind": "Job", **job}]
-        _set(container(made), JOB_UID, {"value": job["uid"]})
+        _set_default_env(container(made), JOB_UID, {"value": job["uid"]})
     container(made)["command"] = list(argv)
     container(made).pop("args", None)
     return made
 
 
-def head_job(wanted: Wanted, run: str, account: str, argv: Sequence[str]) -> Manifest:
+def head_job(wanted: PodOptions, run: str, account: str, argv: Sequence[str]) -> Manifest:
     """The Job that keeps the run's head alive, until the run is over."""
     made = base_pod(wanted, run, account)
     made["metadata"]["labels"][STEP] = HEAD
@@ -173,16 +173,16 @@ def head_job(wanted: Wanted, run: str, account: str, argv: Sequence[str]) -> Man
     )
     ours = container(made)
     label = "metadata.labels['batch.kubernetes.io/controller-uid']"
-    _set(ours, JOB_UID, {"valueFrom": {"fieldRef": {"fieldPath": label}}})
+    _set_default_env(ours, JOB_UID, {"valueFrom": {"fieldRef": {"fieldPath": label}}})
     ours["command"] = list(argv)
     ours.pop("args", None)
-    ended = {"containerName": OURS, "operator": "NotIn", "values": list(ENDED)}
+    ended = {"containerName": APP_NAME, "operator": "NotIn", "values": list(KILLED_EXIT_CODES)}
     return {
         "apiVersion": "batch/v1",
         "kind": "Job",
         "metadata": {"name": run, "labels": dict(made["metadata"]["labels"])},
         "spec": {
-            "backoffLimit": MANY,
+            "backoffLimit": BACKOFF_LIMIT,
             "podFailurePolicy": {
                 "rules": [
                     {"action": "FailJob", "onExitCodes": ended},
@@ -194,15 +194,15 @@ def head_job(wanted: Wanted, run: str, account: str, argv: Sequence[str]) -> Man
     }
 
 
-def rights(namespace: str) -> list[Manifest]:
+def rbac_manifests(namespace: str) -> list[Manifest]:
     """What a controller may do: look after pods and read their logs, in one namespace."""
-    about = {"metadata": {"name": OURS, "namespace": namespace}}
+    about = {"metadata": {"name": APP_NAME, "namespace": namespace}}
     rules = [
         {"apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list", "watch", "create", "patch", "delete"]},
         {"apiGroups": [""], "resources": ["pods/log"], "verbs": ["get"]},
     ]
-    role = {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": OURS}
-    subjects = [{"kind": "ServiceAccount", "name": OURS, "namespace": namespace}]
+    role = {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": APP_NAME}
+    subjects = [{"kind": "ServiceAccount", "name": APP_NAME, "namespace": namespace}]
     return [
         {"apiVersion": "v1", "kind": "ServiceAccount", **about},
         {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", **about, "rules": rules},
@@ -221,7 +221,7 @@ def secret(run: str, data: Mapping[str, str]) -> Manifest:
     return {
         "apiVersion": "v1",
         "kind": "Secret",
-        "metadata": {"name": run, "labels": {"app.kubernetes.io/name": OURS, RUN: run}},
+        "metadata": {"name": run, "labels": {"app.kubernetes.io/name": APP_NAME, RUN: run}},
         "immutable": True,
         "data": dict(data),
     }

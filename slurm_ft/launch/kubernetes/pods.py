@@ -9,21 +9,21 @@ import time
 from collections.abc import Callable
 
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.launch.kubernetes.api import Api, Busy, TooOld
+from slurm_ft.launch.kubernetes.api import Api, Busy, WatchExpired
 from slurm_ft.launch.kubernetes.manifests import Manifest
 
-PAUSE = 1.0
-LONGEST_PAUSE = 30.0
+RETRY_DELAY = 1.0
+MAX_RETRY_DELAY = 30.0
 """Seconds before the cluster is asked again when it did not answer: the first time, and at most."""
 
 log = logging.getLogger("slurm_ft.controller")
 
 
-class Closed(Exception):
+class LoopClosed(Exception):
     """The loop in which news are told has ended: nobody listens any more."""
 
 
-class Pods:
+class PodCache:
     """The pods with these labels, as they were last heard of. What it tells is told in the loop of its maker."""
 
     def __init__(self, api: Api, selector: str) -> None:
@@ -58,34 +58,34 @@ class Pods:
         self._gone.discard(name)
 
     def _follow(self) -> None:
-        pause = PAUSE
+        pause = RETRY_DELAY
         while not self._loop.is_closed():
             try:
                 began = time.monotonic()
                 found, version = self._api.pods(self._selector)
                 self._tell(self._take_list, found, began)
-                pause = PAUSE
+                pause = RETRY_DELAY
                 while not self._loop.is_closed():
                     asked = time.monotonic()
                     for kind, pod in self._api.watch(self._selector, version):
                         version = pod["metadata"]["resourceVersion"]
                         if kind != "BOOKMARK":
                             self._tell(self._take, pod, kind == "DELETED")
-                    time.sleep(max(0.0, asked + PAUSE - time.monotonic()))  # a proxy may end each watch at once
-            except TooOld:
+                    time.sleep(max(0.0, asked + RETRY_DELAY - time.monotonic()))  # a proxy may end each watch at once
+            except WatchExpired:
                 continue
-            except Closed:
+            except LoopClosed:
                 return
             except SlurmFTError as error:
                 log.warning("the run's pods cannot be watched: %s", error.message)
                 time.sleep(max(pause, error.after if isinstance(error, Busy) else 0.0))
-                pause = min(2 * pause, LONGEST_PAUSE)
+                pause = min(2 * pause, MAX_RETRY_DELAY)
 
     def _tell(self, what: Callable[..., None], *arguments: object) -> None:
         try:
             self._loop.call_soon_threadsafe(what, *arguments)
         except RuntimeError:
-            raise Closed from None
+            raise LoopClosed from None
 
     def _take_list(self, found: list[Manifest], began: float) -> None:
         there = {pod["metadata"]["name"]: pod for pod in found}

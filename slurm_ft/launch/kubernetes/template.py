@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-FORM: dict[str, Any] = {
+SCHEMA: dict[str, Any] = {
     "metadata": {"labels": {}},
     "spec": {
         "volumes": [{}],
@@ -21,7 +21,7 @@ def without_nulls(found: Any) -> Any:
     return [without_nulls(each) for each in found if each is not None] if isinstance(found, list) else found
 
 
-def misshapen(found: Any, form: Any = FORM, place: str = "") -> str:
+def find_type_error(found: Any, form: Any = SCHEMA, place: str = "") -> str:
     """The first part that is no list or no mapping and should be one, in a few words; '' where all are right."""
     if not isinstance(found, type(form)):
         return f"`{place}` is {found!r} and must be a {'list' if isinstance(form, list) else 'mapping'}"
@@ -29,4 +29,4 @@ def misshapen(found: Any, form: Any = FORM, place: str = "") -> str:
         parts = [(each, form[0], f"{place}[{index}]") for index, each in enumerate(found)]
     else:
         parts = [(found[key], below, f"{place}.{key}".lstrip(".")) for key, below in form.items() if key in found]
-    return next(filter(None, (misshapen(*part) for part in parts)), "")
+    return next(filter(None, (find_type_error(*part) for part in parts)), "")

@@ -29,7 +29,8 @@ import torch
 
 from slurm_ft import env, native
 from slurm_ft.errors import UsageError
-from slurm_ft.keeper import KeeperClient, KeeperRefused
+from slurm_ft.keeper.client import KeeperClient
+from slurm_ft.keeper.protocol import KeeperRefused
 from slurm_ft.train.kept import state
 from slurm_ft.train.kept.live import KeepLive
 from slurm_ft.train.kept.memory import Damaged, Unkeepable, digest

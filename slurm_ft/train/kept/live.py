@@ -23,8 +23,8 @@ from typing import Any
 import torch
 
 from slurm_ft import native
-from slurm_ft.keeper import close_all
 from slurm_ft.keeper.memory_format import MORE, ON_DEVICE, PAGE, TENSORS
+from slurm_ft.keeper.protocol import close_all
 from slurm_ft.native import Library, NativeError
 from slurm_ft.train.kept.memory import (
     Damaged,

@@ -26,9 +26,9 @@ from typing import Any, NamedTuple, Protocol
 import torch
 
 from slurm_ft.keeper.memory_format import (
-    AWAY,
-    AWAY_AT,
     COMMIT_AT,
+    COPY_SECONDS,
+    COPY_SECONDS_AT,
     FORMAT,
     HEADER,
     MAGIC,
@@ -36,7 +36,7 @@ from slurm_ft.keeper.memory_format import (
     PAGE,
     RECORD,
     Parts,
-    up,
+    round_up,
 )
 
 TAG = "~"
@@ -145,7 +145,7 @@ class MemoryLayout(NamedTuple):
 
     @property
     def size(self) -> int:
-        return up(max((entry.offset + entry.size for entry in self.entries), default=0), PAGE)
+        return round_up(max((entry.offset + entry.size for entry in self.entries), default=0), PAGE)
 
     def to_bytes(self) -> bytes:
         return json.dumps([list(entry) for entry in self.entries], separators=(",", ":")).encode()
@@ -176,7 +176,7 @@ def plan(tensors: Mapping[str, torch.Tensor], sharded: Iterable[str] = ()) -> Me
         stride = dense_stride(shape, tuple(tensor.stride()))
         entry = Entry(name, str(tensor.dtype).removeprefix("torch."), shape, stride, offset, name in shards)
         entries.append(entry)
-        offset = up(offset + entry.size, ALIGNMENT)
+        offset = round_up(offset + entry.size, ALIGNMENT)
     return MemoryLayout(tuple(entries))
 
 
@@ -284,7 +284,7 @@ class KeptMemory:
     @property
     def away(self) -> float:
         """Seconds that the last copy to a neighbour took; 0 when there was none."""
-        return float(AWAY.unpack_from(self._map, AWAY_AT)[0])
+        return float(COPY_SECONDS.unpack_from(self._map, COPY_SECONDS_AT)[0])
 
     def fits(self, size: int) -> bool:
         """Is there room for a record of so many bytes?"""

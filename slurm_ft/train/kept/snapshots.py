@@ -23,8 +23,9 @@ from typing import Any
 
 import torch
 
-from slurm_ft.keeper import KeeperClient, close_all
+from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.keeper.memory_format import COPIES, SLOTS
+from slurm_ft.keeper.protocol import close_all
 from slurm_ft.train.kept.memory import (
     Damaged,
     KeptMemory,

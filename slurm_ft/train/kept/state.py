@@ -26,8 +26,9 @@ import torch
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map
 
-from slurm_ft.keeper import KeeperClient, close_all
+from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.keeper.memory_format import FORMAT
+from slurm_ft.keeper.protocol import close_all
 from slurm_ft.train.kept.memory import Entry
 
 State = dict[str, Any]
@@ -332,7 +333,7 @@ class KeptName:
         if found is None:
             self.why.append(f"no {word} state is held")
             return []
-        self.neighbour = found.neighbour
+        self.neighbour = found.neighbor
         wait_for_gpu_teardown(found.owner)
         if found.meta == self._meta:
             return found.descriptors

@@ -8,11 +8,11 @@ import sys
 import time
 from pathlib import Path
 
-from slurm_ft.keeper import KeeperClient
+from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.train.progress import report
 
 name = f"{os.environ['SLURM_FT_REPLICA']}-{os.environ['RANK']}"
-keeper = KeeperClient.connect(os.environ["SLURM_FT_KEEPER"], within=10)
+keeper = KeeperClient.connect(os.environ["SLURM_FT_KEEPER"], timeout=10)
 found = keeper.get(name, claim=True, wait=10)
 descriptor = found.descriptors[0] if found else keeper.make(4096)
 memory = mmap.mmap(descriptor, 4096)

@@ -5,6 +5,6 @@ import sys
 
 from slurm_ft.controller.head import look_after
 from slurm_ft.paths import RunPaths
-from slurm_ft.submit.batch_step import allocation_place
+from slurm_ft.submit.placement import allocation_placement
 
-sys.exit(look_after(RunPaths(sys.argv[1]), allocation_place(os.environ)))
+sys.exit(look_after(RunPaths(sys.argv[1]), allocation_placement(os.environ)))

@@ -8,10 +8,11 @@ import pytest
 from slurm_ft.agent import network
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, TryAgain, UsageError
-from slurm_ft.launch import Session
+from slurm_ft.launch.base import Session
 from slurm_ft.launch.srun import allocation_from
 from slurm_ft.paths import RunPaths, write_json
-from slurm_ft.submit.batch_step import allocation_place, folder_in_job, head_address, local_place
+from slurm_ft.submit.batch_step import folder_in_job
+from slurm_ft.submit.placement import allocation_placement, head_address, local_placement
 
 JOB = {"SLURM_JOB_ID": "4711", "SLURM_JOB_NODELIST": "node[1-3]", "SLURMD_NODENAME": "node1"}
 
@@ -33,7 +34,7 @@ def scontrol(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
 
 def test_a_local_place_has_as_many_hosts_as_the_run_needs() -> None:
-    place = local_place(RunSpec("x", ReplicaSpec(("true",), hosts=2), replicas=2, spares=1, cluster="local"), "L1")
+    place = local_placement(RunSpec("x", ReplicaSpec(("true",), hosts=2), replicas=2, spares=1, cluster="local"), "L1")
     assert place.hosts == ("local0", "local1", "local2", "local3", "local4")
     assert (place.job_id, place.address) == ("L1", "127.0.0.1")
 
@@ -41,25 +42,25 @@ def test_a_local_place_has_as_many_hosts_as_the_run_needs() -> None:
 @pytest.mark.parametrize("missing", ["SLURM_JOB_ID", "SLURM_JOB_NODELIST"])
 def test_without_an_allocation_it_says_what_to_do(missing: str) -> None:
     with pytest.raises(UsageError, match="no Slurm allocation") as caught:
-        allocation_place({name: value for name, value in JOB.items() if name != missing})
+        allocation_placement({name: value for name, value in JOB.items() if name != missing})
     assert "--cluster local" in caught.value.hint
 
 
 def test_the_place_of_a_job_is_slurms_word(scontrol: dict[str, str]) -> None:
-    place = allocation_place({**JOB, **scontrol, "SLURM_JOB_NUM_NODES": "3"})
+    place = allocation_placement({**JOB, **scontrol, "SLURM_JOB_NUM_NODES": "3"})
     assert place.hosts == ("node1", "node2", "node3")
     assert (place.job_id, place.host, place.address) == ("4711", "node1", "127.0.0.9")
 
 
 def test_a_hostlist_that_does_not_hold_as_many_hosts_as_slurm_says_is_not_believed(scontrol: dict[str, str]) -> None:
     with pytest.raises(LaunchError, match="says that the job has 4 nodes") as caught:
-        allocation_place({**JOB, **scontrol, "SLURM_JOB_NUM_NODES": "4"})
+        allocation_placement({**JOB, **scontrol, "SLURM_JOB_NUM_NODES": "4"})
     assert "holds 3" in caught.value.message
 
 
 def test_a_hostlist_that_cannot_be_parsed_is_a_usage_error() -> None:
     with pytest.raises(UsageError):
-        allocation_place({**JOB, "SLURM_JOB_NODELIST": "node[1-"})
+        allocation_placement({**JOB, "SLURM_JOB_NODELIST": "node[1-"})
 
 
 def test_the_users_address_comes_first(scontrol: dict[str, str]) -> None:
@@ -112,9 +113,9 @@ def test_an_address_that_no_other_host_reaches_is_refused(debian: dict[str, str]
 
 def test_a_task_of_an_array_is_called_so_in_orders_and_by_its_number_in_srun() -> None:
     found = allocation_from({"SLURM_JOB_ID": "100", "SLURM_ARRAY_JOB_ID": "100", "SLURM_ARRAY_TASK_ID": "1"})
-    assert (found.job_id, found.ordered) == ("100", "100_1")
-    assert allocation_from({"SLURM_JOB_ID": "7"}).ordered == "7"
-    assert Session("s", "100", ("a",), task="100_1").allocation.ordered == "100_1"
+    assert (found.job_id, found.slurm_id) == ("100", "100_1")
+    assert allocation_from({"SLURM_JOB_ID": "7"}).slurm_id == "7"
+    assert Session("s", "100", ("a",), task="100_1").allocation.slurm_id == "100_1"
 
 
 def test_programs_that_a_script_runs_one_after_the_other_have_folders_of_their_own(tmp_path: Path) -> None:

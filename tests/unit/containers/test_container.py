@@ -17,7 +17,7 @@ from slurm_ft.cli import cli
 from slurm_ft.cli.common import check_image
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError, UsageError
-from slurm_ft.launch import Session
+from slurm_ft.launch.base import Session
 from slurm_ft.paths import RunPaths
 
 BINDS = (Bind("/work", "/work"), Bind("/data", "/mnt", True))

@@ -17,7 +17,7 @@ from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.transitions import observe
 from slurm_ft.errors import SpecError
 from slurm_ft.paths import RunPaths
-from slurm_ft.submitit_plugin import batch
+from slurm_ft.submitit_plugin.parameters import build_spec
 from slurm_ft.train import progress
 from slurm_ft.train.saver import Saver
 from tests.unit.train.test_save import Store
@@ -40,7 +40,7 @@ def test_bad_interval_is_refused(text):
 
 def test_step_count_as_a_number_in_settings_and_submitit():
     assert config.parse("save_every = 500", "file").values == {"save_every": "500"}
-    spec = RunSpec.from_json(batch.spec({"save_every": 500, "keep_saves": 3}, "python", "/x").to_json())
+    spec = RunSpec.from_json(build_spec({"save_every": 500, "keep_saves": 3}, "python", "/x").to_json())
     assert (spec.policy.save_every, spec.policy.keep_saves) == ("500", 3)
     assert not spec.replica.periodic_signal  # submitit's signal ends the task
 

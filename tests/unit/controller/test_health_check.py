@@ -13,7 +13,8 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RunState
 from slurm_ft.core.transitions import observe
-from slurm_ft.launch import Allocation, Launcher, check_argv, check_environment, check_host, check_words
+from slurm_ft.launch.base import Allocation, Launcher
+from slurm_ft.launch.health_check import check_argv, check_environment, check_host, failure_reason
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.launch.srun import SrunLauncher, step_argv
 from slurm_ft.paths import RunPaths
@@ -36,7 +37,7 @@ def fault(command: str, seconds: float = 5.0) -> str:
     ],
 )
 def test_the_reason_is_the_first_error_of_the_checks_output(text: str, code: int, said: str) -> None:
-    assert check_words(text, code) == said
+    assert failure_reason(text, code) == said
 
 
 def test_a_check_that_passes_is_silent_and_finds_our_own_program_without_a_module() -> None:
@@ -53,21 +54,21 @@ def test_a_check_that_hangs_is_ended_with_all_it_has_started(tmp_path: Path) -> 
 
 def test_a_fault_that_goes_away_in_time_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert fault("echo it stays; exit 1", 1.9) == "it stays"
-    monkeypatch.setattr("slurm_ft.launch.AGAIN_AFTER", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.health_check.RETRY_INTERVAL", 0.01)
     assert fault(f"test -e {tmp_path}/second || {{ touch {tmp_path}/second; exit 1; }}") == ""
 
 
 def test_the_reason_that_a_check_gave_is_told_also_when_its_last_try_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("slurm_ft.launch.AGAIN_AFTER", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.health_check.RETRY_INTERVAL", 0.01)
     check = f"test -e {tmp_path}/second && sleep 600; touch {tmp_path}/second; echo ERROR: no GPUs; exit 1"
     assert fault(check, 3.0) == "no GPUs"
 
 
 def test_a_try_that_would_not_end_in_time_is_not_begun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The last one took half of the time and more: the next would only be killed."""
-    monkeypatch.setattr("slurm_ft.launch.AGAIN_AFTER", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.health_check.RETRY_INTERVAL", 0.01)
     fault(f"echo try >> {tmp_path}/tries; sleep 1; echo slow; exit 1", 1.9)
     assert (tmp_path / "tries").read_text() == "try\n"
 
@@ -137,7 +138,7 @@ ALLOCATION = Allocation("7", 56, 8, ("--gpu-bind=none",))
 
 def test_a_look_at_a_spare_is_a_small_step_that_sees_the_gpus_and_ends_by_itself() -> None:
     launcher: Launcher = SrunLauncher(ALLOCATION)
-    argv, environ = launcher.look("node5", "slurm-ft check")
+    argv, environ = launcher.health_check_command("node5", "slurm-ft check")
     assert argv[0] == "srun" and argv[-3:] == ["/bin/sh", "-c", "slurm-ft check"]
     assert {"--jobid=7", "--nodelist=node5", "--nodes=1", "--gres=gpu:8", "--overlap", "--time=1"} <= set(argv)
     assert environ["SLURM_EXIT_ERROR"] == "97"
@@ -145,7 +146,7 @@ def test_a_look_at_a_spare_is_a_small_step_that_sees_the_gpus_and_ends_by_itself
 
 
 def test_the_sites_own_options_for_srun_come_last(tmp_path: Path) -> None:
-    from slurm_ft.launch import StepRequest
+    from slurm_ft.launch.base import StepRequest
 
     argv = step_argv(StepRequest(RunPaths(tmp_path), 0, 1, ("a",)), ALLOCATION)
     assert argv[argv.index("--gpu-bind=none") - 1] == "--unbuffered"

@@ -10,7 +10,7 @@ from slurm_ft.controller.steps import probe_argv
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import LostHost
 from slurm_ft.core.transitions import fold
-from slurm_ft.launch import Allocation
+from slurm_ft.launch.base import Allocation
 
 
 def test_the_first_look_comes_soon_and_each_one_in_vain_doubles_the_time_to_the_next() -> None:

@@ -18,8 +18,9 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Failure, Replica
 from slurm_ft.errors import SpecError
+from slurm_ft.launch.keeper import KeeperRequest, keeper_argv
 from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.launch.srun import Allocation, KeeperRequest, keeper_argv
+from slurm_ft.launch.srun import Allocation
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.report import incident_json, incident_lines

@@ -22,7 +22,7 @@ from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import RunState, State
 from slurm_ft.core.transitions import fold
-from slurm_ft.launch import Allocation
+from slurm_ft.launch.base import Allocation
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient

@@ -14,11 +14,13 @@ from slurm_ft.core.events import Event, EventLog, Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import STOP_WORDS
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch import Session
+from slurm_ft.launch.base import Session
 from slurm_ft.paths import RunPaths, write_json
 from slurm_ft.slurm.client import Done, JobView, SubmittedJob, Unreachable
 from slurm_ft.slurm.states import parse_states
 from slurm_ft.submit import slurm_job
+from slurm_ft.submit.chain import submit_chain
+from slurm_ft.submit.time_limit import SLACK_SECONDS, short_limit_warning, warning_seconds
 
 SESSION = Session("one", "12", ("n1",))
 
@@ -232,7 +234,7 @@ def test_links_of_a_chain_that_is_refused_are_cancelled_on_their_cluster(monkeyp
 
     monkeypatch.setattr(slurm_job, "SlurmClient", There)
     with pytest.raises(LaunchError):
-        slurm_job.submit_links(3, link)
+        submit_chain(3, link)
     assert clusters == ["b", "12"]
 
 
@@ -326,7 +328,7 @@ def test_each_link_waits_for_the_one_before_it_whatever_ends_that() -> None:
         seen.append((number, first, after))
         return SubmittedJob(str(11 + number))
 
-    assert [job.job_id for job in slurm_job.submit_links(3, link)] == ["12", "13", "14"]
+    assert [job.job_id for job in submit_chain(3, link)] == ["12", "13", "14"]
     assert seen == [
         (1, "", ()),
         (2, "12", ("--dependency=afterany:12",)),
@@ -339,10 +341,10 @@ def test_each_link_waits_for_the_one_before_it_whatever_ends_that() -> None:
 )
 def test_a_limit_that_leaves_no_time_to_train_is_told_before_anything_is_queued(limit: str | None, short: bool) -> None:
     """RW-35."""
-    assert bool(slurm_job.too_short(limit, slurm_job.warning_seconds(Policy()))) is short
+    assert bool(short_limit_warning(limit, warning_seconds(Policy()))) is short
 
 
 def test_the_warning_comes_early_enough_to_save_and_to_stop() -> None:
     """RW-25: a checkpoint of ten minutes needs a warning of more."""
-    assert slurm_job.warning_seconds(Policy()) == 120
-    assert slurm_job.warning_seconds(Policy(save_within=600.0)) == 600 + 30 + slurm_job.SLACK_SECONDS
+    assert warning_seconds(Policy()) == 120
+    assert warning_seconds(Policy(save_within=600.0)) == 600 + 30 + SLACK_SECONDS

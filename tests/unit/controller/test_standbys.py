@@ -13,7 +13,7 @@ from slurm_ft.controller import steps
 from slurm_ft.controller.steps import Standbys
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
-from slurm_ft.launch import Ended, Request
+from slurm_ft.launch.base import Ended, Request
 from slurm_ft.paths import RunPaths
 from tests.waiting import until
 
@@ -28,7 +28,7 @@ class Step:
         await self.over.wait()
         return Ended(0, "the step ended")
 
-    async def kill(self, out_of_reach: bool = False) -> None:
+    async def kill(self, unreachable: bool = False) -> None:
         self.over.set()
 
 

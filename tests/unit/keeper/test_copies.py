@@ -1,4 +1,4 @@
-"""Copies of snapshots in a neighbour's memory: keepers in one process, which talk to each other over loopback."""
+"""Copies of snapshots in a neighbor's memory: keepers in one process, which talk to each other over loopback."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError
 from slurm_ft.keeper import copies as copying
 from slurm_ft.keeper import sending
-from slurm_ft.keeper.copies import Copies, in_common
-from slurm_ft.keeper.memory_format import (
-    AWAY,
-    AWAY_AT,
+from slurm_ft.keeper.copies import Replicator, latest_common_snapshots
+from slurm_ft.keeper.memory_format import (  # fmt: skip
     COMMIT_AT,
     COPIES,
+    COPY_SECONDS,
+    COPY_SECONDS_AT,
     FORMAT,
     HEADER,
     MAGIC,
@@ -29,11 +29,11 @@ from slurm_ft.keeper.memory_format import (
     SLOTS,
     WORD,
     Parts,
-)  # fmt: skip
+)
 from slurm_ft.keeper.memory_format import SnapshotFile as File
-from slurm_ft.keeper.memory_format import WholeSnapshot as Whole
-from slurm_ft.keeper.neighbours import Directory, Place, best_first, candidates, switch_of
-from slurm_ft.keeper.shelf import Shelf
+from slurm_ft.keeper.memory_format import SnapshotInfo as Whole
+from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry, candidates, rank_neighbors, switch_of
+from slurm_ft.keeper.store import MemoryStore
 from slurm_ft.paths import RunPaths
 
 KEY = bytes(32)
@@ -45,8 +45,8 @@ class Host:
     """A host with its keeper, and what its rank has kept."""
 
     def __init__(self, run: RunPaths, name: str, key: bytes = KEY) -> None:
-        self.name, self.shelf, self.directory = name, Shelf(1 << 24), Directory(run)
-        self.copies = Copies(self.shelf, self.directory, name, "127.0.0.1", "", key)
+        self.name, self.shelf, self.directory = name, MemoryStore(1 << 24), KeeperRegistry(run)
+        self.copies = Replicator(self.shelf, self.directory, name, "127.0.0.1", "", key)
         self.copies.listen()
 
     def keep(self, step: int, fill: int, name: str = NAME) -> None:
@@ -72,7 +72,7 @@ class Host:
     def kept(self, name: str = NAME) -> dict[int, int]:
         """The steps of what is whole, and what their tensors are filled with."""
         file = self.file(name)
-        data = {found.step: os.pread(file.descriptor, SLOT, file.slot_at(found.number)) for found in file.whole()}
+        data = {found.step: os.pread(file.descriptor, SLOT, file.slot_at(found.number)) for found in file.snapshots()}
         assert all(set(tensors) == {tensors[0]} for tensors in data.values())
         return {step: tensors[0] for step, tensors in data.items()}
 
@@ -91,7 +91,7 @@ def run(tmp_path: Path) -> RunPaths:
 
 @pytest.fixture
 def hosts(run: RunPaths, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Host]]:
-    monkeypatch.setattr(copying, "LOOK", 0.01)
+    monkeypatch.setattr(copying, "POLL_INTERVAL", 0.01)
     found = {name: Host(run, name) for name in ("h0", "h1", "h2", "h3", "spare")}
     yield found
     for host in found.values():
@@ -148,19 +148,19 @@ def test_half_a_copy_does_not_count_and_the_whole_one_before_it_does(
     assert hosts["spare"].kept() == {16: 2}
 
 
-def test_another_neighbour_takes_the_copies_of_one_that_died(hosts: dict[str, Host]) -> None:
+def test_another_neighbor_takes_the_copies_of_one_that_died(hosts: dict[str, Host]) -> None:
     hosts["h0"].keep(8, 1)
     hosts["h0"].copies.look()
     hosts["h2"].die()
     hosts["h0"].keep(16, 2)
     hosts["h0"].copies.look()
     assert hosts["h3"].kept(f"copy.{NAME}") == {16: 2}
-    assert hosts["h0"].directory.copy_of(NAME) == ("h0", "h3")
+    assert hosts["h0"].directory.locate_copy(NAME) == ("h0", "h3")
     hosts["h3"].die()  # both of a pair: nothing is brought, and the rank goes to its peers
     assert hosts["spare"].copies.bring(NAME, os.getpid(), both=False) == ""
 
 
-def test_a_neighbour_that_has_the_copy_no_more_gives_its_memory_back(hosts: dict[str, Host]) -> None:
+def test_a_neighbor_that_has_the_copy_no_more_gives_its_memory_back(hosts: dict[str, Host]) -> None:
     hosts["h0"].keep(8, 1)
     hosts["h0"].copies.look()
     hosts["h0"].copies._avoided["h2"] = float("inf")
@@ -196,7 +196,7 @@ def test_a_snapshot_that_is_written_over_on_its_way_is_given_up_and_the_rank_is_
     host.keep(8, 1)
     host.copies.look()
     assert f"copy.{NAME}" not in hosts["h2"].shelf.names()
-    assert AWAY.unpack(os.pread(host.file().descriptor, AWAY.size, AWAY_AT))[0] > 0
+    assert COPY_SECONDS.unpack(os.pread(host.file().descriptor, COPY_SECONDS.size, COPY_SECONDS_AT))[0] > 0
     host.copies.look()
     assert hosts["h2"].kept(f"copy.{NAME}") == {24: 3}
 
@@ -233,26 +233,32 @@ def test_a_request_that_makes_no_sense_is_refused_in_words(hosts: dict[str, Host
 
 def test_ranks_of_a_replica_are_copied_at_one_step() -> None:
     ahead, behind = [Whole(3, 24, 7), Whole(2, 16, 6)], [Whole(2, 16, 5), Whole(1, 8, 4)]
-    found = in_common({"0-0.snapshot": ahead, "0-1.snapshot": behind, "1-0.snapshot": ahead, "2-0.snapshot": []})
+    found = latest_common_snapshots(
+        {"0-0.snapshot": ahead, "0-1.snapshot": behind, "1-0.snapshot": ahead, "2-0.snapshot": []}
+    )
     assert {name: snapshot.step for name, snapshot in found.items()} == {
         "0-0.snapshot": 16, "0-1.snapshot": 16, "1-0.snapshot": 24,
     }  # fmt: skip
 
 
-def test_no_two_hosts_have_the_same_neighbour_and_none_is_of_the_same_replica() -> None:
+def test_no_two_hosts_have_the_same_neighbor_and_none_is_of_the_same_replica() -> None:
     groups = [["a0", "a1"], ["b0", "b1"], ["c0", "c1"], ["d0", "d1"]]
     first = {host: candidates(host, groups)[0] for group in groups for host in group}
     assert sorted(first.values()) == sorted(first)
-    assert all(host[0] != neighbour[0] for host, neighbour in first.items())
+    assert all(host[0] != neighbor[0] for host, neighbor in first.items())
     assert candidates("a0", [["a0", "a1"]]) == ["a1"]  # better than none
     assert candidates("a0", [["a0"]]) == [] and candidates("gone", [["a0"]]) == ["a0"]
 
 
 def test_a_host_on_another_switch_is_preferred_and_then_who_has_the_copy() -> None:
     switch = switch_of({"SLURM_TOPOLOGY_ADDR": "root.s1.node3"})
-    found = [("a", Place("", 1, switch)), ("b", Place("", 1, "root.s2")), ("c", Place("", 1, "root.s2"))]
-    assert [host for host, _ in best_first(found, switch, "c")] == ["c", "b", "a"]
-    assert [host for host, _ in best_first(found, "", "a")] == ["a", "b", "c"]
+    found = [
+        ("a", KeeperAddress("", 1, switch)),
+        ("b", KeeperAddress("", 1, "root.s2")),
+        ("c", KeeperAddress("", 1, "root.s2")),
+    ]
+    assert [host for host, _ in rank_neighbors(found, switch, "c")] == ["c", "b", "a"]
+    assert [host for host, _ in rank_neighbors(found, "", "a")] == ["a", "b", "c"]
     assert switch_of({"SLURM_TOPOLOGY_ADDR": "node3"}) == switch_of({}) == ""
 
 
@@ -267,12 +273,12 @@ def test_copies_that_cannot_be_had_are_refused_with_a_hint(keeper: str, number: 
         RunSpec("r", ReplicaSpec(("true",), keeper=keeper, copies=number), replicas).validate()
 
 
-def test_without_a_neighbour_the_run_folder_is_not_read_all_the_time(
+def test_without_a_neighbor_the_run_folder_is_not_read_all_the_time(
     run: RunPaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copying, "SETTLE", 1000.0)
+    monkeypatch.setattr(copying, "STARTUP_DELAY", 1000.0)
     searches: list[str] = []
-    monkeypatch.setattr(Directory, "neighbours", lambda _, host: searches.append(host) or [])
+    monkeypatch.setattr(KeeperRegistry, "neighbors", lambda _, host: searches.append(host) or [])
     alone = Host(run, "h0")
     for step in range(5):
         alone.keep(step, 1)
@@ -285,7 +291,7 @@ def test_snapshots_that_come_too_fast_to_be_copied_are_told_of(
     hosts: dict[str, Host], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def overtaken(*_: object) -> None:
-        raise sending.WrittenOver
+        raise sending.SnapshotOverwritten
 
     monkeypatch.setattr(copying, "send_snapshot", overtaken)
     hosts["h0"].keep(8, 1)

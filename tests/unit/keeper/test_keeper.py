@@ -18,19 +18,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slurm_ft.keeper import (
-    PACKET_BYTES,
-    Found,
-    KeeperClient,
-    KeeperRefused,
-    close_all,
-    is_ours,
-    private_folder,
-    receive,
-    socket_path,
-)
-from slurm_ft.keeper.server import answer
-from slurm_ft.keeper.shelf import Shelf
+from slurm_ft.keeper.address import check_private_directory, make_private_directory, socket_path
+from slurm_ft.keeper.client import KeeperClient, KeeperEntry
+from slurm_ft.keeper.protocol import PACKET_BYTES, KeeperRefused, close_all, receive
+from slurm_ft.keeper.server import handle_request
+from slurm_ft.keeper.store import MemoryStore
 from slurm_ft.processes import die_with_parent
 from tests.waiting import wait_until
 
@@ -75,7 +67,7 @@ def client(keeper: Keeper) -> Iterator[KeeperClient]:
         yield found
 
 
-def contents(found: Found | None) -> bytes:
+def contents(found: KeeperEntry | None) -> bytes:
     assert found is not None
     with mmap.mmap(found.descriptors[0], 0) as memory:
         data = memory[:5]
@@ -85,7 +77,7 @@ def contents(found: Found | None) -> bytes:
 
 def in_another_process(path: Path, code: str) -> subprocess.Popen[str]:
     """A process that is connected as `k` to the keeper and runs `code`; it says what it prints."""
-    program = f"from slurm_ft.keeper import KeeperClient\nk = KeeperClient.connect({str(path)!r})\n{code}"
+    program = f"from slurm_ft.keeper.client import KeeperClient\nk = KeeperClient.connect({str(path)!r})\n{code}"
     return subprocess.Popen(
         [sys.executable, "-c", program],
         stdin=subprocess.PIPE,
@@ -168,9 +160,9 @@ requests = st.dictionaries(st.sampled_from(["v", "op", "name", "meta", "bytes", 
 
 @given(requests)
 def test_any_object_gets_an_answer_or_is_refused_in_words(packet: dict[str, object]) -> None:
-    shelf = Shelf(1 << 20)
+    shelf = MemoryStore(1 << 20)
     try:
-        reply, _, _ = answer(shelf, packet, [], os.getpid())
+        reply, _, _ = handle_request(shelf, packet, [], os.getpid())
     except KeeperRefused as error:
         assert str(error)
     else:
@@ -209,15 +201,15 @@ def test_only_its_user_can_reach_it(keeper: Keeper) -> None:
 
 
 def test_a_folder_that_others_could_have_made_is_not_trusted(tmp_path: Path) -> None:
-    private_folder(tmp_path / "user" / "run")
-    is_ours(tmp_path / "user" / "run")
+    make_private_directory(tmp_path / "user" / "run")
+    check_private_directory(tmp_path / "user" / "run")
     (tmp_path / "user" / "run").chmod(0o755)
     (tmp_path / "link").symlink_to(tmp_path / "user")
     for folder in (tmp_path / "user" / "run", tmp_path / "link"):
         with pytest.raises(PermissionError, match="this user's alone"):
-            is_ours(folder)
+            check_private_directory(folder)
         with pytest.raises(PermissionError):
-            private_folder(folder / "below" if folder.is_symlink() else folder)
+            make_private_directory(folder / "below" if folder.is_symlink() else folder)
 
 
 def test_two_keepers_of_a_run_on_a_host_are_one() -> None:

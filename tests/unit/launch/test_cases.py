@@ -20,7 +20,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_LAUNCH
-from slurm_ft.launch import StepRequest
+from slurm_ft.launch.base import StepRequest
 from slurm_ft.launch.srun import Allocation, step_argv, step_environment
 from slurm_ft.paths import RunPaths
 from slurm_ft.processes import tail

@@ -12,8 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.launch import Allocation, Ended, StepRequest, WatchedProcess, srun
-from slurm_ft.launch.srun import Listing, SrunStep, head_argv
+from slurm_ft.launch import srun
+from slurm_ft.launch.base import Allocation, Ended, StepRequest
+from slurm_ft.launch.process import WatchedProcess
+from slurm_ft.launch.srun import SrunStep, StepListing, head_argv
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import Done, StepView, Unknown, Unreachable
 from tests.waiting import until, wait_until
@@ -25,7 +27,7 @@ class Slurm:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, listed: dict[str, str] | None) -> None:
         self.listed, self.asked = listed, list[str]()
         self.signals: list[tuple[str, int, signal.Signals]] = []
-        monkeypatch.setattr(srun, "LOOKS", (0.0, 0.01))
+        monkeypatch.setattr(srun, "FIRST_POLL_DELAYS", (0.0, 0.01))
 
     def steps(self, job_id: str) -> list[StepView] | Unknown | Unreachable:
         self.asked.append("squeue")
@@ -53,7 +55,7 @@ def detached(
 
     async def within() -> Ended:
         client = subprocess.Popen(["sleep", "60"])
-        listing = Listing("12", slurm)  # type: ignore[arg-type]
+        listing = StepListing("12", slurm)  # type: ignore[arg-type]
         step = SrunStep(StepRequest(RunPaths(folder), 0, 1, ("node1",)), listing, WatchedProcess(client.pid, client))
         waiting = asyncio.ensure_future(step.wait())
         client.kill()
@@ -74,7 +76,7 @@ async def _looked_twice(step: SrunStep, slurm: Slurm) -> None:
 def test_it_is_left_alone_until_its_agents_leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(step: SrunStep, slurm: Slurm) -> None:
         await _looked_twice(step, slurm)
-        step.left()
+        step.mark_agents_exited()
 
     ended, slurm = detached(tmp_path, monkeypatch, LISTED, story)
     assert ended == Ended(None, "its agents have left")
@@ -84,7 +86,7 @@ def test_it_is_left_alone_until_its_agents_leave(tmp_path: Path, monkeypatch: py
 def test_no_answer_of_slurm_is_no_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story(step: SrunStep, slurm: Slurm) -> None:
         await _looked_twice(step, slurm)
-        step.left()
+        step.mark_agents_exited()
 
     assert detached(tmp_path, monkeypatch, None, story)[0].what == "its agents have left"
 
@@ -109,18 +111,18 @@ def test_it_is_ended_by_its_id_and_awaited(tmp_path: Path, monkeypatch: pytest.M
 
 def test_on_hosts_that_are_gone_its_end_is_not_awaited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Slurm goes on listing the steps of a dead host."""
-    monkeypatch.setattr(srun, "GONE_WITHIN", 60.0)
+    monkeypatch.setattr(srun, "CANCEL_TIMEOUT", 60.0)
     monkeypatch.setattr(Slurm, "signal_step", lambda *_: Done())
 
     async def story(step: SrunStep, slurm: Slurm) -> None:
-        await step.kill(out_of_reach=True)
+        await step.kill(unreachable=True)
 
     assert detached(tmp_path, monkeypatch, LISTED, story)[0] == Ended(None, "the step was ended")
 
 
 def test_many_steps_ask_slurm_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async def ask() -> list[list[str] | None]:
-        listing = Listing("12", slurm)  # type: ignore[arg-type]
+        listing = StepListing("12", slurm)  # type: ignore[arg-type]
         return await asyncio.gather(*(listing.ids(f"sft-r{number}-s1", 0.5) for number in range(50)))
 
     slurm = Slurm(monkeypatch, LISTED)
@@ -144,7 +146,7 @@ def test_an_srun_that_found_no_slurm_is_told_apart(tmp_path: Path, code: int, wo
 
     async def within() -> Ended:
         client = subprocess.Popen(["sh", "-c", f"exit {code}"])
-        return await SrunStep(request, Listing("1"), WatchedProcess(client.pid, client)).wait()
+        return await SrunStep(request, StepListing("1"), WatchedProcess(client.pid, client)).wait()
 
     assert asyncio.run(within()).unanswered is unanswered
 
@@ -154,7 +156,7 @@ def test_an_srun_that_ended_leaves_no_thread(tmp_path: Path) -> None:
 
     async def within() -> Ended:
         client = subprocess.Popen(["sh", "-c", "exit 1"])
-        return await SrunStep(request, Listing("1"), WatchedProcess(client.pid, client)).wait()
+        return await SrunStep(request, StepListing("1"), WatchedProcess(client.pid, client)).wait()
 
     assert asyncio.run(within()).code == 1
     wait_until(lambda: not any(thread.name == "words" for thread in threading.enumerate()))
@@ -180,7 +182,7 @@ def test_a_client_is_ended_without_its_guard_ending_the_step(tmp_path: Path, way
     with client.stdout:
         client.stdout.readline()
         if way == "as we do":
-            srun.let_go(client.pid)
+            srun.detach_srun(client.pid)
             assert client.wait(10) == -signal.SIGKILL
             assert not (tmp_path / "ended").exists()
         else:

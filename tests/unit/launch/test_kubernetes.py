@@ -20,27 +20,29 @@ from click.testing import CliRunner
 from slurm_ft.cli.submit import submit_command
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError, UsageError
-from slurm_ft.launch import Ended, StepRequest
-from slurm_ft.launch.kubernetes import KubernetesStep, how_ended, pod_names, pods
-from slurm_ft.launch.kubernetes.api import Api, Busy, usual_namespace
+from slurm_ft.launch.base import Ended, StepRequest
+from slurm_ft.launch.kubernetes import pods
+from slurm_ft.launch.kubernetes.api import Api, Busy, default_namespace
+from slurm_ft.launch.kubernetes.launcher import pod_names
 from slurm_ft.launch.kubernetes.manifests import (
     Manifest,
-    Wanted,
+    PodOptions,
     agent_pod,
     container,
     head_job,
-    memory,
+    parse_memory,
+    parse_volume,
     step_pod,
-    volume,
 )
-from slurm_ft.launch.kubernetes.pods import Pods
-from slurm_ft.launch.kubernetes.words import end, refusal, trouble
+from slurm_ft.launch.kubernetes.pods import PodCache
+from slurm_ft.launch.kubernetes.status import describe_refusal, exit_status, pending_reason
+from slurm_ft.launch.kubernetes.step import KubernetesStep, step_result
 from slurm_ft.paths import RunPaths
-from slurm_ft.submit.kubernetes import follow, prepare, read_template, submit
+from slurm_ft.submit.kubernetes_job import follow, prepare, read_template, submit
 from tests.kubernetes_api import PODS, KubernetesApi
 from tests.waiting import run, until
 
-WANTED = Wanted("rocm/pytorch", (("runs", "/runs"),), gpus=8, memory="512Gi")
+WANTED = PodOptions("rocm/pytorch", (("runs", "/runs"),), gpus=8, memory="512Gi")
 SPEC = RunSpec("llama", ReplicaSpec(("python", "train.py")), replicas=3, cluster="kubernetes")
 RELEASES = ("1.31", "1.34", "1.37")
 
@@ -67,7 +69,7 @@ def test_a_pod_has_what_was_asked_for() -> None:
             ],
         },
     }
-    pod = agent_pod(Wanted("rocm/pytorch", (("runs", "/runs"),), gpus=8, template=template), "llama-1", "slurm-ft")
+    pod = agent_pod(PodOptions("rocm/pytorch", (("runs", "/runs"),), gpus=8, template=template), "llama-1", "slurm-ft")
     assert pod["metadata"]["labels"]["team"] == "nlp"
     assert pod["spec"]["nodeSelector"] == {"gpu": "mi300x"}
     assert pod["spec"]["containers"][0] == {"name": "proxy", "image": "proxy:1"}
@@ -88,15 +90,15 @@ def test_a_head_needs_no_gpu_and_a_finished_run_ends_its_job() -> None:
 
 def test_memory_means_what_it_means_for_sbatch() -> None:
     given = {"64000": "64000Mi", "64G": "64Gi", "64gb": "64Gi", "512Gi": "512Gi", "8K": "8Ki"}
-    assert {text: memory(text) for text in given} == given
+    assert {text: parse_memory(text) for text in given} == given
     with pytest.raises(UsageError, match="--mem is `much`"):
-        memory("much")
+        parse_memory("much")
 
 
 @pytest.mark.parametrize("text", ["runs", "runs:", ":/runs", "runs:here"])
 def test_a_volume_needs_a_claim_and_a_place(text: str) -> None:
     with pytest.raises(UsageError, match="--volume is"):
-        volume(text)
+        parse_volume(text)
 
 
 def test_a_long_name_leaves_room_for_what_pods_are_called_beside_it() -> None:
@@ -110,7 +112,7 @@ def test_the_run_folder_is_on_a_volume() -> None:
     with pytest.raises(UsageError, match="on none of the volumes"):
         prepare(SPEC, WANTED, "/scratch", None)
     with pytest.raises(UsageError, match="no volume"):
-        prepare(SPEC, Wanted("rocm/pytorch"), "runs", None)
+        prepare(SPEC, PodOptions("rocm/pytorch"), "runs", None)
 
 
 @pytest.mark.parametrize("option", ["--copies=2", "--time=1:00:00", "--stage=/tmp", "--chain=2"])
@@ -166,32 +168,36 @@ def _unscheduled(message: str) -> Manifest:
     ],
 )
 def test_why_a_pod_does_not_run(pod: Manifest, words: str) -> None:
-    assert trouble(pod) == words
+    assert pending_reason(pod) == words
 
 
 def test_how_a_pod_ended() -> None:
-    assert end(_pod(phase="Running")) is None
-    assert end(_exited(0)) == (0, "pod p on gpu7 exited with code 0")
-    assert end(_exited(137, reason="OOMKilled")) == (137, "pod p on gpu7 exited with code 137 (OOMKilled)")
+    assert exit_status(_pod(phase="Running")) is None
+    assert exit_status(_exited(0)) == (0, "pod p on gpu7 exited with code 0")
+    assert exit_status(_exited(137, reason="OOMKilled")) == (137, "pod p on gpu7 exited with code 137 (OOMKilled)")
     evicted = _pod(phase="Failed", reason="Evicted", message="The node was low on resource: memory.")
-    assert end(evicted) == (1, "pod p on gpu7 has ended: Evicted: The node was low on resource: memory.")
+    assert exit_status(evicted) == (1, "pod p on gpu7 has ended: Evicted: The node was low on resource: memory.")
 
 
 def test_a_refusal_says_what_is_missing() -> None:
     message = 'pods "x" is forbidden: exceeded quota: gpus, requested: requests.amd.com/gpu=8, used: 8, limited: 8'
-    assert refusal(403, message, "create pods", "team")[0].startswith("the quota of namespace team is full: gpus")
-    what, hint = refusal(403, 'User "ann" cannot create resource "pods"', "create pods", "team")
+    assert describe_refusal(403, message, "create pods", "team")[0].startswith(
+        "the quota of namespace team is full: gpus"
+    )
+    what, hint = describe_refusal(403, 'User "ann" cannot create resource "pods"', "create pods", "team")
     assert what == "no right to create pods in namespace team" and "kubectl auth can-i create pods -n team" in hint
 
 
 def test_a_step_ends_with_its_first_pod_that_fails() -> None:
     running = _pod("b", "Running")
-    assert how_ended({"a": _pod("a", "Running"), "b": running}, False) is None
-    assert how_ended({"a": _exited(0, "a"), "b": running}, False) is None
-    assert how_ended({"a": _exited(137, "a"), "b": running}, False) == Ended(137, "pod a on gpu7 exited with code 137")
-    assert how_ended({"a": None, "b": running}, False) == Ended(None, "pod a was deleted")
-    assert how_ended({"a": None, "b": running}, True) == Ended(None, "the step was ended")
-    both = how_ended({"a": _exited(0, "a"), "b": _exited(0, "b")}, False)
+    assert step_result({"a": _pod("a", "Running"), "b": running}, False) is None
+    assert step_result({"a": _exited(0, "a"), "b": running}, False) is None
+    assert step_result({"a": _exited(137, "a"), "b": running}, False) == Ended(
+        137, "pod a on gpu7 exited with code 137"
+    )
+    assert step_result({"a": None, "b": running}, False) == Ended(None, "pod a was deleted")
+    assert step_result({"a": None, "b": running}, True) == Ended(None, "the step was ended")
+    both = step_result({"a": _exited(0, "a"), "b": _exited(0, "b")}, False)
     assert both == Ended(0, "pod a on gpu7 exited with code 0")
 
 
@@ -227,7 +233,7 @@ def _manifest(name: str) -> Manifest:
 def _step(names: str, notes: list[str] | None = None, new: bool = True) -> KubernetesStep:
     api = Api()
     note = print if notes is None else notes.append
-    return KubernetesStep(api, Pods(api, ""), [_manifest(name) for name in names], note, new)
+    return KubernetesStep(api, PodCache(api, ""), [_manifest(name) for name in names], note, new)
 
 
 def test_a_pod_that_dies_ends_its_step_and_the_others(cluster: KubernetesApi) -> None:
@@ -262,7 +268,7 @@ def test_a_busy_server_says_when_to_come_back(cluster: KubernetesApi) -> None:
 
 
 def test_a_full_quota_is_told_once_and_waited_for(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("slurm_ft.launch.kubernetes.FULL_PAUSE", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.QUOTA_RETRY_DELAY", 0.01)
     cluster.refuse("quota", times=3)
 
     async def story() -> None:
@@ -293,13 +299,13 @@ def test_a_cluster_that_ends_each_watch_at_once_is_asked_again_after_a_pause(mon
     api: Any = SimpleNamespace(pods=lambda selector: ([], "7"), watch=watch)
 
     async def story() -> None:
-        pods.Pods(api, "run=a")
+        pods.PodCache(api, "run=a")
         assert await asyncio.to_thread(paused.wait, 10)
 
     run(story())
     over.set()
     assert watches == ["7"]
-    assert 0 < pauses[0] <= pods.PAUSE
+    assert 0 < pauses[0] <= pods.RETRY_DELAY
 
 
 def test_a_pod_whose_making_was_not_answered_is_not_taken_for_deleted(
@@ -313,8 +319,8 @@ def test_a_pod_whose_making_was_not_answered_is_not_taken_for_deleted(
         raise Busy("the connection broke")
 
     silent = threading.Event()
-    monkeypatch.setattr("slurm_ft.launch.kubernetes.PAUSE", 0.01)
-    monkeypatch.setattr("slurm_ft.launch.kubernetes.GONE_WITHIN", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.RETRY_DELAY", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.DELETE_TIMEOUT", 0.01)
     monkeypatch.setattr(Api, "create", lost)
     monkeypatch.setattr(Api, "watch", lambda *_: silent.wait(10) and iter(()))
 
@@ -323,7 +329,7 @@ def test_a_pod_whose_making_was_not_answered_is_not_taken_for_deleted(
         await step._pods.get("b")  # there is a list, without the pod
         ends = asyncio.ensure_future(step.wait())
         await until(lambda: ("GET", f"{PODS}/a") in cluster.asked or ends.done())
-        await step.kill(out_of_reach=True)
+        await step.kill(unreachable=True)
         silent.set()
         assert await ends == Ended(None, "the step was ended")
 
@@ -352,7 +358,7 @@ def test_another_controller_finds_the_step_and_what_became_of_it(cluster: Kubern
 
 
 def test_a_pod_on_a_lost_node_is_struck_off(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("slurm_ft.launch.kubernetes.GONE_WITHIN", 0.01)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.DELETE_TIMEOUT", 0.01)
 
     async def story() -> None:
         step = _step("a")
@@ -394,7 +400,7 @@ def test_a_part_of_the_template_without_a_value_is_as_if_it_were_not_there(tmp_p
     (tmp_path / "pod.yaml").write_text(text)
     template = read_template(str(tmp_path / "pod.yaml"))
     assert template["spec"] == {"containers": [{"image": "a", "resources": {}}]}
-    agent_pod(Wanted(volumes=(("runs", "/runs"),), gpus=1, template=template), "train-1", "slurm-ft")
+    agent_pod(PodOptions(volumes=(("runs", "/runs"),), gpus=1, template=template), "train-1", "slurm-ft")
 
 
 @pytest.mark.parametrize(("message", "words"), [(QUOTA, "the quota of namespace"), (ACCOUNT, 'gets no pod: .*"x" not')])
@@ -414,9 +420,9 @@ def test_without_a_word_the_namespace_is_that_of_kubectl(
     config["contexts"][0]["context"]["namespace"] = "team"
     (tmp_path / "team").write_text(json.dumps(config))
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "team"))
-    assert usual_namespace() == "team"
+    assert default_namespace() == "team"
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))
-    assert usual_namespace() == "default"
+    assert default_namespace() == "default"
 
 
 def test_who_submits_to_a_namespace_that_is_not_there_is_asked_about_it(cluster: KubernetesApi) -> None:

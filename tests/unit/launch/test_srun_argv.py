@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.errors import EXIT_LAUNCH
-from slurm_ft.launch import StepRequest, exit_words
+from slurm_ft.launch.base import StepRequest
+from slurm_ft.launch.process import describe_exit
 from slurm_ft.launch.srun import Allocation, allocation_from, step_argv, step_environment
 from slurm_ft.paths import RunPaths
 
@@ -125,4 +126,4 @@ def test_the_words_of_a_step_are_in_the_replicas_folder() -> None:
                         (-9, "was killed by SIGKILL"), (-40, "was killed by signal 40")]
 )  # fmt: skip
 def test_how_a_process_ended_in_words(code: int | None, words: str) -> None:
-    assert exit_words(code) == words
+    assert describe_exit(code) == words

@@ -12,7 +12,7 @@ import pytest
 
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch import Ended, Request
+from slurm_ft.launch.base import Ended, Request
 from slurm_ft.monarch import slots as monarch_slots
 from slurm_ft.monarch.slots import Slot, Slots
 from slurm_ft.paths import RunPaths

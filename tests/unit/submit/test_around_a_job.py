@@ -22,8 +22,9 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, TryAgain, UsageError
 from slurm_ft.gpus import shared_vni
 from slurm_ft.health import hosts
-from slurm_ft.launch import Allocation
-from slurm_ft.launch.srun import KeeperRequest, head_argv, keeper_argv, srun_argv, step_environment
+from slurm_ft.launch.base import Allocation
+from slurm_ft.launch.keeper import KeeperRequest, keeper_argv
+from slurm_ft.launch.srun import head_argv, srun_argv, step_environment
 from slurm_ft.observe import runs
 from slurm_ft.observe.jobs import job_of
 from slurm_ft.observe.status import ReplicaRow, Snapshot
@@ -33,6 +34,9 @@ from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import SlurmClient, StepView, SubmittedJob
 from slurm_ft.slurm.rows import SEPARATOR
 from slurm_ft.submit import batch_step, sbatch_lines, slurm_job
+from slurm_ft.submit.placement import check_gpus
+from slurm_ft.submit.sbatch import rejection_error, rejection_reason, submitted_job
+from slurm_ft.submit.time_limit import lead_seconds, time_limit_alarm
 from tests.histories import failed_run, write_run
 from tests.unit.submit.test_script import call
 
@@ -66,10 +70,10 @@ def test_hosts_with_different_numbers_of_gpus_are_one_sentence_before_the_start(
 ) -> None:
     assert slurm(scontrol=JOB).gpus_by_host(12) == {"node1": 2, "node2": 2, "node3": 1}
     where = HeadPlace("12", ("node1", "node2", "node3"), "node1", "::1")
-    monkeypatch.setattr(batch_step, "SlurmClient", lambda: slurm(scontrol=JOB))
-    batch_step.check_gpus(where, {})  # asked for by host: they are alike
+    monkeypatch.setattr("slurm_ft.submit.placement.SlurmClient", lambda: slurm(scontrol=JOB))
+    check_gpus(where, {})  # asked for by host: they are alike
     with pytest.raises(UsageError, match="node2: 2, node3: 1"):
-        batch_step.check_gpus(where, {"SLURM_GPUS": "5"})
+        check_gpus(where, {"SLURM_GPUS": "5"})
 
 
 @pytest.mark.parametrize(
@@ -82,7 +86,7 @@ def test_hosts_with_different_numbers_of_gpus_are_one_sentence_before_the_start(
     ],
 )  # fmt: skip
 def test_gpus_are_counted_by_whatever_option_asks_for_them(options: str, gpus: int | None) -> None:
-    assert sbatch_lines.gpus_per_node(sbatch_lines.options(options.split())) == gpus
+    assert sbatch_lines.gpus_per_node(sbatch_lines.parse_options(options.split())) == gpus
 
 
 def test_ranks_follow_the_gpus_that_the_job_asks_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -161,13 +165,13 @@ def test_programs_are_asked_to_save_by_the_signal_that_slurm_would_send_them() -
 
 def test_a_run_is_over_before_a_warning_that_would_end_it() -> None:
     asked, early = job_signals.JobSignal(12, 300, True), job_signals.JobSignal(10, 90, False)
-    assert batch_step.lead_seconds(Policy(), asked, deadly=False) == 300
-    assert batch_step.lead_seconds(Policy(), asked, deadly=True) == 300 + 60 + 120
-    assert batch_step.lead_seconds(Policy(save_within=600), early, deadly=False) == 660
+    assert lead_seconds(Policy(), asked, deadly=False) == 300
+    assert lead_seconds(Policy(), asked, deadly=True) == 300 + 60 + 120
+    assert lead_seconds(Policy(save_within=600), early, deadly=False) == 660
 
 
 def test_a_job_that_asked_for_no_warning_is_not_warned() -> None:
-    warn_in, number = batch_step.alarm(Policy(), "12", {"SLURM_JOB_ID": "12"})
+    warn_in, number = time_limit_alarm(Policy(), "12", {"SLURM_JOB_ID": "12"})
     assert (warn_in(), number) == (None, 0)
 
 
@@ -176,22 +180,20 @@ def test_a_job_that_asked_for_no_warning_is_not_warned() -> None:
 
 def test_a_refusal_is_what_sbatch_says_and_not_what_its_test_said() -> None:
     done = subprocess.CompletedProcess([], 1, "", "sbatch: error: Batch job submission failed: Invalid qos\n")
-    assert slurm_job.refusal(done) == "Invalid qos"
-    assert isinstance(slurm_job.refused("Invalid qos", "Invalid qos", ""), UsageError)
-    assert isinstance(slurm_job.refused("Invalid qos", "", ""), LaunchError)
-    assert isinstance(slurm_job.refused("Unable to contact slurm controller", "", ""), TryAgain)
+    assert rejection_reason(done) == "Invalid qos"
+    assert isinstance(rejection_error("Invalid qos", "Invalid qos", ""), UsageError)
+    assert isinstance(rejection_error("Invalid qos", "", ""), LaunchError)
+    assert isinstance(rejection_error("Unable to contact slurm controller", "", ""), TryAgain)
 
 
 def test_a_job_whose_number_was_swallowed_is_found_by_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
     jobs = ((7, "x"), (8, "x"), (9, "y"))
     said = "".join(f"{job}|{job}|PENDING|None|1||1:00|1:00|0|1|0|{name}{SEPARATOR}\n" for job, name in jobs)
-    monkeypatch.setattr(slurm_job, "SlurmClient", lambda: slurm(squeue=said))
-    assert slurm_job.job_in("Welcome to the cluster!\n12;north\nYour quota is fine.\n", "x") == SubmittedJob(
-        "12", "north"
-    )
-    assert slurm_job.job_in("", "x") == SubmittedJob("8")
+    monkeypatch.setattr("slurm_ft.submit.sbatch.SlurmClient", lambda: slurm(squeue=said))
+    assert submitted_job("Welcome to the cluster!\n12;north\nYour quota is fine.\n", "x") == SubmittedJob("12", "north")
+    assert submitted_job("", "x") == SubmittedJob("8")
     with pytest.raises(LaunchError, match="gave no job id"):
-        slurm_job.job_in("", "z")
+        submitted_job("", "z")
 
 
 def test_a_job_whose_output_could_not_be_opened_says_so() -> None:
@@ -208,14 +210,14 @@ def test_a_stopped_run_has_its_job_cancelled_if_it_is_the_batch_script_itself(
     above = tmp_path / str(os.getppid())
     above.mkdir()
     (above / "comm").write_text("bash\n")
-    batch_step.show_as_stopped(143, {"SLURM_JOB_ID": "12"}, tmp_path)
+    batch_step.cancel_job_if_stopped(143, {"SLURM_JOB_ID": "12"}, tmp_path)
     (above / "comm").write_text("slurmstepd\n")
-    batch_step.show_as_stopped(1, {"SLURM_JOB_ID": "12"}, tmp_path)
-    batch_step.show_as_stopped(143, {"SLURM_JOB_ID": "12", "SLURM_STEP_ID": "0"}, tmp_path)
+    batch_step.cancel_job_if_stopped(1, {"SLURM_JOB_ID": "12"}, tmp_path)
+    batch_step.cancel_job_if_stopped(143, {"SLURM_JOB_ID": "12", "SLURM_STEP_ID": "0"}, tmp_path)
     assert cancelled == []
-    batch_step.show_as_stopped(143, {"SLURM_JOB_ID": "12"}, tmp_path)
+    batch_step.cancel_job_if_stopped(143, {"SLURM_JOB_ID": "12"}, tmp_path)
     array = {"SLURM_JOB_ID": "13", "SLURM_ARRAY_JOB_ID": "12", "SLURM_ARRAY_TASK_ID": "4"}
-    batch_step.show_as_stopped(130, array, tmp_path)
+    batch_step.cancel_job_if_stopped(130, array, tmp_path)
     assert cancelled == ["12", "12_4"]
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.submit.batch_step import warning_would_kill
+from slurm_ft.submit.time_limit import warning_would_kill
 from tests.waiting import wait_until
 
 JOB = {"SLURM_JOB_ID": "7"}

@@ -16,6 +16,9 @@ from slurm_ft.cli import cli, setup
 from slurm_ft.config import KEYS
 from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.submit import script
+from slurm_ft.submit.job_script import job_script_args
+from slurm_ft.submit.script_checks import limit_and_warning
+from slurm_ft.submit.script_submission import _submittable_path, missing_options, required_options
 
 ROOT = Path(__file__).resolve().parents[3]
 GOLDEN = ROOT / "tests" / "golden"
@@ -62,7 +65,7 @@ def test_what_submit_renders_is_the_golden_script(folder: Path) -> None:
 
 def test_templates_and_what_submit_renders_agree_on_what_every_job_needs(folder: Path) -> None:
     rendered = script.parse(call("submit", "--dry-run", "--", "true").stdout.split("\n", 1)[1], Path("s")).options
-    wanted = dict(option[2:].partition("=")[::2] for option in script.always(120))
+    wanted = dict(option[2:].partition("=")[::2] for option in required_options(120))
     assert wanted.items() <= rendered.items()
     for name in SCRIPTS:
         assert wanted.items() <= script.parse(setup.text(name), Path(name)).options.items()
@@ -101,8 +104,8 @@ def test_lines_are_read_as_sbatch_reads_them() -> None:
     found = script.parse(MINE, Path("mine.sbatch"))
     assert found.options == {"nodes": "4", "gpus-per-node": "8", "partition": "gpu", "job-name": "my job",
                              "requeue": "", "time": "10"}  # fmt: skip
-    assert found.words == ("--replicas=4", "--env", "A=b c", "--min-replicas", "2")
-    assert [option.partition("=")[0] for option in script.missing(found, 120)] == [
+    assert found.run_args == ("--replicas=4", "--env", "A=b c", "--min-replicas", "2")
+    assert [option.partition("=")[0] for option in missing_options(found, 120)] == [
         "--ntasks-per-node", "--no-kill", "--open-mode", "--signal",
     ]  # fmt: skip
 
@@ -161,13 +164,13 @@ def test_a_slurm_that_does_not_answer_is_not_a_job_without_a_script(
     program.write_text(f"#!/bin/sh\necho {shlex.quote(words)} >&2\nexit 1\n")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
-    monkeypatch.setattr(script, "ASK_AGAIN", (0.0, 0.0))
+    monkeypatch.setattr("slurm_ft.submit.job_script.RETRY_DELAYS", (0.0, 0.0))
     surroundings = {"SLURM_JOB_ID": "7", "PATH": os.environ["PATH"]}
     if answered:
-        assert script.lines_of_job(surroundings) == ()
+        assert job_script_args(surroundings) == ()
     else:
         with pytest.raises(TryAgain, match="does not say what script job 7 has"):
-            script.lines_of_job(surroundings)
+            job_script_args(surroundings)
 
 
 PLAIN = "#!/bin/bash\n#SBATCH -N 1\n{line}\nexec slurm-ft run -- true\n"
@@ -256,7 +259,7 @@ def test_lines_that_run_does_not_know_are_an_error(folder: Path) -> None:
 def test_only_the_mark_that_sbatch_refuses_is_mended(folder: Path) -> None:
     path = folder / "s.sbatch"
     path.write_text("#!/bin/bash\n#SLURM_FT --spares=1\n# SLURM_FT --name=x\necho '#SLURM_FT'\n")
-    with script._bearable(script.parse(path.read_text(), path)) as copy:
+    with _submittable_path(script.parse(path.read_text(), path)) as copy:
         assert copy.read_text() == path.read_text().replace("\n#SLURM_FT ", "\n# SLURM_FT ")
     assert not copy.exists()
 
@@ -268,6 +271,6 @@ def test_unmatched_quotes_name_the_line() -> None:
 
 def test_the_limit_of_a_script_is_read_beside_its_own_warning() -> None:
     own = script.parse("#!/bin/bash\n#SBATCH --time=2\n#SBATCH --signal=B:USR2@150\n", Path("s"))
-    assert script.limit(own, (), 120) == ("2", 150)
-    assert script.limit(own, ("--time=60", "--signal=USR1"), 120) == ("60", 60)
-    assert script.limit(script.parse("#!/bin/bash\n", Path("s")), (), 120) == (None, 120)
+    assert limit_and_warning(own, (), 120) == ("2", 150)
+    assert limit_and_warning(own, ("--time=60", "--signal=USR1"), 120) == ("60", 60)
+    assert limit_and_warning(script.parse("#!/bin/bash\n", Path("s")), (), 120) == (None, 120)

@@ -43,7 +43,7 @@ def submit(folder: Path, text: str | bytes, *options: str) -> Result:
     ],
 )
 def test_options_are_those_that_getopt_finds(line: str, options: dict[str, str]) -> None:
-    assert sbatch_lines.options(sbatch_lines.words(line)) == options
+    assert sbatch_lines.parse_options(sbatch_lines.split_line(line)) == options
 
 
 def test_an_indented_comment_or_an_empty_line_does_not_end_the_head_of_a_script(folder: Path) -> None:

@@ -19,6 +19,7 @@ from slurm_ft.observe.jobs import JobWatch
 from slurm_ft.paths import RunPaths, read_json
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable
 from slurm_ft.submit import slurm_job
+from slurm_ft.submit.chain import submit_chain
 from slurm_ft.submit.slurm_job import JobRequest, submit
 
 
@@ -142,7 +143,7 @@ def test_links_of_a_chain_that_is_refused_and_that_slurm_does_not_cancel_are_nam
 
     monkeypatch.setattr(SlurmClient, "cancel", lambda self, job_id: Unreachable("timed out"))
     with pytest.raises(LaunchError, match="refused; could not be cancelled: 12, 11"):
-        slurm_job.submit_links(3, link)
+        submit_chain(3, link)
 
 
 # --- a run folder that cannot be written -----------------------------------------------------------------------
@@ -181,7 +182,7 @@ def test_a_request_that_slurm_refuses_leaves_nothing_of_a_run(
 
     def submit() -> None:
         with pytest.raises(LaunchError):
-            slurm_job.to_slurm(asked, shared=True, count=links)
+            slurm_job.submit_run(asked, shared=True, count=links)
 
     submit()
     assert not (tmp_path / "run").exists()
@@ -200,13 +201,13 @@ def test_what_fails_after_a_submission_names_the_jobs(
     (tmp_path / "file").touch()
     asked = JobRequest(RunSpec("x", ReplicaSpec(("true",)), replicas=2), f"{tmp_path}/file/%j", tmp_path / ".submitit")
     with pytest.raises(RunFolderError, match=words):
-        slurm_job.to_slurm(asked, shared=True, count=links)
+        slurm_job.submit_run(asked, shared=True, count=links)
 
 
 def test_a_chain_is_recorded_in_the_folder_of_its_first_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = count(11)
     monkeypatch.setattr(slurm_job, "submit", lambda request: SubmittedJob(str(next(numbers)), "b"))
     asked = JobRequest(RunSpec("x", ReplicaSpec(("true",)), replicas=2), f"{tmp_path}/%j", tmp_path / ".submitit")
-    found = slurm_job.to_slurm(asked, shared=True, count=2)
+    found = slurm_job.submit_run(asked, shared=True, count=2)
     assert (found.job_id, found.cluster, found.paths.root) == ("11", "b", tmp_path / "11")
     assert read_json(found.paths.chain) == {"links": ["11", "12"]}

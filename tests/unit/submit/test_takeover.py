@@ -11,7 +11,7 @@ from slurm_ft.controller.requeue import RequeuePlan
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import TryAgain
-from slurm_ft.launch import Session
+from slurm_ft.launch.base import Session
 from slurm_ft.observe import report
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.incidents import HEAD
@@ -22,8 +22,7 @@ from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachab
 from slurm_ft.slurm.states import parse_state
 from slurm_ft.slurm.units import NoTime
 from slurm_ft.submit import takeover
-from slurm_ft.submit.batch_step import seconds_until_warning
-from slurm_ft.submit.slurm_job import warning_seconds
+from slurm_ft.submit.time_limit import seconds_until_warning, warning_seconds
 
 
 def view(left: int | NoTime) -> JobView:
@@ -82,7 +81,7 @@ def test_the_job_is_ended_as_soon_as_slurm_answers(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(SlurmClient, "cancel", lambda self, job: answers.pop(0))
     monkeypatch.setattr(takeover.time, "sleep", slept.append)
     takeover.end_job("12")
-    assert answers == [] and slept == [takeover.BATCH_ENDS_WITHIN, takeover.ASK_AGAIN]
+    assert answers == [] and slept == [takeover.BATCH_EXIT_GRACE, takeover.RETRY_DELAY]
 
 
 def test_what_a_head_elsewhere_must_know_is_in_the_run_folder(tmp_path: Path) -> None:

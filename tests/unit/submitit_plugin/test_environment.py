@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.agent.environ import RankPlace, rank_environment
-from slurm_ft.launch import Session
+from slurm_ft.launch.base import Session
 from slurm_ft.paths import RunPaths
 from slurm_ft.submitit_plugin.environment import SlurmFTJobEnvironment
 

@@ -15,9 +15,11 @@ import submitit
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import UsageError
 from slurm_ft.slurm.states import STATES
-from slurm_ft.submitit_plugin import batch
-from slurm_ft.submitit_plugin.environment import ONE_LOG, TOGETHER, run_folder
-from slurm_ft.submitit_plugin.executor import FINAL, JobState, SlurmFTJob, Watcher
+from slurm_ft.submit.submitit_files import run_folder
+from slurm_ft.submit.submitit_results import _was_warned
+from slurm_ft.submitit_plugin.environment import ONE_LOG, SINGLE_REPLICA
+from slurm_ft.submitit_plugin.job import FINAL_STATES, JobState, SlurmFTJob, Watcher
+from slurm_ft.submitit_plugin.parameters import build_spec, per_node_parameters
 
 
 @pytest.fixture
@@ -37,21 +39,21 @@ def pretend(folder: Path, name: str, line: str) -> None:
 
 def test_without_a_word_about_replicas_all_nodes_are_one_until_the_function_joins_a_lighthouse() -> None:
     asked = {"nodes": 4, "ntasks_per_node": 2}
-    whole = batch.spec(asked, "python3", "/jobs")
+    whole = build_spec(asked, "python3", "/jobs")
     assert (whole.replicas, whole.replica.hosts, whole.replica.ranks) == (1, 4, 8)
-    assert TOGETHER in whole.replica.command
-    by_node = batch.by_node(asked)
+    assert SINGLE_REPLICA in whole.replica.command
+    by_node = per_node_parameters(asked)
     assert by_node is not None
-    parts = batch.spec(by_node, "python3", "/jobs")
-    assert (parts.replicas, parts.replica.ranks) == (4, 2) and TOGETHER not in parts.replica.command
+    parts = build_spec(by_node, "python3", "/jobs")
+    assert (parts.replicas, parts.replica.ranks) == (4, 2) and SINGLE_REPLICA not in parts.replica.command
     assert parts.policy.hang_after and not whole.policy.hang_after
-    assert batch.by_node({"nodes": 4, "spares": 1}) is batch.by_node({}) is None
-    assert batch.spec({"nodes": 4, "spares": 1}, "python3", "/jobs").replicas == 3
+    assert per_node_parameters({"nodes": 4, "spares": 1}) is per_node_parameters({}) is None
+    assert build_spec({"nodes": 4, "spares": 1}, "python3", "/jobs").replicas == 3
 
 
 def test_parameters_of_submitit_reach_the_run() -> None:
     asked = {"srun_args": ["-vv", "--cpu-bind", "none"], "stderr_to_stdout": True, "job_name": "sweep/lr 0.1"}
-    spec = batch.spec(asked, "python3 -E", "/jobs").validate()
+    spec = build_spec(asked, "python3 -E", "/jobs").validate()
     assert spec.host.srun_args == ("-vv", "--cpu-bind=none") and spec.name == "sweep_lr_0.1"
     assert spec.replica.command[:2] == ("python3", "-E") and spec.replica.command[-1] == ONE_LOG
 
@@ -98,7 +100,7 @@ def test_a_state_is_slurms_word_and_ours_is_found_in_it() -> None:
 
 
 def test_the_words_for_the_end_are_those_of_the_table() -> None:
-    assert {state.name for state in STATES if state.final} == FINAL
+    assert {state.name for state in STATES if state.final} == FINAL_STATES
 
 
 def test_all_jobs_are_asked_about_at_once_and_one_that_slurm_forgot_is_over(programs: Path, tmp_path: Path) -> None:
@@ -122,11 +124,11 @@ def test_output_reaches_submitits_files_and_the_log_of_the_run(tmp_path: Path) -
     program = """
 import os, sys
 from pathlib import Path
-from slurm_ft.submitit_plugin.task import copy_into, settle
-copy_into(Path("out"), Path(sys.argv[1]))
-print("said", flush=True); os.system("echo warned >&2"); settle()
+from slurm_ft.submitit_plugin.task import tee_output, flush_output
+tee_output(Path("out"), Path(sys.argv[1]))
+print("said", flush=True); os.system("echo warned >&2"); flush_output()
 try: os.wait()
-except ChildProcessError: print("no child", flush=True); settle()
+except ChildProcessError: print("no child", flush=True); flush_output()
 for name in ("out", sys.argv[1]): print(repr(Path(name).read_text()), file=open("seen", "a"))
 """
     for errors in ("err", "out"):
@@ -140,7 +142,7 @@ for name in ("out", sys.argv[1]): print(repr(Path(name).read_text()), file=open(
 
 def test_only_a_task_that_ran_at_the_end_was_warned() -> None:
     def told(*kinds: Kind) -> bool:
-        return batch._was_warned(Event(0.0, kind, 0, {}) for kind in kinds)
+        return _was_warned(Event(0.0, kind, 0, {}) for kind in kinds)
 
     asked, stop = Kind.SAVE_ASKED, Kind.STOP_REQUESTED
     assert told(stop, asked) and told(stop, stop, asked)
@@ -148,5 +150,5 @@ def test_only_a_task_that_ran_at_the_end_was_warned() -> None:
 
 
 def test_agents_wait_as_long_as_the_outage_timeout():
-    policy = batch.spec({"outage_timeout": 3600, "reconnect_timeout": 30}, "python", "/x").policy
+    policy = build_spec({"outage_timeout": 3600, "reconnect_timeout": 30}, "python", "/x").policy
     assert (policy.outage_timeout, policy.orphan_timeout, policy.reconnect_timeout) == (3600, 3600, 30)

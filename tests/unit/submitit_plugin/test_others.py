@@ -51,10 +51,12 @@ def test_other_clusters_take_the_same_parameters_as_without_us_and_import_next_t
     found, modules = json.loads(ask(PROGRAM, tmp_path, "with"))
     assert "{'partition': 'gpu'}" in without and "NameError" in without
     assert found == without
-    ours = ("environment", "executor")
+    ours = ("auto_executor", "environment", "executor", "job")
     assert modules == [
         "slurm_ft",
         "slurm_ft.env",
+        "slurm_ft.submit",
+        "slurm_ft.submit.submitit_files",
         *(f"slurm_ft.submitit_plugin{name}" for name in ("", *(f".{each}" for each in ours))),
     ]
 

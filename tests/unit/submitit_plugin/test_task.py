@@ -18,9 +18,11 @@ import submitit
 from submitit.core.utils import DelayedSubmission, JobPaths, cloudpickle_dump, pickle_load
 
 from slurm_ft.agent.environ import RankPlace, rank_environment
-from slurm_ft.submitit_plugin import batch
-from slurm_ft.submitit_plugin.environment import TOGETHER, asks_back, joined, unfinished
-from slurm_ft.submitit_plugin.executor import SlurmFTJob
+from slurm_ft.submit.submitit_files import attempt_result, requeue_marker, torchft_marker
+from slurm_ft.submit.submitit_results import write_missing_results
+from slurm_ft.submitit_plugin.environment import SINGLE_REPLICA
+from slurm_ft.submitit_plugin.job import SlurmFTJob
+from slurm_ft.submitit_plugin.parameters import build_spec
 from tests.waiting import wait_until
 
 cloudpickle.register_pickle_by_value(sys.modules[__name__])  # the task does not find this file
@@ -67,7 +69,7 @@ def tells() -> Any:
 
 
 def test_a_function_finds_its_job_and_may_change_its_environment(task: Task) -> None:
-    left = unfinished(task.paths.result_pickle)
+    left = attempt_result(task.paths.result_pickle)
     left.with_name(f"{left.name}.save_tmp").touch()  # by an attempt that died while it wrote
     assert task.start(tells).wait(60) == 0
     told = (3, 4, 1, "10.0.0.1", "as many as there are CPUs", [str(task.folder)])
@@ -81,7 +83,7 @@ def test_a_result_that_cannot_be_pickled_is_the_end_and_an_exception_is_not(task
 
     assert task.start(fails).wait(60) == 1
     assert not task.paths.result_pickle.exists()
-    assert "no such corpus" in pickle_load(unfinished(task.paths.result_pickle))[1]
+    assert "no such corpus" in pickle_load(attempt_result(task.paths.result_pickle))[1]
     assert task.start(lambda: (number for number in ())).wait(60) == 0
     with pytest.raises(submitit.core.utils.UncompletedJobError, match="cannot pickle") as raised:
         SlurmFTJob(task.folder, "12", [3]).result()
@@ -122,18 +124,20 @@ def test_a_function_that_joins_a_lighthouse_leaves_a_mark_and_no_result(task: Ta
 
         return type(Manager()).__name__
 
-    assert task.start(joins, TOGETHER).wait(60) == 0
-    assert joined(task.run).exists() and not task.paths.result_pickle.exists()
-    assert task.start(joins, TOGETHER).wait(60) == 0 and not task.paths.result_pickle.exists()
+    assert task.start(joins, SINGLE_REPLICA).wait(60) == 0
+    assert torchft_marker(task.run).exists() and not task.paths.result_pickle.exists()
+    assert task.start(joins, SINGLE_REPLICA).wait(60) == 0 and not task.paths.result_pickle.exists()
     assert task.start(joins).wait(60) == 0
     assert pickle_load(task.paths.result_pickle) == ("success", "Manager")
 
 
 def test_every_task_gets_an_outcome(task: Task) -> None:
-    last = unfinished(JobPaths(task.folder, job_id="12", task_id=0).result_pickle)
+    last = attempt_result(JobPaths(task.folder, job_id="12", task_id=0).result_pickle)
     cloudpickle_dump(("error", "ValueError: a bad moment"), last)
-    asks_back(last).touch()
-    batch.hand_in(task.folder, "12", batch.spec({"nodes": 2}, "python3", task.folder), "rank 1 was killed by SIGKILL")
+    requeue_marker(last).touch()
+    write_missing_results(
+        task.folder, "12", build_spec({"nodes": 2}, "python3", task.folder), "rank 1 was killed by SIGKILL"
+    )
     job = SlurmFTJob(task.folder, "12", [0, 1])
     first, second = (job.task(number).exception() for number in range(2))
     assert type(first) is submitit.core.utils.FailedJobError and "a bad moment" in str(first)

@@ -18,11 +18,11 @@ from typing import Any, NamedTuple
 from slurm_ft.errors import RunFolderError
 from slurm_ft.paths import RunPaths, read_json, write_json
 
-LOOKED_AT = 16
+MAX_CANDIDATES = 16
 """Hosts whose files are read in a search, so that a thousand keepers do not read a million."""
 
 
-class Place(NamedTuple):
+class KeeperAddress(NamedTuple):
     """Where a keeper is reached. `switch` is '' where no topology is known."""
 
     address: str
@@ -35,7 +35,7 @@ def switch_of(environ: Mapping[str, str]) -> str:
     return environ.get("SLURM_TOPOLOGY_ADDR", "").rpartition(".")[0]
 
 
-def groups_of(state: Mapping[str, Any]) -> list[list[str]]:
+def host_groups(state: Mapping[str, Any]) -> list[list[str]]:
     """The hosts of each replica, then each spare alone, from the object in `state.json`."""
     spares = [[str(host)] for host in state.get("spares", ())]
     return [[str(host) for host in replica["hosts"]] for replica in state.get("replicas", ())] + spares
@@ -52,34 +52,34 @@ def candidates(host: str, groups: Sequence[Sequence[str]]) -> list[str]:
     return [name for name in others if name not in together] or others
 
 
-Neighbour = tuple[str, Place]
+Neighbor = tuple[str, KeeperAddress]
 
 
-def best_first(found: Sequence[Neighbour], switch: str, present: str) -> list[Neighbour]:
+def rank_neighbors(found: Sequence[Neighbor], switch: str, present: str) -> list[Neighbor]:
     """Those on another switch first, and among equals the one that has the copy already."""
     return sorted(found, key=lambda item: (bool(switch) and item[1].switch == switch, item[0] != present))
 
 
-class Directory:
+class KeeperRegistry:
     """What keepers tell each other in the run folder. Nothing is raised for a folder that is away."""
 
     def __init__(self, paths: RunPaths) -> None:
         self._paths = paths
 
-    def enter(self, host: str, place: Place) -> None:
+    def enter(self, host: str, place: KeeperAddress) -> None:
         self._write(self._paths.keepers / f"{host}.json", place._asdict())
 
-    def find(self, host: str) -> Place | None:
+    def find(self, host: str) -> KeeperAddress | None:
         about = _read(self._paths.keepers / f"{host}.json")
         try:
-            return Place(str(about["address"]), int(about["port"]), str(about["switch"]))
+            return KeeperAddress(str(about["address"]), int(about["port"]), str(about["switch"]))
         except (KeyError, TypeError, ValueError):
             return None
 
-    def neighbours(self, host: str) -> list[Neighbour]:
+    def neighbors(self, host: str) -> list[Neighbor]:
         """Who could take this host's copies."""
         with contextlib.suppress(KeyError, TypeError):
-            near = candidates(host, groups_of(_read(self._paths.state)))[:LOOKED_AT]
+            near = candidates(host, host_groups(_read(self._paths.state)))[:MAX_CANDIDATES]
             return [(name, place) for name in near if (place := self.find(name)) is not None]
         return []
 
@@ -87,7 +87,7 @@ class Directory:
         """`origin` has the newest state of this name, and `holder` a copy."""
         self._write(self._paths.copies / f"{name}.json", {"origin": origin, "holder": holder})
 
-    def copy_of(self, name: str) -> tuple[str, str]:
+    def locate_copy(self, name: str) -> tuple[str, str]:
         """(origin, holder) of this name; empty where nobody has a copy."""
         about = _read(self._paths.copies / f"{name}.json")
         return str(about.get("origin", "")), str(about.get("holder", ""))

@@ -10,13 +10,13 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-from slurm_ft.keeper import MOST_NAMES, Absent, KeeperRefused, Packet, close_all
+from slurm_ft.keeper.protocol import MAX_ENTRIES, EntryNotFound, KeeperRefused, Packet, close_all
 from slurm_ft.syscalls import ProcessHandle, memfd_create, seal_size
 
-POPULATE_PIECE = 256 << 20
+ALLOCATION_CHUNK_BYTES = 256 << 20
 
 
-class Rank:
+class Owner:
     """A process, known by a descriptor of it: numbers are given away again."""
 
     def __init__(self, pid: int) -> None:
@@ -38,12 +38,12 @@ class Rank:
 
 
 @dataclass
-class Held:
+class Entry:
     """One name's descriptors. They are closed when the last one who uses them lets go of this object."""
 
     meta: dict[str, Any]
     descriptors: list[int]
-    owner: Rank
+    owner: Owner
 
     def __post_init__(self) -> None:
         self.bytes = sum(size_of(descriptor) for descriptor in self.descriptors)
@@ -62,16 +62,16 @@ def size_of(descriptor: int) -> int:
     return found.st_size
 
 
-def make(size: int, stopped: threading.Event) -> int:
+def allocate_memfd(size: int, stopped: threading.Event) -> int:
     """A sealed memfd of `size` bytes with all its pages, taken by this process: they are charged to its cgroup,
     and a lack of memory is an error here and no signal in a rank later. Raises OSError."""
     descriptor = memfd_create("slurm-ft-kept")
     try:
         os.ftruncate(descriptor, size)
-        for offset in range(0, size, POPULATE_PIECE):
+        for offset in range(0, size, ALLOCATION_CHUNK_BYTES):
             if stopped.is_set():
                 raise OSError(0, "the keeper is leaving")
-            os.posix_fallocate(descriptor, offset, min(POPULATE_PIECE, size - offset))
+            os.posix_fallocate(descriptor, offset, min(ALLOCATION_CHUNK_BYTES, size - offset))
         seal_size(descriptor)
     except BaseException:
         os.close(descriptor)
@@ -79,12 +79,12 @@ def make(size: int, stopped: threading.Event) -> int:
     return descriptor
 
 
-class Shelf:
+class MemoryStore:
     """All that is held, at most `limit` bytes of it. Safe to use from several threads."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._items: dict[str, Held] = {}
+        self._items: dict[str, Entry] = {}
         self._making = 0
         self._lock = threading.Lock()
         self.stopped = threading.Event()
@@ -97,7 +97,7 @@ class Shelf:
                 raise KeeperRefused(f"{size} bytes more than the {held} held would be above the limit of {self._limit}")
             self._making += size
         try:
-            return make(size, self.stopped)
+            return allocate_memfd(size, self.stopped)
         except OSError as error:
             raise KeeperRefused(f"{size} bytes cannot be had: {error.strerror}") from None
         finally:
@@ -110,9 +110,9 @@ class Shelf:
             size_of(descriptor)
         with self._lock:
             self._must_be_free(name, pid)
-            if name not in self._items and len(self._items) >= MOST_NAMES:
-                raise KeeperRefused(f"{MOST_NAMES} names are held already")
-            new = Held(meta, list(descriptors), Rank(pid))
+            if name not in self._items and len(self._items) >= MAX_ENTRIES:
+                raise KeeperRefused(f"{MAX_ENTRIES} names are held already")
+            new = Entry(meta, list(descriptors), Owner(pid))
             held = sum(item.bytes for key, item in self._items.items() if key != name)
             if held + new.bytes > self._limit:
                 new.descriptors = []
@@ -121,19 +121,19 @@ class Shelf:
                 )
             self._items[name] = new
 
-    def get(self, name: str, pid: int, claim: bool, wait: float) -> tuple[Held, int]:
+    def get(self, name: str, pid: int, claim: bool, wait: float) -> tuple[Entry, int]:
         """What is held, and who owned it before. Raises KeeperRefused when it lives on or none is held."""
         deadline = time.monotonic() + wait
         while True:
             with self._lock:
                 item = self._items.get(name)
                 if item is None:
-                    raise Absent(f"nothing is held under the name {name}")
+                    raise EntryNotFound(f"nothing is held under the name {name}")
                 owner = item.owner
                 if not claim:
                     return item, owner.pid
                 if owner.pid == pid or owner.gone():
-                    item.owner = Rank(pid)
+                    item.owner = Owner(pid)
                     return item, owner.pid
             if not owner.gone(deadline - time.monotonic()) and time.monotonic() >= deadline:
                 raise KeeperRefused(f"process {owner.pid} owns {name} and lives on after {wait:g} s")
@@ -142,7 +142,7 @@ class Shelf:
         with self._lock:
             self._must_be_free(name, pid)
             if self._items.pop(name, None) is None:
-                raise Absent(f"nothing is held under the name {name}")
+                raise EntryNotFound(f"nothing is held under the name {name}")
 
     def names(self) -> Packet:
         """For people: metas are left out, a list must fit a packet."""
@@ -152,7 +152,7 @@ class Shelf:
                 for name, item in sorted(self._items.items())
             }
 
-    def owned(self) -> dict[str, Held]:
+    def owned(self) -> dict[str, Entry]:
         """What belongs to processes that live."""
         with self._lock:
             return {name: item for name, item in self._items.items() if not item.owner.gone()}

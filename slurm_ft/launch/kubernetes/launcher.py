@@ -1,0 +1,75 @@
+"""Steps as pods: one for each host of a step, which the controller makes and watches itself.
+
+A host of a run is a place here, `pod0` and so on: which node has it, the scheduler says anew for each pod. A place
+whose node is lost can be had again on another. What an allocation is elsewhere, the Job of the run's head is here: all
+pods belong to it and go with it.
+
+Nothing stands for a step on the head's side. A controller that takes over finds the pods by their names.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.launch.base import Allocation, Request, Session
+from slurm_ft.launch.keeper import KeeperRequest
+from slurm_ft.launch.kubernetes.api import Api
+from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
+from slurm_ft.launch.kubernetes.manifests import POD_FILE, RUN, Manifest, owner, step_pod
+from slurm_ft.launch.kubernetes.pods import PodCache
+from slurm_ft.launch.kubernetes.step import KubernetesStep
+from slurm_ft.paths import read_json
+
+
+def hosts(count: int) -> list[str]:
+    return [f"pod{index}" for index in range(count)]
+
+
+def pod_names(run: str, request: Request) -> dict[str, str]:
+    """The name of the pod of each of a step's hosts. Pure."""
+    step = f"{run}-{request.name.removeprefix('sft-')}"
+    return {host: step if len(request.hosts) == 1 else f"{step}-{index}" for index, host in enumerate(request.hosts)}
+
+
+class KubernetesLauncher:
+    allocation: Allocation | None = None
+    can_probe_hosts = False  # a pod's address goes with the pod, and its end is told by the cluster
+
+    def __init__(self, spec: RunSpec, session: Session) -> None:
+        self._spec, self._run = spec, session.job_id
+        self._api = Api()
+        self._template = read_json(Path(SECRET_DIR, POD_FILE))
+        self._pods = PodCache(self._api, f"{RUN}={self._run}")
+        self.note: Callable[[str], None] = print
+
+    def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
+        """Each pod has a keeper of its own: memory is not shared between pods."""
+        return []
+
+    def launch(self, request: Request) -> KubernetesStep:
+        return KubernetesStep(self._api, self._pods, self._manifests(request), self.note, new=True)
+
+    def health_check_command(self, host: str, command: str) -> None:
+        """A spare's GPUs belong to the agent that waits there, which has done the check itself."""
+
+    def adopt(self, request: Request, pid: int) -> KubernetesStep:
+        return KubernetesStep(self._api, self._pods, self._manifests(request), self.note, new=False)
+
+    def _manifests(self, request: Request) -> list[Manifest]:
+        belongs = owner(self._run, os.environ)
+        return [
+            step_pod(self._template, name, request.name, host, self._command(request, host), belongs)
+            for host, name in pod_names(self._run, request).items()
+        ]
+
+    def _command(self, request: Request, host: str) -> list[str]:
+        agent = [*request.agent_argv(), f"--host={host}"]
+        beside: list[str] = []
+        if self._spec.replica.keeper != "off":
+            keeper = KeeperRequest.of(request.paths, [host], 1, self._spec.policy.orphan_timeout)
+            beside = ["--", *keeper.agent_argv(), f"--host={host}"]
+        return [sys.executable, ENTRY, str(request.log), "--", *agent, *beside]

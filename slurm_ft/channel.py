@@ -23,7 +23,8 @@ from zmq.auth.thread import ThreadAuthenticator
 from zmq.utils.monitor import recv_monitor_message
 
 from slurm_ft.errors import LaunchError, RunFolderError
-from slurm_ft.paths import RunPaths, write_atomic
+from slurm_ft.files import write_atomic
+from slurm_ft.paths import RunPaths
 from slurm_ft.storage import retry
 
 PROTOCOL = 1

@@ -23,8 +23,9 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from slurm_ft import env, paths
+from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.text_files import read_text_file
 
 PROJECT_FILE = "slurm-ft.toml"
 SITE_FILE = "/etc/slurm-ft/config.toml"
@@ -173,7 +174,7 @@ def _profiles_hint() -> str:
 def read(path: Path) -> Layer:
     """A file's layer. Raises UsageError for one that cannot be read or is wrong."""
     try:
-        return parse(paths.read(path), str(path))
+        return parse(read_text_file(path), str(path))
     except OSError as error:
         raise UsageError(f"{path} cannot be read: {error}", "make it readable, or take it away") from None
 

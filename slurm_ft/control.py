@@ -18,12 +18,13 @@ from typing import Any
 from slurm_ft.controller import requeue
 from slurm_ft.core.events import Event, Follower, Kind
 from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
+from slurm_ft.files import read_json, write_json
 from slurm_ft.lease import held_by_process
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.jobs import job_of
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.observe.watch import RunWatch
-from slurm_ft.paths import RunPaths, read_json, write_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable, cluster_of
 from slurm_ft.syscalls import ProcessHandle
 

@@ -14,7 +14,6 @@ from typing import Any
 
 from gpu_parts.common import MIB, Children, Needs, ensure, part, rate
 
-from slurm_ft import gpus
 from slurm_ft.native import (
     Aborted,
     Communicator,
@@ -27,6 +26,7 @@ from slurm_ft.native import (
     load,
     unique_id,
 )
+from slurm_ft.nccl_plugins import parse_selected_network
 
 
 def collectives(library: Library) -> None:
@@ -99,7 +99,7 @@ def all_reduce(name: str, size: int) -> str:
         finally:
             del os.environ["NCCL_DEBUG"], os.environ["NCCL_DEBUG_FILE"]
         logs = "".join(path.read_text(errors="replace") for path in Path(folder).iterdir())
-    network = gpus.network_chosen(logs) or "not said"
+    network = parse_selected_network(logs) or "not said"
     bus = rate(int(2 * size * (count - 1) / count), slowest)
     return f"{count} ranks, {size // MIB} MiB: {1e3 * slowest:.2f} ms, bus {bus}; network: {network}"
 

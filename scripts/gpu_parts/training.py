@@ -113,7 +113,7 @@ def state_of_a_killed_rank(name: str, size: int) -> str:
 
 async def fork_ranks(folder: Path, device: str) -> str:
     """A rank that uses the GPU, another one beside it, and a third in the place of the first, which is killed."""
-    from slurm_ft.agent.forker import Forker, Preload
+    from slurm_ft.agent.zygote_client import ZygoteClient, ZygoteSpec
 
     pids: dict[int, int] = {}
     ends: dict[int, int] = {}
@@ -137,8 +137,8 @@ async def fork_ranks(folder: Path, device: str) -> str:
 
     command = [sys.executable, str(HERE / "forked_rank.py"), device]
     environ = environment(WORLD_SIZE="1")
-    preloads = [Preload([*command, *more], ["torch"], environ) for more in (["stay"], [])]
-    forkers = [Forker(each, partial(told, pids), partial(told, ends), lambda: None) for each in preloads]
+    preloads = [ZygoteSpec([*command, *more], ["torch"], environ) for more in (["stay"], [])]
+    forkers = [ZygoteClient(each, partial(told, pids), partial(told, ends), lambda: None) for each in preloads]
     cpus = sorted(os.sched_getaffinity(0))
     try:
         staying, ending = forkers
@@ -277,9 +277,13 @@ def slurm_ft(*arguments: str) -> str:
 @part
 def health_check(name: str, size: int) -> str:
     """`slurm-ft check --collectives`: all GPUs compute rightly, and none is slower than the others."""
-    from slurm_ft.health.node import TOGETHER, Wanted, bounded, checks
+    from slurm_ft.health.checks import COLLECTIVES, select_checks
+    from slurm_ft.health.node import NodeRequirements
+    from slurm_ft.health.runner import run_checks
 
-    faults = bounded(checks(Wanted(gpus=None if name == "host" else 1), frozenset({TOGETHER})), 60.0)
+    faults = run_checks(
+        select_checks(NodeRequirements(gpus=None if name == "host" else 1), frozenset({COLLECTIVES})), 60.0
+    )
     ensure(not faults, "; ".join(faults))
     if name == "host":
         raise Needs("there is no GPU to check")

@@ -11,26 +11,22 @@ the new job and be wrong: RULES drop them. `slurm-ft env` shows all.
 
 from __future__ import annotations
 
-import contextlib
 import os
-import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 from slurm_ft import env
-from slurm_ft.agent.command import BOOTSTRAP
+from slurm_ft.rank_command import BOOTSTRAP
 from slurm_ft.slurm import job_signals
-from slurm_ft.slurm.commands import SLURM_CONF_VARS
 from slurm_ft.slurm.hostlist import compress
 
-OWN_PROGRAMS = str(Path(__file__).with_name("bin"))
+WRAPPER_DIR = str(Path(__file__).with_name("bin"))
 """The folder of what a rank is to find before Slurm's own: an srun that does not take the rank's place for options."""
 
 
 @dataclass(frozen=True)
-class RankPlace:
+class RankContext:
     """One rank's place in the run.
 
     `first_host` is the address of the replica's first host; `nodes` are the names of all, where they are Slurm's.
@@ -72,17 +68,17 @@ class RankPlace:
 
 
 def rank_environment(
-    surroundings: Mapping[str, str], place: RankPlace, chosen: Mapping[str, str], hosts: Iterable[str] = ()
+    surroundings: Mapping[str, str], place: RankContext, chosen: Mapping[str, str], hosts: Iterable[str] = ()
 ) -> dict[str, str]:
     """The environment of one rank; `hosts` are names and addresses that no web proxy may be asked for."""
-    certain = _torchrun(place) | _srun(place, surroundings) | _ours(place)
+    certain = _torchrun(place) | _srun(place, surroundings) | _slurm_ft(place)
     if job_signals.checkpoint_signal(surroundings):
         del certain["TORCHELASTIC_RUN_ID"]  # Lightning sees a torchrun in it, and then leaves the job's signal alone
     result = _defaults(place) | _trackers(place) | dict(surroundings) | certain | dict(chosen)
     return result | _no_proxy(result, hosts)
 
 
-def _defaults(place: RankPlace) -> dict[str, str]:
+def _defaults(place: RankContext) -> dict[str, str]:
     defaults = {
         # torchrun's default too: ranks that share cores slow each other down with more.
         "OMP_NUM_THREADS": "1",
@@ -107,7 +103,7 @@ def _defaults(place: RankPlace) -> dict[str, str]:
     return defaults
 
 
-def _trackers(place: RankPlace) -> dict[str, str]:
+def _trackers(place: RankContext) -> dict[str, str]:
     """What has W&B and TensorBoard show all attempts of a rank as one. Each rank has its own, since two processes that
     write one run at once spoil it; in most programs rank 0 alone does."""
     replica = f" replica {place.replica}" if place.replicas > 1 else ""
@@ -122,7 +118,7 @@ def _trackers(place: RankPlace) -> dict[str, str]:
     }
 
 
-def _torchrun(place: RankPlace) -> dict[str, str]:
+def _torchrun(place: RankContext) -> dict[str, str]:
     """What torchrun sets. The replica's store is rank 0's and no agent's: torch would otherwise open none for a
     program that names a port or an address of its own."""
     return {
@@ -145,7 +141,7 @@ def _torchrun(place: RankPlace) -> dict[str, str]:
     }
 
 
-def _srun(place: RankPlace, surroundings: Mapping[str, str]) -> dict[str, str]:
+def _srun(place: RankContext, surroundings: Mapping[str, str]) -> dict[str, str]:
     """What a plain srun of this replica would set, with a task for each rank. Slurm itself knows one task on each host:
     the agent. On one machine without Slurm the numbers are the same, and there is no list of nodes."""
     hosts, ranks, per_host = str(place.hosts), str(place.ranks), str(place.ranks_per_host)
@@ -172,10 +168,10 @@ def _srun(place: RankPlace, surroundings: Mapping[str, str]) -> dict[str, str]:
     names = ("SLURM_JOB_NODELIST", "SLURM_NODELIST", "SLURM_STEP_NODELIST")
     path, job = surroundings.get("PATH", os.defpath), surroundings.get("SLURM_JOB_ID", "")
     found = {**numbers, **dict.fromkeys(names, compress(place.nodes))}
-    return found | {env.JOB: job, "PATH": f"{OWN_PROGRAMS}:{path}"}
+    return found | {env.JOB: job, "PATH": f"{WRAPPER_DIR}:{path}"}
 
 
-def _ours(place: RankPlace) -> dict[str, str]:
+def _slurm_ft(place: RankContext) -> dict[str, str]:
     return {
         env.RUN: place.run,
         env.REPLICA: str(place.replica),
@@ -203,61 +199,3 @@ def _no_proxy(result: Mapping[str, str], hosts: Iterable[str]) -> dict[str, str]
     present = [item.strip() for item in both.split(",") if item.strip()]
     names = ",".join(dict.fromkeys([*present, "localhost", "127.0.0.1", *hosts]))
     return {"no_proxy": names, "NO_PROXY": names}
-
-
-class Rule(NamedTuple):
-    """Names that fit `pattern` are kept or dropped, always or only `beside` a variable that tells where we are. The
-    first rule that fits decides; a name that fits none crosses as it is."""
-
-    pattern: str
-    drop: bool
-    why: str
-    beside: str = ""
-
-
-AGENT_SET = "|".join(item.name for item in env.VARIABLES if item.set_by in ("agent", "launcher"))
-
-RULES = (
-    Rule("|".join([*sorted(SLURM_CONF_VARS), "SLURM_CLUSTERS", "SLURM_TIME_FORMAT"]), False, "says where Slurm is"),
-    Rule(AGENT_SET, True, "of the rank around this shell", env.SOCKET),
-    Rule("|".join(item.name for item in env.VARIABLES if item.set_by == "submit"), True, "of the script around us"),
-    Rule(r"TORCHELASTIC_.*|(GROUP|ROLE)_(RANK|WORLD_SIZE|NAME)", True, "of a torchrun around this shell"),
-    Rule(r"SLURM_FT_.*", False, "slurm-ft's own"),
-    Rule(r"SBATCH_(ACCOUNT|PARTITION|QOS|CONSTRAINT|RESERVATION|CLUSTERS|WCKEY|NETWORK)", False,
-         "your choice for sbatch"),
-    Rule(r"(SLURM|SLURMD|SRUN|SBATCH|SALLOC)_.*", True, "of Slurm, about another job or against the options"),
-    Rule(r"(CUDA|HIP|ROCR|ZE)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK", True,
-         "the GPUs of the job around this shell", "SLURM_JOB_ID"),
-    Rule(r"(PMI|PMI2|PMIX|PALS|OMPI)_.*", True, "of the MPI step around this shell", "SLURM_JOB_ID"),
-)  # fmt: skip
-
-
-def into_job(surroundings: Mapping[str, str], options: Sequence[str] = ()) -> dict[str, str]:
-    """The names that do not cross, each with the reason.
-
-    `options` are those of the script. sbatch believes a variable of its own more than the script, so such a
-    variable is dropped when the script has the option.
-    """
-    decided = {"SBATCH_" + option.lstrip("-").partition("=")[0].upper().replace("-", "_") for option in options}
-    dropped = {name: "the option wins" for name in surroundings if name in decided}
-    for name in surroundings:
-        rule = next((rule for rule in RULES if _fits(rule, name, surroundings)), None)
-        if rule is not None and rule.drop:
-            dropped.setdefault(name, rule.why)
-    return dropped
-
-
-def _fits(rule: Rule, name: str, surroundings: Mapping[str, str]) -> bool:
-    return (not rule.beside or rule.beside in surroundings) and re.fullmatch(rule.pattern, name) is not None
-
-
-@contextlib.contextmanager
-def submission_environment(options: Sequence[str] = ()) -> Iterator[None]:
-    """For the time of a submission, the environment of this process without what must not cross."""
-    stray = {name: os.environ[name] for name in into_job(os.environ, options)}
-    try:
-        for name in stray:
-            del os.environ[name]
-        yield
-    finally:
-        os.environ.update(stray)

@@ -23,11 +23,11 @@ from slurm_ft.io_thread import IOThread
 from slurm_ft.syscalls import ProcessHandle
 
 SHM = "/dev/shm/"
-POLL = 0.02
+POLL_INTERVAL = 0.02
 
 
 @dataclass(frozen=True)
-class AttemptMarks:
+class AttemptId:
     """A run's attempt on one host, and whatever came before it there: those are not to be found any more."""
 
     run: str
@@ -45,7 +45,7 @@ class Leftover:
 
 
 @dataclass
-class Swept:
+class SweepResult:
     """What was found and ended, and what would not go."""
 
     ended: list[int] = field(default_factory=list)
@@ -64,13 +64,13 @@ class Swept:
         return "; ".join(parts)
 
 
-def older_than(attempt: AttemptMarks, proc: Path = Path("/proc")) -> list[Leftover]:
+def find_older(attempt: AttemptId, proc: Path = Path("/proc")) -> list[Leftover]:
     """The living processes of attempts on this host that came before this one."""
-    found = (_of_older(int(name), attempt, proc) for name in os.listdir(proc) if name.isdigit())
+    found = (_match_older(int(name), attempt, proc) for name in os.listdir(proc) if name.isdigit())
     return [process for process in found if process is not None]
 
 
-def _of_older(pid: int, attempt: AttemptMarks, proc: Path) -> Leftover | None:
+def _match_older(pid: int, attempt: AttemptId, proc: Path) -> Leftover | None:
     place = proc / str(pid)
     try:
         if place.stat().st_uid != os.getuid() or pid == os.getpid():
@@ -85,10 +85,10 @@ def _of_older(pid: int, attempt: AttemptMarks, proc: Path) -> Leftover | None:
     if values.get(env.HOST.encode()) != attempt.host.encode() or not number.isdigit() or int(number) == 0:
         return None  # attempt 0 is the zygote
     other = values.get(env.REPLICA.encode()) != str(attempt.replica).encode()
-    return _process(pid, proc) if other or int(number) < attempt.number else None
+    return _live_process(pid, proc) if other or int(number) < attempt.number else None
 
 
-def _process(pid: int, proc: Path) -> Leftover | None:
+def _live_process(pid: int, proc: Path) -> Leftover | None:
     try:
         fields = (proc / str(pid) / "stat").read_text().rpartition(")")[2].split()
     except OSError:
@@ -96,18 +96,18 @@ def _process(pid: int, proc: Path) -> Leftover | None:
     return None if fields[0] in "ZX" else Leftover(pid, int(fields[19]))
 
 
-def end(processes: Iterable[Leftover], within: float, proc: Path = Path("/proc")) -> list[Leftover]:
+def kill_and_wait(processes: Iterable[Leftover], within: float, proc: Path = Path("/proc")) -> list[Leftover]:
     """Kill these and wait until they are gone, so long at most; gives those that are not."""
     left = list(processes)
     for process in left:
         with contextlib.suppress(OSError), ProcessHandle(process.pid) as handle:
-            if _process(process.pid, proc) == process:
+            if _live_process(process.pid, proc) == process:
                 handle.send_signal(signal.SIGKILL)
     until = time.monotonic() + within
-    while left := [process for process in left if _process(process.pid, proc) == process]:
+    while left := [process for process in left if _live_process(process.pid, proc) == process]:
         if time.monotonic() > until:
             break
-        time.sleep(POLL)
+        time.sleep(POLL_INTERVAL)
     return left
 
 
@@ -155,20 +155,20 @@ class SharedMemory:
         return gone
 
 
-def sweep(attempt: AttemptMarks, memory: SharedMemory, within: float) -> Swept:
+def sweep(attempt: AttemptId, memory: SharedMemory, within: float) -> SweepResult:
     """End what is left of the attempts before this one on this host, and remove their files."""
-    found = older_than(attempt)
+    found = find_older(attempt)
     memory.look(process.pid for process in found)
-    stuck = [process.pid for process in end(found, within)]
-    return Swept([p.pid for p in found if p.pid not in stuck], stuck, memory.remove())
+    stuck = [process.pid for process in kill_and_wait(found, within)]
+    return SweepResult([p.pid for p in found if p.pid not in stuck], stuck, memory.remove())
 
 
-SWEEP_WITHIN = 5.0
-GPU_WITHIN = 30.0
-MEMORY_INTERVAL = 10.0
+SWEEP_TIMEOUT = 5.0
+GPU_RELEASE_TIMEOUT = 30.0
+SCAN_INTERVAL = 10.0
 
 
-class Housekeeping:
+class Cleaner:
     """Looks at what one replica's ranks use while they run, and sweeps up after them. `pids` gives those that run now,
     `has_gpus` whether they use GPUs."""
 
@@ -182,27 +182,27 @@ class Housekeeping:
 
     async def sweep(self, attempt: int) -> str:
         """End what attempts before this one have left on this host, and wait for their GPU memory; in words."""
-        whose = AttemptMarks(str(self._run), self._host, self._replica, attempt)
+        whose = AttemptId(str(self._run), self._host, self._replica, attempt)
         with contextlib.suppress(TimeoutError):
-            work = self._proc.do(partial(sweep, whose, self._memory, SWEEP_WITHIN))
-            swept = await asyncio.wait_for(work, 2 * SWEEP_WITHIN)
-            held = await _gpu_memory_held(swept.ended) if self._has_gpus() and swept.ended else ""
+            work = self._proc.do(partial(sweep, whose, self._memory, SWEEP_TIMEOUT))
+            swept = await asyncio.wait_for(work, 2 * SWEEP_TIMEOUT)
+            held = await _wait_for_gpu_memory(swept.ended) if self._has_gpus() and swept.ended else ""
             return "; ".join(words for words in (swept.words, held) if words)
-        return f"what is left could not be looked for within {2 * SWEEP_WITHIN:.0f} s"
+        return f"what is left could not be looked for within {2 * SWEEP_TIMEOUT:.0f} s"
 
     async def remember(self) -> None:
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._proc.do(partial(self._memory.look, self._pids())), SWEEP_WITHIN)
+            await asyncio.wait_for(self._proc.do(partial(self._memory.look, self._pids())), SWEEP_TIMEOUT)
 
     async def watch(self) -> None:
         while True:
-            await asyncio.sleep(MEMORY_INTERVAL)
+            await asyncio.sleep(SCAN_INTERVAL)
             await self.remember()
 
 
-async def _gpu_memory_held(pids: list[int]) -> str:
+async def _wait_for_gpu_memory(pids: list[int]) -> str:
     """Wait until these processes hold no GPU memory; who still does after a while, in words."""
-    until = time.monotonic() + GPU_WITHIN
+    until = time.monotonic() + GPU_RELEASE_TIMEOUT
     while True:
         holders = await asyncio.to_thread(gpus.holders)
         held = [holder for holder in holders if holder.pid in pids]

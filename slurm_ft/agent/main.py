@@ -23,25 +23,33 @@ from typing import Any
 
 from slurm_ft import env, log_level
 from slurm_ft.agent.checkpoints import HostWrites
-from slurm_ft.agent.leftovers import Housekeeping
-from slurm_ft.agent.network import Forwarder, free_port
+from slurm_ft.agent.failover import HeadFailover
+from slurm_ft.agent.leftovers import Cleaner
+from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
+from slurm_ft.agent.network import free_port
 from slurm_ft.agent.news import Outbox, RankSocket, Saves
 from slurm_ft.agent.observed import Observed
-from slurm_ft.agent.ranks import Exit, Planner, RankPlan, Ranks
-from slurm_ft.agent.successor import Successor
+from slurm_ft.agent.planner import Planner, RankPlan
+from slurm_ft.agent.ranks import Exit, Ranks
+from slurm_ft.agent.stacks import dump_stacks
 from slurm_ft.channel import Client, Message
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import until_sign
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.faults.inject import inject
-from slurm_ft.gpus import all_gpus, bus_ids
+from slurm_ft.files import read_json
+from slurm_ft.gpu_visibility import bus_ids
+from slurm_ft.gpus import all_gpus
 from slurm_ft.io_thread import IOThread
 from slurm_ft.launch.health_check import check_argv, check_environment, check_host
-from slurm_ft.paths import RunPaths, forgive, read_json
+from slurm_ft.oom import OomWatch
+from slurm_ft.paths import RunPaths
 from slurm_ft.peer_stream import address_towards
-from slurm_ft.processes import OomWatch, by_pyspy, catches, left_by, open_log
+from slurm_ft.postmortem import read_rank_failure
+from slurm_ft.processes import has_signal_handler, open_log
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.hostlist import expand
+from slurm_ft.stdio import ignore_stdio_errors
 from slurm_ft.storage import retry
 from slurm_ft.train.progress import STACKS_SIGNAL
 
@@ -75,7 +83,7 @@ class Agent:
         self._names = {"replica": replica, "step": step, "index": self._index, "host": host}
         self._client = Client(self._paths, f"{replica}.{self._index}.{step}.{os.getpid()}".encode())
         self._socket = RankSocket(self._packet)
-        self._forwarder = Forwarder(self._paths.lighthouse)
+        self._forwarder = LighthouseProxy(self._paths.lighthouse)
         self._lighthouse = ""
         self._gpus: list[str] = []  # those that the step sees, by bus id: indexes mean something else on each host
         self._attempt = 0
@@ -88,7 +96,7 @@ class Agent:
         self._saves = Saves(self._index, save_signal, self._socket.send, self._signal_rank, self._tell)
         self._writes = HostWrites(0, (), (), self._tell)
         self._files = IOThread("files")  # the run folder's file system may be away
-        self._housekeeping = Housekeeping(
+        self._housekeeping = Cleaner(
             self._paths.root, host, replica, lambda: list(self._ranks.pids.values()), lambda: bool(self._gpus)
         )
         self._oom = OomWatch()
@@ -103,7 +111,7 @@ class Agent:
         self._epoch = 0  # of the newest head that we know of
         self._obeyed = 0  # of the controller that was heard last
         self._place = replica * len(hosts) + self._index
-        self._successor = Successor(
+        self._successor = HeadFailover(
             self._paths, self._spec, self._place, host, self._silence, self._address, self._learn_epoch
         )
         self._over: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -227,7 +235,7 @@ class Agent:
         left = "", ""
         if end.code:
             with contextlib.suppress(TimeoutError):
-                work = self._files.do(partial(left_by, self._paths, self._replica, attempt, end.rank))
+                work = self._files.do(partial(read_rank_failure, self._paths, self._replica, attempt, end.rank))
                 left = await asyncio.wait_for(work, FILES_WITHIN)
         self._tell(self._end_message(end, attempt, *left))
 
@@ -269,7 +277,7 @@ class Agent:
 
     def _signal_rank(self, number: int, rank: int) -> bool:
         """False for a rank without a handler: it cannot save by that signal, and nobody waits for it."""
-        return catches(self._ranks.pids.get(rank, 0), number) and self._ranks.signal(number, rank)
+        return has_signal_handler(self._ranks.pids.get(rank, 0), number) and self._ranks.signal(number, rank)
 
     async def _fit(self) -> bool:
         """Is this host fit, by the run's health check? One that is not is reported, and left."""
@@ -446,7 +454,7 @@ class Agent:
         """Have the stacks of the ranks' threads written into their logs. Only ranks that we observe get the signal; a
         program without the bootstrap would die of it."""
         logs = {pid: self._paths.rank_log(self._replica, self._attempt, n) for n, pid in self._ranks.pids.items()}
-        await by_pyspy(logs)
+        await dump_stacks(logs)
         for rank in self._socket.ranks():
             self._ranks.interrupt(STACKS_SIGNAL, rank)
         await asyncio.sleep(STACKS_WITHIN)
@@ -536,7 +544,7 @@ async def _main(arguments: argparse.Namespace) -> int:
 
 
 def main() -> None:
-    forgive()
+    ignore_stdio_errors()
     log_level.configure("agent")
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--run-dir", required=True)

@@ -9,7 +9,7 @@ from pathlib import Path
 from types import TracebackType
 
 from slurm_ft import config
-from slurm_ft.agent.command import check_launcher
+from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.api.run import Run
 from slurm_ft.core.events import written
 from slurm_ft.core.spec import RunSpec

@@ -15,13 +15,14 @@ from slurm_ft import control, errors
 from slurm_ft.core import commits
 from slurm_ft.core.events import Event
 from slurm_ft.core.spec import RunSpec
+from slurm_ft.files import read_json
 from slurm_ft.observe import liveness, logs, report, runs, status
 from slurm_ft.observe.job_failure import diagnose
 from slurm_ft.observe.jobs import JobWatch
 from slurm_ft.observe.report import Report
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, cluster_of
 
 POLL_SECONDS = 0.2

@@ -23,7 +23,6 @@ import click
 from click.core import ParameterSource
 
 from slurm_ft import config, env
-from slurm_ft.agent.command import expand_titan, is_python, program_index
 from slurm_ft.core.spec import (
     CONTAINER_RUNTIMES,
     ON_DIVERGENCE,
@@ -36,6 +35,7 @@ from slurm_ft.core.spec import (
 )
 from slurm_ft.env import KEEPER_MODES
 from slurm_ft.errors import SpecError, UsageError
+from slurm_ft.rank_command import expand_titan, is_python, program_index
 
 PARAMETERS = {"runs": ("runs", "runs_folder"), "time": ("time_limit",)}
 """The parameters of commands that stand for a setting, where they are called differently."""

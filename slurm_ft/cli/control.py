@@ -19,11 +19,12 @@ from slurm_ft.core.events import Follower
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFailed, UsageError
 from slurm_ft.faults import FAULTS, Target
+from slurm_ft.files import read_json
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.text import exit_meaning
 from slurm_ft.observe.watch import RunWatch
-from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.paths import RunPaths
 
 
 @common.command("cancel", examples=("slurm-ft cancel titan-4711", "slurm-ft cancel last --dry-run"))

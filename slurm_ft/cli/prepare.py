@@ -15,7 +15,8 @@ import click
 from slurm_ft import config, env
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
-from slurm_ft.health.node import AREAS, TOGETHER, Wanted
+from slurm_ft.health.checks import AREAS, COLLECTIVES
+from slurm_ft.health.node import NodeRequirements
 
 # --- `slurm-ft plan` -----------------------------------------------------------------------------------------------
 
@@ -170,10 +171,10 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
     Prints nothing and exits 0 when all is well, else one line `ERROR: ...` for each fault and exits 1.
     """
     areas = frozenset(AREAS if options["all_areas"] else (name for name in AREAS if options[name]))
-    if not areas and not options["native"] and not options[TOGETHER]:
+    if not areas and not options["native"] and not options[COLLECTIVES]:
         areas = frozenset({"node"})
-    if options[TOGETHER] and env.HURRY not in os.environ:
-        areas |= {TOGETHER}
+    if options[COLLECTIVES] and env.HURRY not in os.environ:
+        areas |= {COLLECTIVES}
         seconds = seconds if common.was_typed("seconds") else TOGETHER_SECONDS
     wanted = _wanted(os.environ, config.settings(os.environ, Path.cwd()), options["gpus"], options["shared"])
     wanted = dataclasses.replace(wanted, state=options["state"] or 0.0, copies=options["copies"])
@@ -201,7 +202,9 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
     sys.exit(1 if faults else 0)
 
 
-def _wanted(surroundings: Mapping[str, str], settings: config.Settings, gpus: int | None, shared: str | None) -> Wanted:
+def _wanted(
+    surroundings: Mapping[str, str], settings: config.Settings, gpus: int | None, shared: str | None
+) -> NodeRequirements:
     """What a host is held against: options, then the job, then the site's settings. Pure."""
     single = {name: item.value for name, item in settings.single.items()}
     if gpus is None:
@@ -209,7 +212,7 @@ def _wanted(surroundings: Mapping[str, str], settings: config.Settings, gpus: in
         site = None if "SLURM_JOB_ID" in surroundings else single.get("gpus_per_node")
         gpus = int(found) if found.isdigit() else site
     scratch = config.expand_path(str(single.get("scratch", "")), surroundings)
-    return Wanted(
+    return NodeRequirements(
         gpus=gpus,
         environ=settings.variables() | dict(surroundings),
         shared=str(Path(shared or surroundings.get(env.RUN) or single["runs"]).absolute()),
@@ -217,14 +220,15 @@ def _wanted(surroundings: Mapping[str, str], settings: config.Settings, gpus: in
     )
 
 
-def _here(wanted: Wanted, areas: frozenset[str], seconds: float) -> list[dict[str, str]]:
-    from slurm_ft.health.node import bounded, checks
+def _here(wanted: NodeRequirements, areas: frozenset[str], seconds: float) -> list[dict[str, str]]:
+    from slurm_ft.health.checks import select_checks
+    from slurm_ft.health.runner import run_checks
 
-    return [{"host": "", "fault": fault} for fault in bounded(checks(wanted, areas), seconds)]
+    return [{"host": "", "fault": fault} for fault in run_checks(select_checks(wanted, areas), seconds)]
 
 
 def _on_all_hosts(
-    wanted: Wanted, areas: frozenset[str], seconds: float, transport: bool
+    wanted: NodeRequirements, areas: frozenset[str], seconds: float, transport: bool
 ) -> tuple[list[dict[str, str]], dict[str, str]]:
     from slurm_ft.health.hosts import check_hosts
     from slurm_ft.slurm.hostlist import expand

@@ -12,9 +12,9 @@ from typing import Any
 import click
 
 from slurm_ft import config, env
-from slurm_ft.agent.command import check_launcher, rank_argv
-from slurm_ft.agent.container import PYTHON
+from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli.common import SETTINGS, Configured, check_program, folder_name, make_spec, spec_options, was_typed
+from slurm_ft.containers.runtimes import PYTHON
 from slurm_ft.controller.head import HeadPlace, look_after, open_run
 from slurm_ft.controller.requeue import is_over
 from slurm_ft.core.spec import RunSpec
@@ -24,8 +24,9 @@ from slurm_ft.launch.layout import assign
 from slurm_ft.launch.srun import allocation_from, step_argv
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths
+from slurm_ft.rank_command import rank_argv
 from slurm_ft.slurm import job_signals
-from slurm_ft.staging import copy_of, start_argv
+from slurm_ft.staging.layout import staging_dir, start_argv
 from slurm_ft.submit.batch_step import (
     cancel_job_if_stopped,
     folder_in_job,
@@ -161,7 +162,7 @@ def dry_run(paths: RunPaths, spec: RunSpec, place: HeadPlace) -> str:
     rank = shlex.join(rank_argv(spec.replica.command, PYTHON if spec.replica.image else sys.executable))
     image = f", in a container of {spec.replica.image}" if spec.replica.image else ""
     lines = [f"# run folder {paths.root}", f"# each rank{image}: {rank}"]
-    local, copy = spec.cluster == "local", copy_of(paths.root, spec.stage, os.environ)
+    local, copy = spec.cluster == "local", staging_dir(paths.root, spec.stage, os.environ)
     for replica, hosts in enumerate(layout.replicas):
         request = StepRequest(paths, replica, 1, tuple(hosts))
         agent = start_argv(copy, request.agent_argv())

@@ -22,9 +22,10 @@ import click
 from click.shell_completion import get_completion_class
 
 from slurm_ft import __version__, config, env
-from slurm_ft.agent.environ import RankPlace, into_job, rank_environment
+from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
+from slurm_ft.submit.job_environ import variables_to_drop
 
 
 @common.command(
@@ -134,7 +135,7 @@ def env_command(into: str | None, as_json: bool) -> None:
 
 
 def _job(surroundings: Mapping[str, str]) -> Iterator[VariableRow]:
-    for name, why in sorted(into_job(surroundings).items()):
+    for name, why in sorted(variables_to_drop(surroundings).items()):
         yield VariableRow("job", name, "dropped", why)
     for name, item in config.settings(surroundings, Path.cwd()).network.items():
         yield VariableRow("job", name, "set-if-unset", item.origin)
@@ -159,7 +160,7 @@ MEANINGS = {item.name: item.meaning for item in env.VARIABLES}
 
 def _rank() -> Iterator[VariableRow]:
     """What an agent sets, found by trying it on an empty environment and on one that has the names already."""
-    place = RankPlace("", 0, 1, 1, 1, 0, 0, 1, 1, "host", 1, "", "lighthouse", "")
+    place = RankContext("", 0, 1, 1, 1, 0, 0, 1, 1, "host", 1, "", "lighthouse", "")
     names = rank_environment({}, place, {}, ())
     with_own = rank_environment(dict.fromkeys(names, "own"), place, {}, ())
     for name in sorted(names):

@@ -17,13 +17,14 @@ import click
 from slurm_ft.cli import common
 from slurm_ft.core import events
 from slurm_ft.errors import RunFolderError, UsageError
+from slurm_ft.files import write_atomic
 from slurm_ft.observe import accounting, explain, listing, liveness, logs, metrics, report, runs, status, text
 from slurm_ft.observe.comparison import comparison
 from slurm_ft.observe.explain import unhealthy_node_lines
 from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.live import follow
-from slurm_ft.paths import RunPaths, write_atomic
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import cluster_of
 
 

@@ -23,7 +23,7 @@ import click
 from click.core import ParameterSource
 
 from slurm_ft import config, control
-from slurm_ft.agent.command import check_launcher
+from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run
 from slurm_ft.cli.common import Configured, check_image, check_program, folder_name, make_spec, spec_options, was_typed
 from slurm_ft.cli.kubernetes import KUBERNETES_ONLY, kubernetes_options, submit_to_kubernetes
@@ -34,12 +34,13 @@ from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.events import written
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, UsageError
+from slurm_ft.files import write_json
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.job_failure import diagnose
 from slurm_ft.observe.jobs import JobWatch
 from slurm_ft.observe.live import POLL_SECONDS, follow
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
 from slurm_ft.submit import launch_line, local_run, sbatch_lines, slurm_job
 from slurm_ft.submit import script as scripts

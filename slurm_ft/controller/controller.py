@@ -58,11 +58,12 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, STEP_EXISTS, STOP_WORDS, Replica, RunState, State
 from slurm_ft.core.timeouts import life_interval
 from slurm_ft.errors import EXIT_TRY_AGAIN, LaunchError
+from slurm_ft.files import write_json
 from slurm_ft.io_thread import IOThread
 from slurm_ft.launch.base import Ended, Launcher
 from slurm_ft.launch.layout import assign
 from slurm_ft.lease import LeaseHolder
-from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.storage import retry
 
 TICK = 0.25

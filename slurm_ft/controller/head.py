@@ -1,7 +1,7 @@
 """The head: a small loop that keeps the Lighthouse and the controller alive, and nothing else.
 
 Both get TERM when the head dies, so a killed head ends its run in order. When its host dies with all of this, an agent
-starts a head on its own host (agent/successor.py, submit/takeover.py). A head that finds itself deposed, because it was
+starts a head on its own host (agent/failover.py, submit/takeover.py). A head that finds itself deposed, because it was
 only stopped or cut off, ends its children, which leave the steps alone. It does not leave by itself: it is the job's
 batch script, whose end is the end of the job. It waits for the end of the run and leaves with the run's exit code.
 """
@@ -24,8 +24,8 @@ from urllib.parse import urlsplit
 
 from slurm_ft import lease as leases
 from slurm_ft import log_level
-from slurm_ft.agent.entrance import look_into_container
 from slurm_ft.channel import make_keys
+from slurm_ft.containers.probe import check_container
 from slurm_ft.controller import lighthouse
 from slurm_ft.controller.controller import EXIT_CRASHED, EXIT_DEPOSED, SIGNALS
 from slurm_ft.controller.lighthouse import trains_between
@@ -43,15 +43,17 @@ from slurm_ft.errors import (
     TryAgain,
     UsageError,
 )
+from slurm_ft.files import read_json, write_atomic, write_json
 from slurm_ft.launch import local
 from slurm_ft.launch.base import Allocation, Session
 from slurm_ft.launch.process import WatchedProcess
 from slurm_ft.launch.srun import allocation_from
 from slurm_ft.lease import RENEW, Deposed, Lease, LeaseWatch
-from slurm_ft.paths import RunPaths, forgive, read_json, write_atomic, write_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.processes import die_with_parent
 from slurm_ft.slurm.client import JobView, SlurmClient
-from slurm_ft.staging import copy_of
+from slurm_ft.staging.layout import staging_dir
+from slurm_ft.stdio import ignore_stdio_errors
 from slurm_ft.storage import retry
 
 LIGHTHOUSE_WITHIN = 30.0
@@ -407,7 +409,7 @@ def look_after(
 
     Raises UsageError when somebody else looks after it, LaunchError when it cannot be started.
     """
-    forgive()
+    ignore_stdio_errors()
     log_level.configure("head")
     spec = spec or RunSpec.from_json(retry(read_json, paths.spec))
     if len(place.hosts) < spec.hosts:
@@ -423,13 +425,13 @@ def look_after(
         raise RunFolderError(
             f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
         ) from None
-    copy = copy_of(paths.root, spec.stage, os.environ)
+    copy = staging_dir(paths.root, spec.stage, os.environ)
     session = Session.read(paths) if goes_on else _begin_session(spec, place, copy)
     retry(session.write, paths)
     paths.again.unlink(missing_ok=True)
     code = EXIT_FAILED
     try:
-        look_into_container(spec, paths, place.host)
+        check_container(spec, paths, place.host)
         code = govern(paths, spec, place, lease, warn_in, named)
         if spec.cluster == "slurm" and (words := requeue_or_end(paths, session, code, spec.policy.requeue).words):
             _say(words)

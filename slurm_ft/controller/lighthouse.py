@@ -24,11 +24,12 @@ from types import ModuleType
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.agent.command import expand_titan, is_python
 from slurm_ft.core.commits import of_record
 from slurm_ft.core.events import Event, Follower, Kind, happened, written
-from slurm_ft.paths import forgive, write_atomic
-from slurm_ft.processes import allow_files
+from slurm_ft.files import write_atomic
+from slurm_ft.processes import raise_open_file_limit
+from slurm_ft.rank_command import expand_titan, is_python
+from slurm_ft.stdio import ignore_stdio_errors
 
 EXTENSION = "_torchft"
 LOOK_INTERVAL = 0.5
@@ -92,7 +93,7 @@ def _serve(torchft: ModuleType, options: argparse.Namespace, port: int, join_tim
 
 
 def main() -> None:
-    forgive()
+    ignore_stdio_errors()
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--host", required=True, help="the address to listen on, which agents connect to")
     parser.add_argument("--port", type=int, default=0, help="the port to listen on, if it can be had")
@@ -108,7 +109,7 @@ def main() -> None:
         parser.error("torchft is not installed; install slurm-ft[train]")
     # Blocked before the server starts its threads, so that the signal waits for sigwait and ends no thread.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGINT})
-    allow_files(MOST_REPLICAS)
+    raise_open_file_limit(MOST_REPLICAS)
     torchft = _load(path)
     least, most = options.join_timeout_ms / 1000, options.most_join_timeout_ms / 1000
     arrivals = Arrivals(least, max(least, most), options.between)

@@ -21,12 +21,14 @@ from slurm_ft.channel import Server
 from slurm_ft.controller.controller import EXIT_CRASHED, Controller
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
+from slurm_ft.files import read_json
 from slurm_ft.launch.base import Launcher, Session
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.launch.srun import SrunLauncher
 from slurm_ft.lease import Lease, LeaseHolder
-from slurm_ft.paths import RunPaths, forgive, read_json
-from slurm_ft.processes import allow_files
+from slurm_ft.paths import RunPaths
+from slurm_ft.processes import raise_open_file_limit
+from slurm_ft.stdio import ignore_stdio_errors
 from slurm_ft.storage import retry
 
 LAST_LINES_WITHIN = 2.0
@@ -53,7 +55,7 @@ def _log_in_a_thread() -> None:
 
 def prepare(hosts: int) -> None:
     """Have this process ready for so many hosts."""
-    allow_files(hosts)
+    raise_open_file_limit(hosts)
     # A full collection stops the controller of a thousand replicas for 40 ms, and finds next to nothing. Small ones are
     # for more than the objects that come and go with a look at each host.
     gc.set_threshold(700 + 50 * hosts, 10, 500)
@@ -85,7 +87,7 @@ async def _main(options: argparse.Namespace) -> int:
 
 
 def main() -> None:
-    forgive()
+    ignore_stdio_errors()
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name in ("run-dir", "host", "address"):
         parser.add_argument(f"--{name}", required=True)

@@ -23,7 +23,8 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, RunState
 from slurm_ft.errors import RunFolderError, UsageError
-from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.files import read_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.storage import is_transient
 
 

@@ -25,7 +25,8 @@ from slurm_ft.core.commits import of_record
 from slurm_ft.core.events import Event, Follower, Kind, read
 from slurm_ft.core.state import LONG, STOP_WORDS
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT, EXIT_TRY_AGAIN, EXIT_USAGE, RunFolderError, UsageError
-from slurm_ft.paths import RunPaths, read_json, write_json
+from slurm_ft.files import read_json, write_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachable
 from slurm_ft.storage import retry
 

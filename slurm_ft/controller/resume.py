@@ -16,7 +16,8 @@ from slurm_ft.controller.spec_changes import changes, data_position, program_of
 from slurm_ft.core.events import written
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
-from slurm_ft.paths import RunPaths, read_json, write_json
+from slurm_ft.files import read_json, write_json
+from slurm_ft.paths import RunPaths
 
 
 def previous_spec(paths: RunPaths) -> RunSpec | None:

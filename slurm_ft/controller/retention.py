@@ -17,8 +17,9 @@ from pathlib import Path
 from slurm_ft.core.checkpoints import SHARED, Checkpoint, Index, owner_of
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import RunState, State
+from slurm_ft.files import write_json
 from slurm_ft.io_thread import IOThread
-from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.paths import RunPaths
 
 CLOCK_SLACK = 1.0
 """Seconds by which a file's timestamp may lie outside the write of its checkpoint. Lustre has whole seconds."""

@@ -16,8 +16,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.agent.command import is_python, launcher_of, program_index, without_launcher
+from slurm_ft.agent.launchers import detect_launcher, strip_launcher
 from slurm_ft.core.spec import RunSpec
+from slurm_ft.rank_command import is_python, program_index
 from slurm_ft.train import titan
 
 SHELLS = frozenset({"sh", "bash", "zsh"})
@@ -37,7 +38,7 @@ def program_of(command: Sequence[str]) -> str:
     if words[0] == "titan":
         defaults = {option.opts[0]: option.default for option in titan.command.params}
         return f"titan{_titan_config(words, defaults)}"
-    if launcher_of(words) or not (is_python(words[0]) or words[0].endswith(".py")):
+    if detect_launcher(words) or not (is_python(words[0]) or words[0].endswith(".py")):
         words = _unwrap(words)
     words = tuple("-m" if re.fullmatch(r"-[BEIOPsSu]+m", word) else word for word in words)
     index = program_index(words) if is_python(words[0]) else None
@@ -63,8 +64,8 @@ def _unwrap(words: tuple[str, ...]) -> tuple[str, ...]:
     """Returns what a shell, a launcher or a wrapper such as `env` or `uv run` starts."""
     if Path(words[0]).name in SHELLS:
         return tuple(word for word in words[1:] if not word.startswith("-")) or words
-    wraps_python = launcher_of(words) or any(is_python(word) or word.endswith(".py") for word in words)
-    return (without_launcher(words) if wraps_python else ()) or words
+    wraps_python = detect_launcher(words) or any(is_python(word) or word.endswith(".py") for word in words)
+    return (strip_launcher(words) if wraps_python else ()) or words
 
 
 def _titan_config(words: Sequence[str], defaults: Mapping[str, Any]) -> str:

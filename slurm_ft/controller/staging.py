@@ -21,7 +21,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from slurm_ft.agent.command import expand_titan, is_python
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch import srun
@@ -29,8 +28,9 @@ from slurm_ft.launch.base import Allocation, Ended, StepHandle
 from slurm_ft.launch.keeper import LocalKeeper, launch_service_step
 from slurm_ft.launch.process import WatchedProcess, start_detached
 from slurm_ft.paths import RunPaths
-from slurm_ft.staging import sent_name
-from slurm_ft.staging.host import HERE
+from slurm_ft.rank_command import expand_titan, is_python
+from slurm_ft.staging.host import LOCAL_HOST
+from slurm_ft.staging.layout import broadcast_path
 from slurm_ft.staging.pack import Archive
 
 log = logging.getLogger("slurm_ft.controller")
@@ -136,9 +136,9 @@ class Staging:
         if self._allocation is None:
             process = start_detached(request.agent_argv(), os.environ, request.log)
             self._holders = LocalKeeper(WatchedProcess(process.pid, process))
-            missing = await self._answers(self._holders, (HERE,), request.log, before)
-            return dict.fromkeys(hosts, missing[HERE]) if missing else {}  # all hosts are this machine
-        sent = sent_name(self._copy, secrets.token_hex(16))
+            missing = await self._answers(self._holders, (LOCAL_HOST,), request.log, before)
+            return dict.fromkeys(hosts, missing[LOCAL_HOST]) if missing else {}  # all hosts are this machine
+        sent = broadcast_path(self._copy, secrets.token_hex(16))
         code, _, words = await _run(srun.sbcast_argv(self._allocation, archive.path, sent), os.environ)
         if code:
             log.warning("hosts read the packed Python environment from the shared file system: %s", words)

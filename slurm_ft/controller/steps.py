@@ -26,7 +26,7 @@ from slurm_ft.core.events import Clock, Event, Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.errors import LaunchError
-from slurm_ft.health.hosts import on_slingshot
+from slurm_ft.health.slingshot import on_slingshot
 from slurm_ft.launch.base import Allocation, Ended, Launcher, StandbyRequest, StepHandle, StepRequest
 from slurm_ft.launch.group import StepGroup
 from slurm_ft.launch.health_check import check_host

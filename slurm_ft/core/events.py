@@ -24,7 +24,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-from slurm_ft.paths import write_atomic
+from slurm_ft.files import write_atomic
 from slurm_ft.storage import LineFile
 
 T = TypeVar("T")

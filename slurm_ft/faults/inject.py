@@ -42,7 +42,7 @@ def inject(
 
     from slurm_ft.errors import UsageError
     from slurm_ft.faults import Target, parse
-    from slurm_ft.processes import memory_limit
+    from slurm_ft.oom import memory_limit
 
     try:
         fault, number = parse(kind)

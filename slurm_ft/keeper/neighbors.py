@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from slurm_ft.errors import RunFolderError
-from slurm_ft.paths import RunPaths, read_json, write_json
+from slurm_ft.files import read_json, write_json
+from slurm_ft.paths import RunPaths
 
 MAX_CANDIDATES = 16
 """Hosts whose files are read in a search, so that a thousand keepers do not read a million."""

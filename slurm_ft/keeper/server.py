@@ -42,9 +42,10 @@ from slurm_ft.keeper.protocol import (
     send,
 )
 from slurm_ft.keeper.store import MemoryStore
-from slurm_ft.paths import RunPaths, forgive
+from slurm_ft.paths import RunPaths
 from slurm_ft.peer_stream import address_towards, derived_key
 from slurm_ft.slurm import job_signals
+from slurm_ft.stdio import ignore_stdio_errors
 
 MAX_CONNECTIONS = 512
 TICK = 1.0
@@ -252,7 +253,7 @@ def main() -> int:
     signal.pthread_sigmask(
         signal.SIG_BLOCK, STOP_SIGNALS
     )  # told to end while it starts, it still takes its folder away
-    forgive()
+    ignore_stdio_errors()
     host = options.host or os.environ.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0]
     path = socket_path(options.run_dir, host)
     try:

@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Protocol
 
 from slurm_ft.errors import RunFolderError
-from slurm_ft.paths import RunPaths, read_json, write_json
+from slurm_ft.files import read_json, write_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.hostlist import compress
 
 

@@ -21,7 +21,7 @@ from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Allocation, Ended, Request
 from slurm_ft.launch.health_check import check_argv, check_environment
 from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
-from slurm_ft.staging import start_argv
+from slurm_ft.staging.layout import start_argv
 from slurm_ft.syscalls import ProcessHandle
 
 STEP_SCRIPT = str(Path(__file__).with_name("localstep.py"))

@@ -31,7 +31,7 @@ from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detache
 from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.commands import SLURM_CONF_VARS, SLURMCTLD_UNREACHABLE
 from slurm_ft.slurm.hostlist import compress
-from slurm_ft.staging import start_argv
+from slurm_ft.staging.layout import start_argv
 
 log = logging.getLogger("slurm_ft.controller")
 

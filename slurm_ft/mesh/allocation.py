@@ -19,6 +19,7 @@ from slurm_ft import env
 from slurm_ft.channel import make_keys
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import SpecError, UsageError
+from slurm_ft.files import write_json
 from slurm_ft.launch.base import Launcher
 from slurm_ft.launch.layout import assign
 from slurm_ft.launch.local import LocalLauncher
@@ -33,7 +34,7 @@ from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.runtime import Runtime
 from slurm_ft.mesh.state import Crew
 from slurm_ft.mesh.values import log
-from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.paths import RunPaths
 
 
 def default_fault_hook(failure: MeshFailure) -> None:

@@ -26,16 +26,20 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.agent.command import host_has_gpu
-from slurm_ft.agent.forker import Forker, Preload
+from slurm_ft.affinity import split_cpus
+from slurm_ft.agent.preload import host_has_gpu
+from slurm_ft.agent.zygote_client import ZygoteClient, ZygoteSpec
 from slurm_ft.channel import HEARTBEAT
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
-from slurm_ft.gpus import all_gpus, rank_surroundings, split_cpus, visibility
+from slurm_ft.files import read_json
+from slurm_ft.gpu_visibility import apply_visibility, visibility
+from slurm_ft.gpus import all_gpus
 from slurm_ft.mesh.framing import Framed, Header, serve_framed
 from slurm_ft.mesh.host_step import mesh_file, worker_log
 from slurm_ft.mesh.wire import HostEnd
-from slurm_ft.paths import RunPaths, forgive, read_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.peer_stream import address_towards
+from slurm_ft.stdio import ignore_stdio_errors
 from slurm_ft.syscalls import ProcessHandle
 
 WORKER = (sys.executable, "-c", "from slurm_ft.mesh.worker import main; main()")
@@ -85,8 +89,8 @@ class Host:
         """Serve until the end; gives the exit code."""
         server, self._socket = await serve_framed(lambda: Framed(self._from_worker, self._worker_ended))
         self._environment, self._cpus = await self._surroundings()
-        self._forker = Forker(
-            Preload(WORKER, [*PRELOAD, *self._config["preload"]], self._environment),
+        self._forker = ZygoteClient(
+            ZygoteSpec(WORKER, [*PRELOAD, *self._config["preload"]], self._environment),
             self._born,
             self._exited,
             partial(self._leave, "the zygote is gone", EXIT_FAILED),
@@ -115,7 +119,7 @@ class Host:
             platform = found[0].platform if found else ""
         self._seen = [visibility(os.environ, local, self._per_host, platform) for local in range(self._per_host)]
         defaults = {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
-        environment = {**defaults, **rank_surroundings(os.environ, self._seen[0]), **self._config["environment"]}
+        environment = {**defaults, **apply_visibility(os.environ, self._seen[0]), **self._config["environment"]}
         return environment, split_cpus(sorted(os.sched_getaffinity(0)), self._per_host)
 
     async def _beat(self) -> None:
@@ -308,7 +312,7 @@ def main() -> None:
     parser.add_argument("--incarnation", type=int, required=True)
     parser.add_argument("--host", default=os.environ.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0])
     options = parser.parse_args()
-    forgive()
+    ignore_stdio_errors()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     sys.exit(asyncio.run(Host(options.folder, options.slot, options.incarnation, options.host).run()))
 

@@ -21,8 +21,9 @@ from zmq.utils.monitor import parse_monitor_message
 
 from slurm_ft.channel import OnlyAgents, keys_of
 from slurm_ft.errors import LaunchError
+from slurm_ft.files import write_atomic
 from slurm_ft.mesh.framing import Header, decode
-from slurm_ft.paths import RunPaths, write_atomic
+from slurm_ft.paths import RunPaths
 
 log = logging.getLogger(__name__)
 

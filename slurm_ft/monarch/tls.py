@@ -24,7 +24,7 @@ from pathlib import Path
 import trustme
 
 from slurm_ft.errors import UsageError
-from slurm_ft.paths import write_atomic
+from slurm_ft.files import write_atomic
 from slurm_ft.submit.placement import LOOPBACK, allocation_placement
 
 VARIABLES = ("HYPERACTOR_TLS_CERT", "HYPERACTOR_TLS_KEY", "HYPERACTOR_TLS_CA")

@@ -22,9 +22,10 @@ from slurm_ft.core.events import measured, number, whole
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, State
 from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT, RunFolderError, UsageError
+from slurm_ft.files import read_json
 from slurm_ft.observe import text
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.paths import RunPaths
 
 COLUMNS = ("REPLICA", "STATE", "HOSTS", "STEP", "ATTEMPT", "RESTARTS", "COMMITTED", "LOSS", "REASON")
 RIGHT = ("REPLICA", "STEP", "ATTEMPT", "RESTARTS", "COMMITTED", "LOSS", "TOKENS", "QUORUM", "TIME")

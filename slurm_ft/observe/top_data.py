@@ -14,13 +14,14 @@ from slurm_ft.core import events
 from slurm_ft.core.commits import of_record
 from slurm_ft.core.events import Event, Kind, happened, number, whole
 from slurm_ft.errors import RunFolderError
+from slurm_ft.files import read_json
 from slurm_ft.observe import explain, ledger, liveness, runs, status
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.jobs import describe_job, job_of
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.observe.step_creation import with_srun_reasons
-from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient, cluster_of
 
 ASK_SECONDS = 60.0

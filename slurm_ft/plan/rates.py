@@ -14,11 +14,12 @@ from typing import NamedTuple
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import BY_STEP, IN_PLACE, SPARE
 from slurm_ft.errors import UsageError
+from slurm_ft.files import read_json
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger, SessionLedger, ledger_of
 from slurm_ft.observe.text import plural
-from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.plan.simulate import Cause, Recovery
 
 DAY = 86_400.0

@@ -27,44 +27,45 @@ from pathlib import Path
 from slurm_ft import env, lease
 from slurm_ft.keeper.address import make_private_directory
 from slurm_ft.lease import LeaseWatch
-from slurm_ft.paths import RunPaths, forgive
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm import job_signals
-from slurm_ft.staging import FOLDERS, sent_name
+from slurm_ft.staging.layout import FOLDERS, broadcast_path
+from slurm_ft.stdio import ignore_stdio_errors
 from slurm_ft.syscalls import memfd_create
 
-HERE = "here"
+LOCAL_HOST = "here"
 """What a host without a name in Slurm calls itself."""
 DIGEST = "sha256"
 """In a complete copy: the digest of its archive."""
 BLOCK = 1 << 20
-LONGEST_SHEBANG = 127
+MAX_SHEBANG_BYTES = 127
 """Bytes of a script's first line that every Linux reads."""
-LOOK_INTERVAL, USED_INTERVAL = 10.0, 0.2
+LEASE_POLL_INTERVAL, PROCESS_POLL_INTERVAL = 10.0, 0.2
 """Seconds between two looks at the run, and at the processes that use the copy."""
-FORGOTTEN = 3600.0
+STALE_ARCHIVE_AGE = 3600.0
 """Seconds after which an archive that was sent is nobody's any more."""
-ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
-class NoCopy(Exception):
+class StagingError(Exception):
     """There can be no copy; the words say why."""
 
 
-def receive(copy: Path, sent: Path | None, archive: Path, sha256: str) -> None:
+def install(copy: Path, sent: Path | None, archive: Path, sha256: str) -> None:
     """Make this host's copy from the archive that was sent, or else from the shared one. A copy of an earlier job may
     be there already. Raises NoCopy, OSError.
     """
     if not copy.parent.parent.is_dir():
-        raise NoCopy(f"there is no folder {copy.parent.parent}")
+        raise StagingError(f"there is no folder {copy.parent.parent}")
     make_private_directory(copy)
-    with _alone(copy.parent):
-        clear_forgotten(copy)
+    with _locked(copy.parent):
+        remove_stale(copy)
         with contextlib.suppress(OSError):
             if (copy / DIGEST).read_text() == sha256:
                 return
         new = Path(tempfile.mkdtemp(dir=copy.parent, prefix=f"{copy.name}."))
         try:
-            _unpack_either(sent, archive, new, sha256)
+            _unpack_with_fallback(sent, archive, new, sha256)
             relocate(new, copy, json.loads((new / FOLDERS).read_text()))
             (new / DIGEST).write_text(sha256)
             shutil.rmtree(copy)
@@ -74,7 +75,7 @@ def receive(copy: Path, sent: Path | None, archive: Path, sha256: str) -> None:
 
 
 @contextlib.contextmanager
-def _alone(folder: Path) -> Iterator[None]:
+def _locked(folder: Path) -> Iterator[None]:
     """One process at a time: the hosts of a devcluster share their disk, and runs their hosts."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -84,13 +85,13 @@ def _alone(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _unpack_either(sent: Path | None, archive: Path, into: Path, sha256: str) -> None:
+def _unpack_with_fallback(sent: Path | None, archive: Path, into: Path, sha256: str) -> None:
     """What was sent is taken away first, whatever it was: the room may be needed."""
     if sent is not None:
         try:
             unpack(sent, into, sha256)
             return
-        except (NoCopy, OSError):
+        except (StagingError, OSError):
             shutil.rmtree(into)
             into.mkdir(mode=0o700)
         finally:
@@ -105,7 +106,7 @@ def unpack(archive: Path, into: Path, sha256: str) -> None:
     with open(archive, "rb") as source, open(words, "rb") as said:
         size, free = os.fstat(source.fileno()).st_size, shutil.disk_usage(into).free
         if free < size:
-            raise NoCopy(f"{into.parent.parent} has {_gb(free)} left, and the environment takes {_gb(size)}")
+            raise StagingError(f"{into.parent.parent} has {_gb(free)} left, and the environment takes {_gb(size)}")
         argv = ["tar", "--extract", "--no-same-owner", f"--directory={into}"]
         with subprocess.Popen(argv, stdin=subprocess.PIPE, stderr=said) as tar:
             assert tar.stdin is not None
@@ -116,9 +117,9 @@ def unpack(archive: Path, into: Path, sha256: str) -> None:
         said.seek(0)
         lines = said.read().decode(errors="replace").splitlines()
     if digest.hexdigest() != sha256:
-        raise NoCopy(f"{archive} is damaged")
+        raise StagingError(f"{archive} is damaged")
     if tar.returncode:
-        raise NoCopy(next(iter(lines), f"tar exited with code {tar.returncode}"))
+        raise StagingError(next(iter(lines), f"tar exited with code {tar.returncode}"))
 
 
 def _gb(size: int) -> str:
@@ -139,23 +140,23 @@ def relocate(root: Path, copy: Path, folders: Sequence[str]) -> None:
                 continue
             text = file.read_bytes()
             changed = python.sub(os.fsencode(copy), text)
-            script = text.startswith(b"#!") and len(changed.partition(b"\n")[0]) <= LONGEST_SHEBANG
+            script = text.startswith(b"#!") and len(changed.partition(b"\n")[0]) <= MAX_SHEBANG_BYTES
             if script or file.name == "pyvenv.cfg":
                 file.write_bytes(changed)
 
 
-def clear_forgotten(copy: Path) -> None:
+def remove_stale(copy: Path) -> None:
     """Take away what is left of other runs of this user that nobody uses or looks after any more."""
     for other in copy.parent.glob("python-*"):
-        if other != copy and not users(str(other)):
+        if other != copy and not find_processes(str(other)):
             shutil.rmtree(other, ignore_errors=True)
-    for sent in copy.parent.parent.glob(Path(sent_name(str(copy), "*")).name):
+    for sent in copy.parent.parent.glob(Path(broadcast_path(str(copy), "*")).name):
         with contextlib.suppress(OSError):
-            if time.time() - sent.lstat().st_mtime > FORGOTTEN:
+            if time.time() - sent.lstat().st_mtime > STALE_ARCHIVE_AGE:
                 sent.unlink()
 
 
-def users(words: str) -> list[int]:
+def find_processes(words: str) -> list[int]:
     """The other processes that have these words on their command line or in their environment."""
     name, found = os.fsencode(words), []
     for process in Path("/proc").iterdir():
@@ -166,7 +167,7 @@ def users(words: str) -> list[int]:
     return found
 
 
-def wait_for_the_end(run: RunPaths, orphan_timeout: float) -> None:
+def wait_for_run_end(run: RunPaths, orphan_timeout: float) -> None:
     """Return when the run is over, or when nobody has looked after it for so long."""
     watch = LeaseWatch()
     while True:
@@ -177,23 +178,23 @@ def wait_for_the_end(run: RunPaths, orphan_timeout: float) -> None:
             return
         if watch.unchanged(time.monotonic(), claim) > orphan_timeout:
             return
-        time.sleep(LOOK_INTERVAL)
+        time.sleep(LEASE_POLL_INTERVAL)
 
 
 def remove(copy: Path) -> None:
     """Take the copy away as soon as no process is left that was started from it."""
-    while users(f"{env.COPY}={copy}"):
-        time.sleep(USED_INTERVAL)
+    while find_processes(f"{env.COPY}={copy}"):
+        time.sleep(PROCESS_POLL_INTERVAL)
     shutil.rmtree(copy, ignore_errors=True)
 
 
-def _end(number: int, frame: object) -> None:
-    _hear_no_more()  # what follows takes its time
+def _on_exit_signal(number: int, frame: object) -> None:
+    _ignore_exit_signals()  # what follows takes its time
     sys.exit()
 
 
-def _hear_no_more() -> None:
-    for number in ENDING:
+def _ignore_exit_signals() -> None:
+    for number in EXIT_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
 
@@ -206,20 +207,20 @@ def main() -> None:
     parser.add_argument("--orphan-timeout", type=float, required=True, metavar="SECONDS")
     parser.add_argument("archive", type=Path, help="the shared one, for a host to which none was sent")
     options = parser.parse_args()
-    forgive()
+    ignore_stdio_errors()
     for each in {int(signal.SIGUSR1), int(signal.SIGUSR2), job_signals.step_warning_signal(os.environ)} - {0}:
         signal.signal(each, signal.SIG_IGN)  # Slurm's word to all steps that the time limit is near
-    for number in ENDING:
-        signal.signal(number, _end)
-    host = os.environ.get("SLURMD_NODENAME") or HERE
+    for number in EXIT_SIGNALS:
+        signal.signal(number, _on_exit_signal)
+    host = os.environ.get("SLURMD_NODENAME") or LOCAL_HOST
     try:
-        receive(options.copy, options.sent, options.archive, options.sha256)
+        install(options.copy, options.sent, options.archive, options.sha256)
         print(f"{host}: ready", flush=True)
-        wait_for_the_end(RunPaths(options.run_dir), options.orphan_timeout)
-    except (NoCopy, OSError) as error:
+        wait_for_run_end(RunPaths(options.run_dir), options.orphan_timeout)
+    except (StagingError, OSError) as error:
         print(f"{host}: no copy: {error}", flush=True)
     finally:
-        _hear_no_more()
+        _ignore_exit_signals()
         remove(options.copy)
 
 

@@ -30,17 +30,17 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from slurm_ft.errors import SlurmFTError, TryAgain, UsageError
-from slurm_ft.paths import write_atomic
-from slurm_ft.staging import FOLDERS, is_below
+from slurm_ft.files import write_atomic
+from slurm_ft.staging.layout import FOLDERS, is_below
 
-OF_HOSTS = ("/usr",)
+SYSTEM_PREFIXES = ("/usr",)
 """A Python below it is on every host's own disk."""
-SCRIPT = 64 << 10
+MAX_SCRIPT_BYTES = 64 << 10
 """Bytes that a program in `bin` may have to be copied: scripts have fewer."""
 BYTECODE = "/__pycache__/"
 """Python writes it whenever it likes: that is no change of the environment."""
-ASK_WITHIN = 120.0
-ASK = """
+QUERY_TIMEOUT = 120.0
+QUERY_SCRIPT = """
 import json, os, sys
 more = [entry.rstrip("/") for entry in os.environ.get("PYTHONPATH", "").split(":")]
 print(json.dumps({"prefixes": [sys.prefix, sys.base_prefix], "path": sys.path, "more": more}))
@@ -64,14 +64,14 @@ class Item(NamedTuple):
     target: str = ""
 
 
-def source(pythons: Sequence[str], surroundings: Mapping[str, str]) -> Source:
+def find_source(pythons: Sequence[str], surroundings: Mapping[str, str]) -> Source:
     """What these Pythons start from. Raises UsageError where that is nothing but the host's own."""
-    found = [_ask(python, surroundings) for python in pythons]
+    found = [_query(python, surroundings) for python in pythons]
     packages = frozenset(place for about in found for place in about["path"] if place.endswith("-packages"))
     folders = {place for about in found for place in about["prefixes"]}
     modules = packages.intersection(*[about["more"] for about in found])
     folders |= {place for place in modules if not is_below(place, folders)}
-    shared = tuple(sorted(place for place in folders if not is_below(place, OF_HOSTS)))
+    shared = tuple(sorted(place for place in folders if not is_below(place, SYSTEM_PREFIXES)))
     if not shared:
         raise UsageError(
             f"{' and '.join(pythons)} is the host's own, and there is no environment to copy",
@@ -80,36 +80,38 @@ def source(pythons: Sequence[str], surroundings: Mapping[str, str]) -> Source:
     return Source(shared, packages)
 
 
-def _ask(python: str, surroundings: Mapping[str, str]) -> dict[str, Any]:
+def _query(python: str, surroundings: Mapping[str, str]) -> dict[str, Any]:
     try:
-        done = subprocess.run([python, "-c", ASK], env=dict(surroundings), capture_output=True, timeout=ASK_WITHIN)
+        done = subprocess.run(
+            [python, "-c", QUERY_SCRIPT], env=dict(surroundings), capture_output=True, timeout=QUERY_TIMEOUT
+        )
         return json.loads(done.stdout)  # type: ignore[no-any-return]
     except (OSError, ValueError, subprocess.TimeoutExpired) as error:
         raise UsageError(f"`{python}` does not say where its environment is: {error}", "is it a Python?") from None
 
 
-class _Place(NamedTuple):
+class _Directory(NamedTuple):
     """A folder to look into. `parts` are its names below the environment's folder; None where all is linked to."""
 
     path: str
     parts: tuple[str, ...] | None
 
 
-OF_PACKAGES = ("lib", "python", "site-packages")
+SITE_PACKAGES_PARTS = ("lib", "python", "site-packages")
 
 
-def items(what: Source, threads: Executor) -> list[Item]:
+def list_items(what: Source, threads: Executor) -> list[Item]:
     """The copy's content, ordered by path. Raises OSError."""
-    places = [_Place(folder, OF_PACKAGES if folder in what.packages else ()) for folder in what.folders]
+    places = [_Directory(folder, SITE_PACKAGES_PARTS if folder in what.packages else ()) for folder in what.folders]
     found: list[Item] = []
     while places:
-        looks = list(threads.map(lambda place: list(_look(place, what)), places))
+        looks = list(threads.map(lambda place: list(_scan(place, what)), places))
         places = [deeper for look in looks for _, deeper in look if deeper is not None]
         found += [item for look in looks for item, _ in look]
     return sorted(found)
 
 
-def _look(place: _Place, what: Source) -> Iterator[tuple[Item, _Place | None]]:
+def _scan(place: _Directory, what: Source) -> Iterator[tuple[Item, _Directory | None]]:
     """The items in a folder, each with itself where it is to be looked into."""
     with os.scandir(place.path) as entries:
         for entry in entries:
@@ -121,11 +123,11 @@ def _look(place: _Place, what: Source) -> Iterator[tuple[Item, _Place | None]]:
             if stat.S_ISLNK(about.st_mode):
                 yield Item(entry.path, about.st_mode, target=_target(entry.path, what.folders)), None
             elif stat.S_ISDIR(about.st_mode) and any(is_below(folder, (entry.path,)) for folder in what.folders):
-                yield Item(entry.path, about.st_mode), _Place(entry.path, parts if copied else None)
+                yield Item(entry.path, about.st_mode), _Directory(entry.path, parts if copied else None)
             elif not copied:
                 yield Item(entry.path, stat.S_IFLNK | 0o777, target=entry.path), None
             elif stat.S_ISDIR(about.st_mode):
-                yield Item(entry.path, about.st_mode), _Place(entry.path, parts)
+                yield Item(entry.path, about.st_mode), _Directory(entry.path, parts)
             else:
                 yield Item(entry.path, about.st_mode, about.st_size, int(about.st_mtime)), None
 
@@ -139,7 +141,7 @@ def is_copied(parts: tuple[str, ...], about: os.stat_result, on_path: bool) -> b
         case (_,):
             return False
         case ("bin", name):
-            return regular and (name.startswith("python") or about.st_size <= SCRIPT)
+            return regular and (name.startswith("python") or about.st_size <= MAX_SCRIPT_BYTES)
         case (_, name):
             return name.startswith("python") or (regular and ".so" in name)
         case (_, _, name) if name.endswith("-packages"):
@@ -167,8 +169,8 @@ def content_key(what: Source, found: Sequence[Item]) -> str:
 
 THREADS = 16
 """They ask the file system at the same time: a shared one answers each of them late."""
-AHEAD = 256
-SMALL = 1 << 20
+READ_AHEAD_FILES = 256
+READ_AHEAD_MAX_BYTES = 1 << 20
 """So many files are read before it is their turn, if they have no more bytes than this."""
 BLOCK = 1 << 20
 TRIES = 3
@@ -183,21 +185,21 @@ class Archive(NamedTuple):
     folders: tuple[str, ...]
 
 
-def packed(what: Source, place: Path) -> Archive:
+def ensure_archive(what: Source, place: Path) -> Archive:
     """The archive of this content in the folder `place`, made if it is not there yet. Raises TryAgain, OSError."""
     place.mkdir(mode=0o700, exist_ok=True)
     whose = hashlib.sha256(json.dumps(what.folders).encode()).hexdigest()[:8]
     with ThreadPoolExecutor(THREADS) as threads, tempfile.TemporaryDirectory(dir=place) as scratch:
-        found = items(what, threads)
+        found = list_items(what, threads)
         for _ in range(TRIES):
             key = content_key(what, found)
             archive = place / f"{whose}-{key[:16]}.tar"
             with contextlib.suppress(OSError, IndexError):  # there is none
-                digest = _mark(archive).read_text().split()[0]
+                digest = _digest_file(archive).read_text().split()[0]
                 return Archive(str(archive), digest, archive.stat().st_size, what.folders)
             new = Path(scratch, "new")
             digest = _write(new, what, found, threads)
-            found = items(what, threads)
+            found = list_items(what, threads)
             if content_key(what, found) == key:
                 size = new.stat().st_size
                 _publish(new, archive, digest, whose)
@@ -207,7 +209,7 @@ def packed(what: Source, place: Path) -> Archive:
     )
 
 
-def _mark(archive: Path) -> Path:
+def _digest_file(archive: Path) -> Path:
     """The file with the archive's digest, as sha256sum writes it. With it the archive is complete."""
     return archive.with_suffix(".sha256")
 
@@ -217,10 +219,10 @@ def _publish(new: Path, archive: Path, digest: str, whose: str) -> None:
     for old in archive.parent.glob(f"{whose}-*"):
         old.unlink(missing_ok=True)
     os.replace(new, archive)
-    write_atomic(_mark(archive), f"{digest}  {archive.name}\n", 0o600)
+    write_atomic(_digest_file(archive), f"{digest}  {archive.name}\n", 0o600)
 
 
-class _Hashed:
+class _HashingWriter:
     """A file to be written, and the digest of what was."""
 
     def __init__(self, file: IO[bytes]) -> None:
@@ -234,7 +236,7 @@ class _Hashed:
 def _write(path: Path, what: Source, found: Sequence[Item], threads: Executor) -> str:
     """Write the archive; gives its digest. The same content gives the same bytes."""
     with open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-        out = _Hashed(file)
+        out = _HashingWriter(file)
         with tarfile.open(fileobj=out, mode="w|", bufsize=BLOCK, copybufsize=BLOCK) as archive:  # type: ignore[call-overload]
             _add(archive, Item(FOLDERS, stat.S_IFREG | 0o600), json.dumps(what.folders).encode())
             for item, data in _read_ahead(found, threads):
@@ -268,7 +270,7 @@ def _read_ahead(found: Iterable[Item], threads: Executor) -> Iterator[tuple[Item
     waiting: deque[tuple[Item, Future[bytes | None]]] = deque()
     for item in found:
         waiting.append((item, threads.submit(_read, item)))
-        if len(waiting) > AHEAD:
+        if len(waiting) > READ_AHEAD_FILES:
             yield from _ready(*waiting.popleft())
     for each in waiting:
         yield from _ready(*each)
@@ -282,7 +284,7 @@ def _ready(item: Item, content: Future[bytes | None]) -> Iterator[tuple[Item, by
 def _read(item: Item) -> bytes | None:
     if not stat.S_ISREG(item.mode):
         return b""
-    return None if item.size > SMALL else Path(item.path).read_bytes()
+    return None if item.size > READ_AHEAD_MAX_BYTES else Path(item.path).read_bytes()
 
 
 def main() -> None:
@@ -292,7 +294,7 @@ def main() -> None:
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # takes away what is half done
     try:
-        archive = packed(source(options.python, os.environ), options.into)
+        archive = ensure_archive(find_source(options.python, os.environ), options.into)
     except SlurmFTError as error:
         sys.exit(error.message)
     except OSError as error:

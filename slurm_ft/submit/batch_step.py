@@ -28,10 +28,11 @@ from slurm_ft.controller.requeue import FINISHED
 from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError, TryAgain
+from slurm_ft.files import read_json
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.srun import array_task
 from slurm_ft.observe.ledger import ledger_of
-from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.time_limit import signal_warning
 

@@ -17,7 +17,8 @@ from collections.abc import Callable
 
 from slurm_ft.controller import exclusion
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.files import write_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable
 
 SubmitLink = Callable[[int, str, tuple[str, ...]], SubmittedJob]

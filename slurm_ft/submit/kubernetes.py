@@ -21,6 +21,7 @@ from slurm_ft import lease as leases
 from slurm_ft.controller.head import HeadPlace, look_after, open_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
+from slurm_ft.files import read_json
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.kubernetes.api import Api
 from slurm_ft.launch.kubernetes.entry import KEYS_DIR, SECRET_DIR
@@ -29,7 +30,7 @@ from slurm_ft.launch.kubernetes.launcher import hosts
 from slurm_ft.launch.kubernetes.manifests import SPEC_FILE
 from slurm_ft.lease import RENEW
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.submit.job_log import stream_to_job_log
 from slurm_ft.submit.takeover import take_over
 

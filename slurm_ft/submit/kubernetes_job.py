@@ -56,7 +56,8 @@ from slurm_ft.launch.kubernetes.manifests import (
 )
 from slurm_ft.launch.kubernetes.status import describe_head_failure, exit_status, pending_reason
 from slurm_ft.launch.kubernetes.template import find_type_error, without_nulls
-from slurm_ft.paths import RunPaths, read
+from slurm_ft.paths import RunPaths
+from slurm_ft.text_files import read_text_file
 
 HEAD_SCRIPT = "kubernetes_head.sh"
 LAUNCH_TIMEOUT = 900.0
@@ -133,7 +134,7 @@ def read_template(path: str) -> Manifest:
     yaml = _import_yaml()
     hint = "write one Pod, with its `spec`"
     try:
-        found = without_nulls(list(yaml.safe_load_all(read(Path(path)))))
+        found = without_nulls(list(yaml.safe_load_all(read_text_file(Path(path)))))
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         where = f"{path}, line {mark.line + 1}," if mark else path

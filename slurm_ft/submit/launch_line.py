@@ -12,7 +12,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import PurePath
 
-from slurm_ft.agent.command import OF_ALL_HOSTS, OF_ONE_HOST, is_python, launcher_of, without_launcher
+from slurm_ft.agent.launchers import MULTI_NODE_LAUNCHERS, PER_NODE_LAUNCHERS, detect_launcher, strip_launcher
+from slurm_ft.rank_command import is_python
 from slurm_ft.submit import sbatch_lines
 from slurm_ft.submit.sbatch_lines import is_command
 
@@ -216,7 +217,7 @@ def _launch(number: int, line: str, held: Mapping[str, Sequence[str]]) -> Launch
         return None
     first = PurePath(opened(found.program, held)[0].strip("\"'")).name
     hidden = _second_script(found.program)
-    over = found.over or first in OF_ONE_HOST | OF_ALL_HOSTS
+    over = found.over or first in PER_NODE_LAUNCHERS | MULTI_NODE_LAUNCHERS
     inside = first in CONTAINERS + AROUND or (first in RUNNERS and found.program[1:2] == ("run",))
     if not over and not inside and not is_python(first) and not hidden:
         return None
@@ -227,7 +228,7 @@ def _without_launcher(launch: Launch, held: Mapping[str, Sequence[str]]) -> Laun
     """The same without the launcher in front of its program, and with what that was told; None where none is that we
     can do without."""
     words = opened(launch.program, held)
-    name = launcher_of([word.strip("\"'") for word in words])
+    name = detect_launcher([word.strip("\"'") for word in words])
     if name == "srun":
         rest, said = _behind(words[1:], SRUN_ALONE, SRUN_LETTERS, held)
         return replace(
@@ -247,7 +248,7 @@ def _without_launcher(launch: Launch, held: Mapping[str, Sequence[str]]) -> Laun
             rest = [*(words[:at] if at > 0 else ["python"]), *(["-m"] if said.keys() & {"m", "module"} else []), *rest]
         ranks = said.get("nproc_per_node") or said.get("nproc-per-node") or launch.ranks
         return replace(launch, program=tuple(rest), ranks=ranks, nodes=said.get("nnodes", ""), over=True)
-    if name in OF_ALL_HOSTS and (program := without_launcher(words)):
+    if name in MULTI_NODE_LAUNCHERS and (program := strip_launcher(words)):
         count = re.search(r"(?:^| )--?(?:np|n|c) (\S+)", " ".join(words[: -len(program)]))
         return replace(launch, program=program, tasks=count[1] if count else "", srun=True, over=True)
     return None
@@ -316,8 +317,8 @@ def line_to_write(launch: Launch, options: Mapping[str, str]) -> str:
     nodes = "" if "$" in launch.nodes else nodes  # the script is made for any number
     program, ranks = launch.program, _ranks(launch, options)
     on_one = not launch.srun and not launch.nodes  # no launcher brings it to the other hosts
-    if launcher_of(program) == "deepspeed" and nodes != "1" and on_one:
-        program, ranks, on_one = without_launcher(program) or program, "", False  # but this one does, from each
+    if detect_launcher(program) == "deepspeed" and nodes != "1" and on_one:
+        program, ranks, on_one = strip_launcher(program) or program, "", False  # but this one does, from each
     extent = "--replicas 1" if on_one else f"--nodes-per-replica {nodes if nodes.isdigit() else '$SLURM_JOB_NUM_NODES'}"
     return " ".join(
         [

@@ -19,9 +19,10 @@ from slurm_ft.control import clear_stop
 from slurm_ft.controller.head import look_after, open_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError, SlurmFTError
+from slurm_ft.files import read_json
 from slurm_ft.observe.liveness import session_start
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.submit.placement import local_placement
 from slurm_ft.submit.slurm_job import Submitted
 

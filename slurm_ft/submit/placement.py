@@ -22,7 +22,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 
 from slurm_ft import env
-from slurm_ft.agent.network import reachable
+from slurm_ft.agent.network import reachable_address
 from slurm_ft.controller.head import HeadPlace
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError, UsageError
@@ -67,7 +67,7 @@ def head_address(host: str, surroundings: Mapping[str, str], others: Sequence[st
     """
     name = surroundings.get(env.ADDRESS) or _node_address(host, surroundings) or socket.gethostname()
     try:
-        return reachable(name, others)
+        return reachable_address(name, others)
     except OSError as error:
         raise LaunchError(
             f"the address of this host, `{name}`, cannot be used: {error}",

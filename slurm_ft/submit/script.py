@@ -20,9 +20,9 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path, PurePath
 
-from slurm_ft import paths
 from slurm_ft.errors import UsageError
 from slurm_ft.submit import launch_line, sbatch_lines
+from slurm_ft.text_files import detect_encoding
 
 DASHES = "\u2010-\u2015\u2212"
 """What word processors make of one or two `-`."""
@@ -68,7 +68,7 @@ def find(command: Sequence[str]) -> Script | None:
         return None
     with path.open("rb") as file:
         content = file.read(1 << 20)
-    encoding, _ = paths.encoding(content)
+    encoding, _ = detect_encoding(content)
     text = content.decode(encoding, errors="replace")
     if not content:
         raise UsageError(f"{path} is empty", "write the script, or the command that the ranks are to run")
@@ -93,7 +93,7 @@ def _is_job_script(text: str) -> bool:
 
 def _check_file_format(content: bytes, path: Path) -> None:
     """Raises UsageError for a file that sbatch refuses, whatever it says."""
-    _, words = paths.encoding(content)
+    _, words = detect_encoding(content)
     name = shlex.quote(str(path))
     if words:
         way = f"sed -i '1s/^\\xEF\\xBB\\xBF//' {name}" if words.startswith("UTF-8") else f"iconv -t utf-8 {name} > NEW"

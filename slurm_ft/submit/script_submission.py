@@ -25,10 +25,10 @@ from pathlib import Path
 import click
 
 from slurm_ft import env
-from slurm_ft.agent.environ import into_job
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import SubmittedJob
 from slurm_ft.submit import launch_line
+from slurm_ft.submit.job_environ import variables_to_drop
 from slurm_ft.submit.sbatch import (
     nodes_unavailable_warning,
     rejection_error,
@@ -92,7 +92,7 @@ def submit_script(request: Submission) -> SubmittedJob:
     """Submit the script; gives the job's id and its cluster. Raises UsageError, TryAgain or LaunchError with Slurm's
     words."""
     # sbatch's own variables count for a script as they do without us; what we give as an option stands above them.
-    dropped = {name for name in into_job(os.environ, request.options) if not name.startswith("SBATCH_")}
+    dropped = {name for name in variables_to_drop(os.environ, request.options) if not name.startswith("SBATCH_")}
     environ = {name: value for name, value in os.environ.items() if name not in dropped} | request.variables
     with _submittable_path(request.script) as path:
         doubt = rejection_reason(run_sbatch(request.argv("--test-only", path=path), environ=environ))

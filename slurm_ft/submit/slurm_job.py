@@ -28,7 +28,6 @@ import click
 import jinja2
 
 from slurm_ft import __version__
-from slurm_ft.agent.environ import submission_environment
 from slurm_ft.config import Settings
 from slurm_ft.control import clear_stop
 from slurm_ft.controller.head import open_run
@@ -38,6 +37,7 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SubmittedJob
 from slurm_ft.submit import sbatch_lines
 from slurm_ft.submit.chain import record_chain, submit_chain
+from slurm_ft.submit.job_environ import submission_environment
 from slurm_ft.submit.job_main import SuperviseRun
 from slurm_ft.submit.sbatch import (
     is_unreachable,

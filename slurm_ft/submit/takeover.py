@@ -1,7 +1,7 @@
 """A head on another host: `python -m slurm_ft.submit.takeover --run-dir DIR --epoch N ...`.
 
 An agent starts it in a step of its own, or without Slurm as a process of its own, after it has claimed the epoch
-(slurm_ft/agent/successor.py). It goes on in the session that the first head began. Two things that the batch
+(slurm_ft/agent/failover.py). It goes on in the session that the first head began. Two things that the batch
 script would have done are its own: Slurm's warning before the time limit goes to the batch script alone, so it
 sets an alarm; and the job does not end with it, so it ends the job. A first head that was only stopped does
 that by itself, with the run's exit code, so it is given a moment.
@@ -19,11 +19,13 @@ from slurm_ft.controller.head import HeadPlace, give_back, govern
 from slurm_ft.controller.requeue import requeue_or_end
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
+from slurm_ft.files import read_json
 from slurm_ft.launch.base import Session
 from slurm_ft.lease import Deposed, Lease
-from slurm_ft.paths import RunPaths, forgive, read_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.processes import open_log
 from slurm_ft.slurm.client import SlurmClient, Unreachable
+from slurm_ft.stdio import ignore_stdio_errors
 from slurm_ft.storage import retry
 from slurm_ft.submit.time_limit import seconds_until_warning, warning_seconds
 
@@ -52,7 +54,7 @@ def main() -> None:
     with open_log(paths.head_log) as log:  # srun's own pipes end with srun
         os.dup2(log.fileno(), 1)
         os.dup2(log.fileno(), 2)
-    forgive()
+    ignore_stdio_errors()
     try:
         sys.exit(take_over(paths, options.epoch, options.host, options.address))
     except SlurmFTError as error:

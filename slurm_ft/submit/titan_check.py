@@ -7,9 +7,9 @@ import subprocess
 import sys
 
 from slurm_ft import env
-from slurm_ft.agent.command import expand_titan
 from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import EXIT_USAGE, UsageError
+from slurm_ft.rank_command import expand_titan
 from slurm_ft.train import titan
 
 TIMEOUT = 120.0

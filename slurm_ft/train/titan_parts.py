@@ -28,8 +28,8 @@ from torchtitan.experiments.torchft.config.job_config import FaultTolerance
 from torchtitan.experiments.torchft.manager import TorchFTManager
 from torchtitan.hf_datasets import text_datasets
 
-from slurm_ft import paths
 from slurm_ft.errors import UsageError
+from slurm_ft.text_files import read_text_file
 from slurm_ft.train import ft, survivors, titan_sync
 from slurm_ft.train.kept.state import State
 from slurm_ft.train.titan_state import TrainerPlace
@@ -128,9 +128,9 @@ def _texts(path: Path) -> Iterator[str]:
     for file in files:
         kind = file.suffix.lower()
         if kind == ".txt":
-            yield paths.read(file)
+            yield read_text_file(file)
         elif kind == ".jsonl" or (kind == ".json" and not file.name.startswith("tokenizer")):
-            yield from (json.loads(line)["text"] for line in paths.read(file).split("\n") if line.strip())
+            yield from (json.loads(line)["text"] for line in read_text_file(file).split("\n") if line.strip())
 
 
 @functools.lru_cache(maxsize=1)  # a healed replica builds its loader again

@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 from slurm_ft.agent import leftovers
-from slurm_ft.agent.leftovers import AttemptMarks, Leftover, SharedMemory
+from slurm_ft.agent.leftovers import AttemptId, Leftover, SharedMemory
 from slurm_ft.core.events import Kind
 from tests.local.running import PYTHON, Run
 from tests.processes import lives
@@ -105,12 +105,12 @@ def test_only_older_attempts_of_this_run_on_this_host_are_found(tmp_path: Path) 
     right = [{}, {"SLURM_FT_REPLICA": "1", "SLURM_FT_ATTEMPT": "9"}]
     started = [subprocess.Popen(["sleep", "60"], env={**os.environ, **mark, **change}) for change in (*right, *wrong)]
     try:
-        found = leftovers.older_than(AttemptMarks(str(tmp_path), "n1", 0, 3))
+        found = leftovers.find_older(AttemptId(str(tmp_path), "n1", 0, 3))
         assert {process.pid for process in found} == {child.pid for child in started[: len(right)]}
         reused = [Leftover(process.pid, process.started + 1) for process in found]
-        assert leftovers.end(reused, 1.0) == []  # numbers that have changed hands
+        assert leftovers.kill_and_wait(reused, 1.0) == []  # numbers that have changed hands
         assert all(child.poll() is None for child in started)
-        assert leftovers.end(found, 5.0) == []
+        assert leftovers.kill_and_wait(found, 5.0) == []
         assert [child.poll() is None for child in started] == [False] * len(right) + [True] * len(wrong)
     finally:
         for child in started:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.health.collectives import Sum, judge, rings
+from slurm_ft.health.collectives import AllReduceResult, find_faulty_gpus, neighbor_rounds
 from tests.native import workshop
 
 GPUS = [f"0000:c{number}:00.0" for number in range(4)]
@@ -45,7 +45,7 @@ def test_a_host_without_gpus_is_well_unless_some_are_expected() -> None:
 
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 5, 8])
 def test_each_neighbour_is_met_once_and_nobody_has_two_partners_at_a_time(count: int) -> None:
-    rounds = list(rings(count))
+    rounds = list(neighbor_rounds(count))
     met = [frozenset(pair) for pairs in rounds for pair in pairs]
     assert len(met) == len(set(met)) == (count if count > 2 else 0)
     for pairs in rounds:
@@ -54,6 +54,11 @@ def test_each_neighbour_is_met_once_and_nobody_has_two_partners_at_a_time(count:
 
 
 def test_two_bad_cards_are_two_sentences() -> None:
-    pairs = [frozenset(pair) for pairs in rings(5) for pair in pairs]
-    sums = [Sum(frozenset(range(5)), False, 1.0), *(Sum(pair, not pair & {1, 2}, 1.0) for pair in pairs)]
-    assert judge(sums, "abcde") == [f"GPU {name} computes wrongly: sums over it are not right" for name in "bc"]
+    pairs = [frozenset(pair) for pairs in neighbor_rounds(5) for pair in pairs]
+    sums = [
+        AllReduceResult(frozenset(range(5)), False, 1.0),
+        *(AllReduceResult(pair, not pair & {1, 2}, 1.0) for pair in pairs),
+    ]
+    assert find_faulty_gpus(sums, "abcde") == [
+        f"GPU {name} computes wrongly: sums over it are not right" for name in "bc"
+    ]

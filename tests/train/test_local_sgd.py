@@ -18,7 +18,7 @@ torch = pytest.importorskip("torch")
 torchft = pytest.importorskip("torchft.local_sgd") and pytest.importorskip("torchft")
 
 
-from slurm_ft.agent.command import rank_argv  # noqa: E402
+from slurm_ft.rank_command import rank_argv  # noqa: E402
 from slurm_ft.train import ft, local_sgd  # noqa: E402
 
 SYNC = 4

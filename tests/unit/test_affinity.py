@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from slurm_ft import config
+from slurm_ft.affinity import gpu_numbers, rank_cpus
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec, parse_cpus
 from slurm_ft.errors import SpecError
-from slurm_ft.gpus import gpu_numbers, rank_cpus
 
 LUMI = parse_cpus(config.profile("lumi-g").values["gpu_cpus"])
 FRONTIER = parse_cpus(config.profile("frontier").values["gpu_cpus"])

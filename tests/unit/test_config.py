@@ -194,7 +194,7 @@ def test_every_line_of_the_sample_sets_something_once_its_mark_is_taken_away() -
 def test_a_variable_of_sbatchs_does_not_beat_what_the_script_says(monkeypatch: pytest.MonkeyPatch) -> None:
     import os
 
-    from slurm_ft.agent.environ import submission_environment
+    from slurm_ft.submit.job_environ import submission_environment
 
     monkeypatch.setenv("SBATCH_PARTITION", "x")
     monkeypatch.setenv("SBATCH_ACCOUNT", "y")

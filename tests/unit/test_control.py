@@ -15,10 +15,11 @@ from slurm_ft import control, lease
 from slurm_ft.control import POLL_SECONDS, Cancellation, Deadline
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
+from slurm_ft.files import write_json
 from slurm_ft.launch.base import Session
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.observe.watch import RunWatch
-from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm import client
 from slurm_ft.slurm.states import parse_states
 from tests.histories import T0, History, failed_run, write_run

@@ -4,7 +4,8 @@ import hypothesis
 import hypothesis.strategies as st
 import pytest
 
-from slurm_ft.gpus import MASKS, Gpu, bus_ids, copies, entries, rank_surroundings, step_gpus, visibility
+from slurm_ft.gpu_visibility import MASKS, apply_visibility, bus_ids, duplicate_masks, parse_mask, step_gpus, visibility
+from slurm_ft.gpus import Gpu
 
 ROCR, HIP, CUDA, ORDINAL = MASKS["rocm"]
 
@@ -13,7 +14,7 @@ def test_each_rank_gets_its_own_device_and_no_mask_is_narrowed() -> None:
     surroundings = {ROCR: "4,5,6,7", "PATH": "/bin"}
     found = [visibility(surroundings, rank, 4, "rocm") for rank in range(4)]
     assert [item.device for item in found] == [0, 1, 2, 3]
-    assert all(rank_surroundings(surroundings, item) == surroundings for item in found)
+    assert all(apply_visibility(surroundings, item) == surroundings for item in found)
     assert found[2].reason == "ROCR_VISIBLE_DEVICES=4,5,6,7: device 2 of 4, the others stay visible for its peers"
 
 
@@ -22,7 +23,7 @@ def test_copies_of_the_mask_are_removed_on_rocm() -> None:
     surroundings = dict.fromkeys((ROCR, HIP, CUDA, ORDINAL), "4,5")
     seen = visibility(surroundings, 1, 2, "rocm")
     assert (seen.device, set(seen.unset)) == (1, {HIP, CUDA, ORDINAL})
-    assert rank_surroundings(surroundings, seen) == {ROCR: "4,5"}
+    assert apply_visibility(surroundings, seen) == {ROCR: "4,5"}
 
 
 def test_nothing_is_removed_on_cuda() -> None:
@@ -33,7 +34,7 @@ def test_nothing_is_removed_on_cuda() -> None:
 
 def test_a_mask_made_on_purpose_counts_and_stays() -> None:
     surroundings = {ROCR: "4,5,6,7", HIP: "0,1"}
-    assert copies(surroundings, "rocm") == ()
+    assert duplicate_masks(surroundings, "rocm") == ()
     assert step_gpus(surroundings, "rocm") == 2
 
 
@@ -97,17 +98,17 @@ def test_whatever_the_masks_a_device_is_one_of_those_seen(
 ) -> None:
     for rank in range(ranks):
         seen = visibility(surroundings, rank, ranks, platform)
-        left = rank_surroundings(surroundings, seen)
+        left = apply_visibility(surroundings, seen)
         count = step_gpus(surroundings, platform)
         assert seen.device is None if count == 0 else seen.device is not None
         assert count is None or seen.device is None or 0 <= seen.device < count
         assert step_gpus(left, platform) == count
-        assert copies(left, platform) == () and set(left) <= set(surroundings)
+        assert duplicate_masks(left, platform) == () and set(left) <= set(surroundings)
 
 
 @hypothesis.given(st.text(max_size=20))
 def test_entries_are_never_empty(mask: str) -> None:
-    assert "" not in entries(mask)
+    assert "" not in parse_mask(mask)
 
 
 def test_a_host_without_gpus_has_none_to_name() -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from slurm_ft import gpus
 from slurm_ft.gpus import Gpu, Holder
+from slurm_ft.nccl_plugins import network_plugins, parse_selected_network
 
 GIB = 1 << 30
 
@@ -87,7 +88,7 @@ def test_nvidia_smi_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize("body", ["exit 9", "echo rubbish", "exec sleep 600"])
 def test_a_broken_nvidia_smi_says_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str) -> None:
     fake_smi(tmp_path, body, monkeypatch)
-    monkeypatch.setattr(gpus, "SMI_SECONDS", 0.2)
+    monkeypatch.setattr(gpus, "SMI_TIMEOUT", 0.2)
     begin = time.monotonic()
     assert gpus.all_gpus(tmp_path) == []
     assert time.monotonic() - begin < 30
@@ -104,15 +105,15 @@ def test_network_plugins_are_looked_for_as_the_libraries_do(tmp_path: Path) -> N
     put(tmp_path / "libnccl-net.so", "")
     put(tmp_path / "libnccl-net-ofi.so", "")
     plain = {"LD_LIBRARY_PATH": f":{tmp_path}"}
-    found = gpus.network_plugins(plain, folders=())
+    found = network_plugins(plain, folders=())
     assert [(plugin.name, bool(plugin.path)) for plugin in found] == [
         ("librccl-net.so", False),
         ("libnccl-net.so", True),
     ]
-    assert gpus.network_plugins({**plain, "NCCL_NET_PLUGIN": "ofi"}, ())[0].path == str(tmp_path / "libnccl-net-ofi.so")
+    assert network_plugins({**plain, "NCCL_NET_PLUGIN": "ofi"}, ())[0].path == str(tmp_path / "libnccl-net-ofi.so")
     full = str(tmp_path / "libnccl-net-ofi.so")
-    assert gpus.network_plugins({"NCCL_NET_PLUGIN": full}, ())[0].path == full
-    assert gpus.network_plugins({"NCCL_NET_PLUGIN": "none"}, ()) == []
+    assert network_plugins({"NCCL_NET_PLUGIN": full}, ())[0].path == full
+    assert network_plugins({"NCCL_NET_PLUGIN": "none"}, ()) == []
 
 
 @pytest.mark.parametrize(
@@ -127,4 +128,4 @@ def test_network_plugins_are_looked_for_as_the_libraries_do(tmp_path: Path) -> N
     ],
 )
 def test_the_network_that_was_chosen_is_read_from_a_log(log: str, chosen: str) -> None:
-    assert gpus.network_chosen(log) == chosen
+    assert parse_selected_network(log) == chosen

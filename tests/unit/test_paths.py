@@ -8,7 +8,8 @@ import pytest
 
 from slurm_ft import paths as module
 from slurm_ft.errors import RunFolderError
-from slurm_ft.paths import RunPaths, read_json, write_atomic, write_json
+from slurm_ft.files import read_json, write_atomic, write_json
+from slurm_ft.paths import RunPaths
 
 
 def test_every_file_of_a_run_lies_in_its_folder(tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import processes
-from slurm_ft.processes import OomWatch, memory_limit
+from slurm_ft.agent.stacks import dump_stacks
+from slurm_ft.oom import OomWatch, memory_limit
 
 
 def tree(root: Path, version: int, kills: int, limit: str = "1073741824") -> Path:
@@ -67,7 +67,8 @@ def test_where_nothing_is_counted_nothing_is_said(tmp_path: Path) -> None:
 
 HOG = """
 import subprocess, sys
-from slurm_ft.processes import OomWatch, memory_limit
+from slurm_ft.oom import OomWatch
+from slurm_ft.oom import memory_limit
 watch = OomWatch()
 kill = subprocess.run([sys.executable, "-c", "import os; os.kill(os.getpid(), 9)"])
 print(kill.returncode, watch.words())
@@ -117,7 +118,7 @@ def test_the_stacks_of_each_process_are_appended_to_its_own_log(tmp_path: Path) 
     program = stand_in(tmp_path, 'echo "stacks of $3 by $1"')
     logs = {11: tmp_path / "a.log", 12: tmp_path / "b.log"}
     logs[11].write_text("before\n")
-    asyncio.run(processes.by_pyspy(logs, program))
+    asyncio.run(dump_stacks(logs, program))
     assert logs[11].read_text() == "before\nstacks of 11 by dump\n"
     assert logs[12].read_text() == "stacks of 12 by dump\n"
 
@@ -125,22 +126,22 @@ def test_the_stacks_of_each_process_are_appended_to_its_own_log(tmp_path: Path) 
 def test_one_that_hangs_itself_is_ended_and_one_that_is_missing_is_no_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(processes, "WITHIN", 2.0)
+    monkeypatch.setattr("slurm_ft.agent.stacks.PYSPY_TIMEOUT", 2.0)
     program = stand_in(tmp_path, f"echo $$ > {tmp_path}/pid; exec sleep 60")
     began = time.monotonic()
-    asyncio.run(processes.by_pyspy({os.getpid(): tmp_path / "a.log"}, program))
+    asyncio.run(dump_stacks({os.getpid(): tmp_path / "a.log"}, program))
     assert time.monotonic() - began < 30
     assert not Path(f"/proc/{(tmp_path / 'pid').read_text().strip()}").exists()
-    asyncio.run(processes.by_pyspy({1: tmp_path / "a.log"}, str(tmp_path / "no such program")))
+    asyncio.run(dump_stacks({1: tmp_path / "a.log"}, str(tmp_path / "no such program")))
 
 
 @pytest.mark.parametrize(("soft", "agents", "allowed"), [(1024, 4000, 4096), (1024, 500, 2256), (1024, 8, 1024)])
 def test_as_many_files_as_the_agents_need_and_may_be(soft: int, agents: int, allowed: int) -> None:
     program = f"""
 import resource
-from slurm_ft.processes import allow_files
+from slurm_ft.processes import raise_open_file_limit
 resource.setrlimit(resource.RLIMIT_NOFILE, ({soft}, 4096))
-allow_files({agents})
+raise_open_file_limit({agents})
 print(*resource.getrlimit(resource.RLIMIT_NOFILE))
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == [str(allowed), "4096"]

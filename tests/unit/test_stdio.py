@@ -9,8 +9,8 @@ import pytest
 
 SPEAKS = """
 import sys
-from slurm_ft.paths import forgive
-if "forgive" in sys.argv: forgive()
+from slurm_ft.stdio import ignore_stdio_errors
+if "forgive" in sys.argv: ignore_stdio_errors()
 for _ in range(3): print("x" * 10_000, file=sys.stderr, flush=True)
 print("goes on", flush=True)
 sys.exit(7)

@@ -21,7 +21,7 @@ from slurm_ft.agent.observed import Observed
 from slurm_ft.channel import PROTOCOL, Message, agent_keys, agent_socket
 from slurm_ft.core.timeouts import until_sign
 from slurm_ft.paths import RunPaths
-from slurm_ft.processes import allow_files
+from slurm_ft.processes import raise_open_file_limit
 from slurm_ft.train.weights import SUMS
 
 STEP = 1.0
@@ -226,5 +226,5 @@ class Agents:
 
 
 if __name__ == "__main__":
-    allow_files(MOST)
+    raise_open_file_limit(MOST)
     Agents(sys.argv[1]).run()

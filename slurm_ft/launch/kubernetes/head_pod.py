@@ -1,4 +1,4 @@
-"""A head in a pod of its own, which an agent starts when the run has lost the one it had (agent/successor.py):
+"""A head in a pod of its own, which an agent starts when the run has lost the one it had (agent/failover.py):
 `python -m slurm_ft.launch.kubernetes.head_pod RUN-DIR RUN EPOCH HOST`.
 
 It stays until the pod has ended. Whoever started it may end it before; the pod goes on.
@@ -12,12 +12,13 @@ import time
 from pathlib import Path
 
 from slurm_ft.errors import SlurmFTError
+from slurm_ft.files import read_json
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.kubernetes.api import Api
 from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
 from slurm_ft.launch.kubernetes.manifests import HEAD, HEAD_FILE, RUN, STEP, owner, step_pod
 from slurm_ft.launch.kubernetes.status import exit_status
-from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.paths import RunPaths
 
 POLL_INTERVAL = 2.0
 

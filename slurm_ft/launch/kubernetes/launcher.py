@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from slurm_ft.core.spec import RunSpec
+from slurm_ft.files import read_json
 from slurm_ft.launch.base import Allocation, Request, Session
 from slurm_ft.launch.keeper import KeeperRequest
 from slurm_ft.launch.kubernetes.api import Api
@@ -22,7 +23,6 @@ from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
 from slurm_ft.launch.kubernetes.manifests import POD_FILE, RUN, Manifest, owner, step_pod
 from slurm_ft.launch.kubernetes.pods import PodCache
 from slurm_ft.launch.kubernetes.step import KubernetesStep
-from slurm_ft.paths import read_json
 
 
 def hosts(count: int) -> list[str]:

@@ -18,8 +18,9 @@ import pytest
 from slurm_ft.agent.network import PORTS, address_towards, free_port
 from slurm_ft.channel import Message, Server, make_keys
 from slurm_ft.core.spec import HostSpec, Policy, ReplicaSpec, RunSpec
-from slurm_ft.paths import RunPaths, write_json
-from slurm_ft.processes import tail
+from slurm_ft.files import write_json
+from slurm_ft.paths import RunPaths
+from slurm_ft.postmortem import tail
 from tests.waiting import until
 
 SLEEP = ("sh", "-c", "echo runs; exec sleep 60")

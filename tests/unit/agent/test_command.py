@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from slurm_ft.agent.command import BOOTSTRAP, expand_titan, is_python, program_index, rank_argv
+from slurm_ft.rank_command import BOOTSTRAP, expand_titan, is_python, program_index, rank_argv
 
 HERE = "/opt/venv/bin/python"
 

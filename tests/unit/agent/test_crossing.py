@@ -7,9 +7,10 @@ import pytest
 from click.testing import CliRunner
 
 from slurm_ft import env
-from slurm_ft.agent.environ import RankPlace, into_job, rank_environment, submission_environment
+from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.cli.setup import env_command
 from slurm_ft.launch.srun import step_environment
+from slurm_ft.submit.job_environ import submission_environment, variables_to_drop
 
 JOB = {"SLURM_JOB_ID": "7", "SLURM_MEM_PER_CPU": "4000", "SLURM_ARRAY_JOB_ID": "6", "SLURM_EXPORT_ENV": "NONE",
        "SLURM_CONF": "/cm/slurm.conf", "SLURMD_NODENAME": "n1", "SRUN_CPUS_PER_TASK": "2",
@@ -19,7 +20,7 @@ OWN = {"http_proxy": "http://p:1", "CONDA_PROMPT_MODIFIER": "(a b) ", "A B": "x"
 
 
 def test_what_an_outer_job_left_is_dropped_and_where_slurm_is_stays() -> None:
-    dropped = into_job(JOB | OWN)
+    dropped = variables_to_drop(JOB | OWN)
     assert set(JOB) - set(dropped) == {"SLURM_CONF", "SLURM_JWT", "SBATCH_ACCOUNT"}
     assert not set(OWN) & set(dropped)
     assert all(dropped.values())
@@ -27,24 +28,24 @@ def test_what_an_outer_job_left_is_dropped_and_where_slurm_is_stays() -> None:
 
 def test_an_option_of_the_script_drops_sbatchs_variable_for_it() -> None:
     surroundings = {"SBATCH_ACCOUNT": "a", "SBATCH_PARTITION": "p"}
-    assert into_job(surroundings, ("--account=b",)) == {"SBATCH_ACCOUNT": "the option wins"}
+    assert variables_to_drop(surroundings, ("--account=b",)) == {"SBATCH_ACCOUNT": "the option wins"}
 
 
 def test_gpus_and_mpi_of_a_job_around_us_are_dropped_and_those_of_a_plain_shell_stay() -> None:
     chosen = {"HIP_VISIBLE_DEVICES": "1", "ROCR_VISIBLE_DEVICES": "1", "PMI_RANK": "0"}
-    assert into_job(chosen) == {}
-    assert set(into_job({**chosen, "SLURM_JOB_ID": "1"})) == {*chosen, "SLURM_JOB_ID"}
+    assert variables_to_drop(chosen) == {}
+    assert set(variables_to_drop({**chosen, "SLURM_JOB_ID": "1"})) == {*chosen, "SLURM_JOB_ID"}
 
 
 def test_a_rank_that_submits_does_not_hand_on_who_it_is() -> None:
-    place = RankPlace(
+    place = RankContext(
         "/run", 1, 2, 1, 3, 0, 0, 1, 1, "host", 1, "sock", "http://l", "/e", scratch="/scratch", nodes=("host",)
     )
     around = rank_environment({"SLURM_JOB_ID": "7"}, place, {}) | {env.MAJORITY: "2"}  # the Planner adds this
     names = {item.name for item in env.VARIABLES if item.set_by == "agent"}
-    assert names <= set(into_job(around)) | {env.STEP}
-    assert into_job({"RANK": "0", "MASTER_ADDR": "x", env.LIGHTHOUSE: "mine", env.RUNS: "r"}) == {}
-    assert "TORCHELASTIC_RUN_ID" in into_job({"TORCHELASTIC_RUN_ID": "none"})
+    assert names <= set(variables_to_drop(around)) | {env.STEP}
+    assert variables_to_drop({"RANK": "0", "MASTER_ADDR": "x", env.LIGHTHOUSE: "mine", env.RUNS: "r"}) == {}
+    assert "TORCHELASTIC_RUN_ID" in variables_to_drop({"TORCHELASTIC_RUN_ID": "none"})
 
 
 def test_the_environment_is_as_before_after_a_submission_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from slurm_ft import env
-from slurm_ft.agent.environ import RankPlace, rank_environment
+from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.launch.srun import step_environment
 
-PLACE = RankPlace(
+PLACE = RankContext(
     run="/runs/my run",
     replica=2,
     replicas=4,

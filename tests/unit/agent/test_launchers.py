@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-from slurm_ft.agent.command import check_launcher, launcher_of, without_launcher
+from slurm_ft.agent.launchers import check_launcher, detect_launcher, strip_launcher
 from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import UsageError
 
@@ -28,8 +28,8 @@ from slurm_ft.errors import UsageError
 )
 def test_a_launcher_is_known_and_its_program_is_found(command: str, program: str) -> None:
     words = tuple(shlex.split(command))
-    assert launcher_of(words)
-    assert " ".join(without_launcher(words)) == program
+    assert detect_launcher(words)
+    assert " ".join(strip_launcher(words)) == program
     with pytest.raises(UsageError, match="of its own") as error:
         check_launcher(ReplicaSpec(words, 1, 8))
     assert f"`-- {program or 'python train.py'}`" in error.value.hint

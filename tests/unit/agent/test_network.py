@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.agent.network import Forwarder
+from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
 from tests.waiting import run, until
 
 
@@ -56,7 +56,7 @@ def test_the_forwarder_leads_to_the_lighthouse_of_the_day_and_its_own_address_st
         file = tmp_path / "lighthouse"
         first, second = await Lighthouse("first").start(), await Lighthouse("second").start()
         file.write_text(first.address)
-        forwarder = Forwarder(file)
+        forwarder = LighthouseProxy(file)
         address = await forwarder.start()
         assert address.startswith("http://127.0.0.1:")
         assert await ask(address, "a", "b") == ["first a", "first b"]
@@ -74,7 +74,7 @@ def test_who_asks_while_a_lighthouse_is_started_again_is_kept_waiting_for_it(tmp
     async def story() -> None:
         file = tmp_path / "lighthouse"
         file.write_text("")
-        forwarder = Forwarder(file)
+        forwarder = LighthouseProxy(file)
         asked = asyncio.ensure_future(ask(await forwarder.start(), "a"))
         assert await forwarder.reaches(), "one that is being started again is not out of reach"
         await asyncio.sleep(0)
@@ -94,7 +94,7 @@ def test_a_fenced_host_carries_nothing_old_or_new_until_it_is_opened(tmp_path: P
     async def story() -> None:
         lighthouse = await Lighthouse("it").start()
         (tmp_path / "lighthouse").write_text(lighthouse.address)
-        forwarder = Forwarder(tmp_path / "lighthouse")
+        forwarder = LighthouseProxy(tmp_path / "lighthouse")
         address = await forwarder.start()
         host, port = address.removeprefix("http://").split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
@@ -123,7 +123,7 @@ def test_a_lighthouse_that_is_down_is_within_reach_and_one_behind_a_cut_is_not(
         lighthouse = await Lighthouse("it").start()
         file = tmp_path / "lighthouse"
         file.write_text(lighthouse.address)
-        forwarder = Forwarder(file)
+        forwarder = LighthouseProxy(file)
         assert await forwarder.reaches()
         await lighthouse.close()
         assert await forwarder.reaches()
@@ -131,7 +131,7 @@ def test_a_lighthouse_that_is_down_is_within_reach_and_one_behind_a_cut_is_not(
         async def nowhere(*_: object) -> None:
             await asyncio.sleep(60)
 
-        monkeypatch.setattr("slurm_ft.agent.network.REACH", 0.01)
+        monkeypatch.setattr("slurm_ft.agent.lighthouse_proxy.CONNECT_TIMEOUT", 0.01)
         monkeypatch.setattr("asyncio.open_connection", nowhere)
         assert not await forwarder.reaches()
 
@@ -142,7 +142,7 @@ def test_many_ranks_at_once_and_nothing_stays_open_when_they_have_gone(tmp_path:
     async def story() -> None:
         lighthouse = await Lighthouse("it").start()
         (tmp_path / "lighthouse").write_text(lighthouse.address)
-        forwarder = Forwarder(tmp_path / "lighthouse")
+        forwarder = LighthouseProxy(tmp_path / "lighthouse")
         address = await forwarder.start()
         before = len(os.listdir("/proc/self/fd"))
         answers = await asyncio.gather(*(ask(address, str(number)) for number in range(50)))
@@ -163,7 +163,7 @@ def test_a_rank_that_is_killed_leaves_no_connection_to_the_lighthouse(tmp_path: 
     async def story() -> None:
         lighthouse = await Lighthouse("it").start()
         (tmp_path / "lighthouse").write_text(lighthouse.address)
-        forwarder = Forwarder(tmp_path / "lighthouse")
+        forwarder = LighthouseProxy(tmp_path / "lighthouse")
         host, port = (await forwarder.start()).removeprefix("http://").split(":")
         with socket.create_connection((host, int(port))) as rank:
             await until(lambda: lighthouse.open == 1)
@@ -177,7 +177,7 @@ def test_a_rank_that_is_killed_leaves_no_connection_to_the_lighthouse(tmp_path: 
 
 def test_a_run_without_a_lighthouse_gives_its_ranks_no_address(tmp_path: Path) -> None:
     async def story() -> None:
-        forwarder = Forwarder(tmp_path / "none")
+        forwarder = LighthouseProxy(tmp_path / "none")
         assert await forwarder.start() == ""
         await forwarder.close()
 

@@ -16,9 +16,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from slurm_ft import lease
-from slurm_ft.agent.ranks import Exit, Planner, RankPlan, Ranks
+from slurm_ft.affinity import split_cpus
+from slurm_ft.agent.planner import Planner, RankPlan
+from slurm_ft.agent.ranks import Exit, Ranks
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
-from slurm_ft.gpus import split_cpus
 from slurm_ft.lease import Claim
 from slurm_ft.paths import RunPaths
 from tests.processes import lives, state
@@ -247,7 +248,8 @@ def test_a_signal_goes_to_the_rank_that_is_meant_or_says_that_there_is_none(tmp_
 AGENT = """
 import asyncio, os, sys
 from pathlib import Path
-from slurm_ft.agent.ranks import RankPlan, Ranks
+from slurm_ft.agent.planner import RankPlan
+from slurm_ft.agent.ranks import Ranks
 
 async def main():
     ranks = Ranks(print)

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft import lease as leases
-from slurm_ft.agent import successor
-from slurm_ft.agent.successor import Successor
+from slurm_ft.agent import failover
+from slurm_ft.agent.failover import HeadFailover
 from slurm_ft.core import events
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
@@ -22,16 +22,16 @@ STALE = 0.3
 
 @pytest.fixture
 def paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunPaths:
-    monkeypatch.setattr(successor, "RENEW", STALE / 3)
+    monkeypatch.setattr(failover, "RENEW", STALE / 3)
     paths = RunPaths(tmp_path / "run")
     paths.create()
     assert leases.take(paths.lease, Claim(4, "head", job_id="L1"))
     return paths
 
 
-def one(paths: RunPaths) -> Successor:
+def one(paths: RunPaths) -> HeadFailover:
     spec = RunSpec("r", ReplicaSpec(("true",)), 1, cluster="local", policy=Policy(head_timeout=STALE))
-    return Successor(paths, spec, 0, "here", lambda: 900.0, lambda: "127.0.0.1", lambda _: None)
+    return HeadFailover(paths, spec, 0, "here", lambda: 900.0, lambda: "127.0.0.1", lambda _: None)
 
 
 def test_a_run_that_nobody_looks_after_is_given_up_once(paths: RunPaths) -> None:

@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.agent.command import ALWAYS_WITH_TORCH, OUR_LOCAL_SGD, OUR_REPLICAS, modules_for
-from slurm_ft.agent.forker import Preload
-from slurm_ft.agent.ranks import Exit, RankPlan, Ranks
+from slurm_ft.agent.planner import RankPlan
+from slurm_ft.agent.preload import DYNAMO_MODULE, LOCAL_SGD_MODULE, REPLICATED_MODULE, modules_to_preload
+from slurm_ft.agent.ranks import Exit, Ranks
+from slurm_ft.agent.zygote_client import ZygoteSpec
 from slurm_ft.train.titan import PRELOAD, PRELOAD_WITHOUT_GPU
 from tests.processes import lives
 from tests.waiting import until
@@ -31,7 +32,7 @@ class Host:
         self.command = (sys.executable, *flags, str(self.script), "one", "it's 50% done")
         self.environment = {"PATH": os.environ["PATH"], "COLOUR": "red", "PYTHONPATH": str(folder)}
         self.ends: list[Exit] = []
-        self.ranks = Ranks(self.ends.append, Preload(self.command, modules.split(","), self.environment))
+        self.ranks = Ranks(self.ends.append, ZygoteSpec(self.command, modules.split(","), self.environment))
 
     def plan(self, rank: int = 0, **environment: str) -> RankPlan:
         cpus = frozenset(os.sched_getaffinity(0))
@@ -178,16 +179,16 @@ def test_what_is_preloaded_follows_from_the_command(tmp_path: Path) -> None:
     script.write_text(
         "import os\nimport torch.nn as nn\nfrom torchft.local_sgd import DiLoCo\ntry:\n import numpy\nfinally:\n ...\n"
     )
-    assert modules_for(("python", "-u", str(script)), gpu=False) == (
+    assert modules_to_preload(("python", "-u", str(script)), gpu=False) == (
         "torch.nn",
         "torchft.local_sgd",
         "numpy",
-        OUR_LOCAL_SGD,
-        ALWAYS_WITH_TORCH,
+        LOCAL_SGD_MODULE,
+        DYNAMO_MODULE,
     )
     script.write_text("import torch\nfrom slurm_ft.train import ReplicatedOptimizer, report")
-    assert modules_for(("python", str(script)), gpu=False) == ("torch", OUR_REPLICAS, ALWAYS_WITH_TORCH)
-    assert modules_for(("titan",), gpu=False) == PRELOAD_WITHOUT_GPU
-    assert modules_for(("titan",), gpu=True) == PRELOAD
+    assert modules_to_preload(("python", str(script)), gpu=False) == ("torch", REPLICATED_MODULE, DYNAMO_MODULE)
+    assert modules_to_preload(("titan",), gpu=False) == PRELOAD_WITHOUT_GPU
+    assert modules_to_preload(("titan",), gpu=True) == PRELOAD
     for command in (("python", "-m", "train"), ("./train.sh",), ("python", str(tmp_path / "none.py"))):
-        assert modules_for(command, gpu=False) == ()
+        assert modules_to_preload(command, gpu=False) == ()

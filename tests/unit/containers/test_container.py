@@ -9,12 +9,14 @@ import pytest
 from click.testing import CliRunner
 
 import slurm_ft
-from slurm_ft.agent import container, entrance
-from slurm_ft.agent.binds import Bind, binds_of
-from slurm_ft.agent.container import choose, container_of, crossing, parted
-from slurm_ft.agent.oci_bundle import bundle
 from slurm_ft.cli import cli
 from slurm_ft.cli.common import check_image
+from slurm_ft.containers import runtimes
+from slurm_ft.containers.binds import Bind, collect_binds
+from slurm_ft.containers.diagnosis import check_compatibility, explain_start_failure
+from slurm_ft.containers.environ import drop_host_variables, split_by_precedence
+from slurm_ft.containers.oci_bundle import adapt_config
+from slurm_ft.containers.runtimes import choose_runtime, prepare_container
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError, UsageError
 from slurm_ft.launch.base import Session
@@ -30,18 +32,20 @@ def spec(*command: str, image: str = "docker://rocm/pytorch", runtime: str = "",
 
 
 def test_apptainer_gets_the_gpus_of_the_host_and_no_environment() -> None:
-    argv = container.apptainer("apptainer", "/images/a.sif", BINDS, "rocm")
+    argv = runtimes.apptainer_prefix("apptainer", "/images/a.sif", BINDS, "rocm")
     assert " ".join(argv) == "apptainer exec --cleanenv --rocm --bind /work:/work --bind /data:/mnt:ro /images/a.sif"
-    assert "--nv" in container.apptainer("singularity", "a.sif", BINDS, "cuda")
+    assert "--nv" in runtimes.apptainer_prefix("singularity", "a.sif", BINDS, "cuda")
 
 
 def test_podman_shares_what_ranks_talk_by_and_gets_the_devices_that_there_are() -> None:
-    argv = container.podman("docker://rocm/pytorch", BINDS, "rocm", "x", lambda device: device == "/dev/infiniband")
+    argv = runtimes.podman_prefix(
+        "docker://rocm/pytorch", BINDS, "rocm", "x", lambda device: device == "/dev/infiniband"
+    )
     for word in ("--rm", "--network=host", "--ipc=host", "--cgroups=no-conmon", "--volume=/data:/mnt:ro",
                  "--device=/dev/kfd", "--device=/dev/dri", "--device=/dev/infiniband", "--pull=missing"):  # fmt: skip
         assert word in argv
     assert argv[-1] == "docker://rocm/pytorch"
-    without = container.podman("localhost/mine", (), "", "x", lambda device: False)
+    without = runtimes.podman_prefix("localhost/mine", (), "", "x", lambda device: False)
     assert "--pull=never" in without and not any(word.startswith("--device") for word in without)
 
 
@@ -59,7 +63,7 @@ def test_pyxis_gets_a_step_of_its_own_with_the_name_as_enroot_writes_it(tmp_path
     Session("s", "7", ("a", "b"), cpus_per_host=8, gpus_per_host=4).write(paths)
     surroundings = {"PATH": "/bin", "LD_LIBRARY_PATH": "/x", "SLURM_JOB_ID": "7", "SLURM_NTASKS": "9"}
     asked = spec(image=image, runtime="pyxis")
-    found = container_of(asked, paths, "b", "box", "rocm", surroundings, lambda program: program)
+    found = prepare_container(asked, paths, "b", "box", "rocm", surroundings, lambda program: program)
     assert f"--container-image={name}" in found.prefix
     for word in ("srun", "--jobid=7", "--nodelist=b", "--overlap", "--gres=gpu:4", "--no-container-entrypoint"):
         assert word in found.prefix
@@ -77,7 +81,7 @@ def test_the_users_bundle_gets_the_hosts_network_and_shm_and_keeps_the_rest() ->
         "mounts": [{"destination": "/dev/shm", "type": "tmpfs"}, {"destination": "/proc", "type": "proc"}],
         "linux": {"namespaces": [{"type": name} for name in ("pid", "network", "ipc", "uts", "mount")]},
     }
-    made = bundle(own, [Bind("/images/b/usr", "/usr")], BINDS, "rocm")
+    made = adapt_config(own, [Bind("/images/b/usr", "/usr")], BINDS, "rocm")
     assert made["root"] == {"path": "rootfs"} and made["mounts"][0]["source"] == "/images/b/usr"
     assert [each["type"] for each in made["linux"]["namespaces"]] == ["pid", "mount"]
     assert "hostname" not in made and made["process"]["env"] == ["PATH=/opt/bin"]
@@ -99,44 +103,46 @@ def test_the_users_bundle_gets_the_hosts_network_and_shm_and_keeps_the_rest() ->
 def test_the_runtime_is_the_one_that_is_named_or_that_the_host_has(
     named: str, there: set[str], chosen: tuple[str, str]
 ) -> None:
-    assert choose("docker://x", named, lambda program: program if program in there else None) == chosen
+    assert choose_runtime("docker://x", named, lambda program: program if program in there else None) == chosen
 
 
 def test_the_image_itself_may_say_what_it_is_made_for(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text("{}")
-    assert choose(str(tmp_path), "", lambda program: program)[0] == "oci"
-    assert choose("/images/a.sqsh", "", lambda program: program)[0] == "pyxis"
+    assert choose_runtime(str(tmp_path), "", lambda program: program)[0] == "oci"
+    assert choose_runtime("/images/a.sqsh", "", lambda program: program)[0] == "pyxis"
 
 
 def test_a_host_without_a_runtime_is_told_of(tmp_path: Path) -> None:
-    found = container_of(spec(), RunPaths(tmp_path), "a", "box", "", {}, lambda program: None)
+    found = prepare_container(spec(), RunPaths(tmp_path), "a", "box", "", {}, lambda program: None)
     assert found.why == "this host has neither apptainer nor podman to run `docker://rocm/pytorch` with"
     with pytest.raises(UsageError, match="this host has no podman"):
-        choose("x", "podman", lambda program: None)
+        choose_runtime("x", "podman", lambda program: None)
 
 
 def test_containers_of_slurm_need_a_job(tmp_path: Path) -> None:
     asked = RunSpec("r", ReplicaSpec(("x",), image="a.sqsh"), cluster="local")
-    found = container_of(asked, RunPaths(tmp_path), "a", "box", "", {}, lambda program: program)
+    found = prepare_container(asked, RunPaths(tmp_path), "a", "box", "", {}, lambda program: program)
     assert found.why == "containers of Slurm's need a Slurm job"
 
 
 def test_a_bind_that_does_not_exist_is_told_of(tmp_path: Path) -> None:
-    found = container_of(spec(binds=("/no/such",)), RunPaths(tmp_path), "a", "box", "", {}, lambda program: program)
+    found = prepare_container(
+        spec(binds=("/no/such",)), RunPaths(tmp_path), "a", "box", "", {}, lambda program: program
+    )
     assert found.why == "this host has no `/no/such` to bind"
 
 
 def test_the_container_has_the_run_the_working_folder_the_scripts_and_slurm_ft(tmp_path: Path) -> None:
     work, code = Path("/usr/lib"), Path("/usr/share/doc")
     script = next(path for path in code.rglob("*") if path.is_file())
-    found = binds_of(spec("python", "-u", str(script), binds=("/etc:/mnt/etc:ro",)), tmp_path, work)
+    found = collect_binds(spec("python", "-u", str(script), binds=("/etc:/mnt/etc:ro",)), tmp_path, work)
     assert {str(bind) for bind in found} == {
         "/tmp:/tmp", f"{work}:{work}", f"{script.parent}:{script.parent}", f"{PACKAGE}:{PACKAGE}:ro", "/etc:/mnt/etc:ro"
     }  # fmt: skip
 
 
 def test_what_the_user_binds_takes_the_place_of_ours(tmp_path: Path) -> None:
-    found = binds_of(spec(binds=("/local/tmp:/tmp",)), tmp_path, Path("/usr"))
+    found = collect_binds(spec(binds=("/local/tmp:/tmp",)), tmp_path, Path("/usr"))
     assert [str(bind) for bind in found if bind.target == "/tmp"] == ["/local/tmp:/tmp"]
 
 
@@ -146,7 +152,7 @@ def test_the_hosts_own_variables_stay_there_and_the_images_win_but_over_ours_and
         "NCCL_DEBUG": "INFO", "HF_HOME": "/data/hf", "RANK": "3", "ROCR_VISIBLE_DEVICES": "0",
         "SLURM_PROCID": "3", "SEED": "1", "PYTHONHASHSEED": "0",
     }  # fmt: skip
-    crossed = crossing(environment, {"SEED": "1"})
+    crossed = drop_host_variables(environment, {"SEED": "1"})
     assert crossed.keys() == {
         "NCCL_DEBUG",
         "HF_HOME",
@@ -156,8 +162,8 @@ def test_the_hosts_own_variables_stay_there_and_the_images_win_but_over_ours_and
         "SEED",
         "PYTHONHASHSEED",
     }
-    assert crossing(environment, {"PATH": "/host/bin"})["PATH"] == "/host/bin"
-    inherited, own = parted(crossed, {"SEED": "1"})
+    assert drop_host_variables(environment, {"PATH": "/host/bin"})["PATH"] == "/host/bin"
+    inherited, own = split_by_precedence(crossed, {"SEED": "1"})
     assert inherited.keys() == {"NCCL_DEBUG", "HF_HOME", "PYTHONHASHSEED"}
     assert own == {"RANK": "3", "ROCR_VISIBLE_DEVICES": "0", "SLURM_PROCID": "3", "SEED": "1"}
 
@@ -181,17 +187,17 @@ def test_the_hosts_own_variables_stay_there_and_the_images_win_but_over_ours_and
     ],
 )  # fmt: skip
 def test_what_a_runtime_prints_becomes_one_sentence(printed: str, said: str) -> None:
-    found = entrance.sentence(printed, 125)
+    found = explain_start_failure(printed, 125)
     assert found.startswith(said) and "\n" not in found
 
 
 def test_a_container_must_have_a_new_python_the_hosts_shm_and_be_one() -> None:
     here = {"python": [3, 11], "shm": 5, "files": "mnt:[1]"}
     fit = {"python": [3, 10], "shm": 5, "files": "mnt:[2]"}
-    assert entrance.unfit(fit, here) == ""
-    assert entrance.unfit(fit | {"python": [3, 8]}, here).startswith("the image's Python is 3.8")
-    assert "hides the host's /dev/shm" in entrance.unfit(fit | {"shm": 6}, here)
-    assert "oci.conf" in entrance.unfit(fit | {"files": "mnt:[1]"}, here)
+    assert check_compatibility(fit, here) == ""
+    assert check_compatibility(fit | {"python": [3, 8]}, here).startswith("the image's Python is 3.8")
+    assert "hides the host's /dev/shm" in check_compatibility(fit | {"shm": 6}, here)
+    assert "oci.conf" in check_compatibility(fit | {"files": "mnt:[1]"}, here)
 
 
 def test_an_image_that_is_a_file_must_be_there(tmp_path: Path) -> None:

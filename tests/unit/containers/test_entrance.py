@@ -15,13 +15,15 @@ from pathlib import Path
 import pytest
 
 from slurm_ft import env
-from slurm_ft.agent import entrance
-from slurm_ft.agent.container import Container
-from slurm_ft.agent.entrance import ENTRY, look
-from slurm_ft.agent.forker import Preload
-from slurm_ft.agent.ranks import Exit, RankPlan, Ranks
+from slurm_ft.agent.planner import RankPlan
+from slurm_ft.agent.ranks import Exit, Ranks
+from slurm_ft.agent.zygote_client import ZygoteSpec
+from slurm_ft.containers.diagnosis import explain_start_failure
+from slurm_ft.containers.probe import probe_container
+from slurm_ft.containers.process import ENTRYPOINT
+from slurm_ft.containers.runtimes import Container
 from slurm_ft.errors import UsageError
-from slurm_ft.processes import child_called
+from slurm_ft.processes import find_host_pid
 from tests.waiting import until
 
 PATH = f"{Path(sys.executable).parent}:/usr/bin:/bin"
@@ -37,7 +39,9 @@ class Host:
         self.folder = folder
         self.environment = {"COLOUR": "red", "SIZE": "small", "RANK": "0", "SHAPE": "flat"}
         self.ends: list[Exit] = []
-        preload = Preload(command, modules.split(",") if modules else (), self.environment, {"SHAPE": "flat"}, inside)
+        preload = ZygoteSpec(
+            command, modules.split(",") if modules else (), self.environment, {"SHAPE": "flat"}, inside
+        )
         self.ranks = Ranks(self.ends.append, preload)
 
     def start(self, *ranks: int) -> None:
@@ -158,9 +162,9 @@ def test_a_stop_while_the_container_comes_up_leaves_no_rank_behind(tmp_path: Pat
     ],
 )
 def test_a_container_is_looked_at_before_there_are_ranks(inside: Container, why: str) -> None:
-    asyncio.run(look(INSIDE, "python3"))
+    asyncio.run(probe_container(INSIDE, "python3"))
     with pytest.raises(UsageError, match=why):
-        asyncio.run(look(inside, "python3"))
+        asyncio.run(probe_container(inside, "python3"))
 
 
 def test_a_child_is_known_by_the_number_that_it_has_in_its_container(tmp_path: Path) -> None:
@@ -169,9 +173,11 @@ def test_a_child_is_known_by_the_number_that_it_has_in_its_container(tmp_path: P
     for pid, names in (("9", "9\t2"), ("10", "10\t3")):  # 8 has just ended
         (tmp_path / pid).mkdir()
         (tmp_path / pid / "status").write_text(f"Pid:\t{pid}\nNSpid:\t{names}\nNSpgid:\t0\n")
-    assert [child_called(7, inner, tmp_path) for inner in (2, 3, 4)] == [9, 10, 0]
+    assert [find_host_pid(7, inner, tmp_path) for inner in (2, 3, 4)] == [9, 10, 0]
 
 
 def test_a_container_without_the_hosts_network_says_so() -> None:
-    done = subprocess.run([sys.executable, "-I", "-S", ENTRY, "@nobody"], capture_output=True, text=True, timeout=30)
-    assert entrance.sentence(done.stderr, done.returncode) == "the container hides the host's network"
+    done = subprocess.run(
+        [sys.executable, "-I", "-S", ENTRYPOINT, "@nobody"], capture_output=True, text=True, timeout=30
+    )
+    assert explain_start_failure(done.stderr, done.returncode) == "the container hides the host's network"

@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from slurm_ft import lease
-from slurm_ft.agent import successor
-from slurm_ft.agent.successor import MOST_STAGGER, MOST_TRIES, STAGGER, Election, Successor
+from slurm_ft.agent import failover
+from slurm_ft.agent.failover import MAX_STAGGER, MAX_TRIES, STAGGER, Election, HeadFailover
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.lease import Claim
@@ -27,7 +27,7 @@ def stands_at(election: Election, seen: Claim | None = OLD, silent_from: float =
     """When the agent stands, looking twice a second; infinity for never."""
     now = 2.0
     while now <= until:
-        if election.stands(now, now - silent_from, seen):
+        if election.should_claim(now, now - silent_from, seen):
             return now
         now += 0.5
     return float("inf")
@@ -36,16 +36,16 @@ def stands_at(election: Election, seen: Claim | None = OLD, silent_from: float =
 def test_agents_stand_in_turns_after_the_time_out() -> None:
     assert stands_at(Election(0, "node2", TIMEOUT)) == TIMEOUT
     assert stands_at(Election(3, "node5", TIMEOUT)) == TIMEOUT + 3 * STAGGER
-    assert stands_at(Election(10_000, "node9", TIMEOUT)) == TIMEOUT + MOST_STAGGER
+    assert stands_at(Election(10_000, "node9", TIMEOUT)) == TIMEOUT + MAX_STAGGER
 
 
 def test_the_lost_heads_own_host_comes_last() -> None:
-    assert stands_at(Election(0, "node1", TIMEOUT)) == TIMEOUT + MOST_STAGGER
+    assert stands_at(Election(0, "node1", TIMEOUT)) == TIMEOUT + MAX_STAGGER
 
 
 def test_nobody_stands_while_the_lease_is_renewed_or_cannot_be_read_or_the_run_is_over() -> None:
     election = Election(0, "node2", TIMEOUT)
-    renewed = [election.stands(now, now, Claim(1, "node1", beat=now)) for now in range(1, 60)]
+    renewed = [election.should_claim(now, now, Claim(1, "node1", beat=now)) for now in range(1, 60)]
     assert not any(renewed)
     assert stands_at(Election(0, "node2", TIMEOUT), None) == float("inf")
     assert stands_at(Election(0, "node2", TIMEOUT), Claim(1, "node1", ended=0)) == float("inf")
@@ -53,12 +53,12 @@ def test_nobody_stands_while_the_lease_is_renewed_or_cannot_be_read_or_the_run_i
 
 def test_nobody_stands_while_a_controller_is_heard() -> None:
     election = Election(0, "node2", TIMEOUT)
-    assert not any(election.stands(float(now), 1.0, OLD) for now in range(60))
+    assert not any(election.should_claim(float(now), 1.0, OLD) for now in range(60))
 
 
 def test_who_has_failed_twice_leaves_it_to_the_others() -> None:
     election = Election(0, "node2", TIMEOUT)
-    election.tries = MOST_TRIES
+    election.tries = MAX_TRIES
     assert stands_at(election) == float("inf")
 
 
@@ -89,7 +89,7 @@ def test_one_head_at_a_time_whoever_can_start_one(
         for place, election in enumerate(elections):
             there = seen[place]
             silence = 0.0 if head is not None else now - starts[place]
-            if there is not None and election.stands(now, silence, there):
+            if there is not None and election.should_claim(now, silence, there):
                 epoch = there.epoch + 1
                 if lease.take(folder, Claim(epoch, f"node{place + 2}", pid=1)):
                     assert epoch not in owners
@@ -99,7 +99,7 @@ def test_one_head_at_a_time_whoever_can_start_one(
                         assert head is None, "two heads"
                         head = place
     assert (head is not None) == any(works[:heads])
-    assert len(owners) <= 1 + MOST_TRIES * heads
+    assert len(owners) <= 1 + MAX_TRIES * heads
 
 
 def test_a_controller_that_hears_fewer_than_half_of_its_agents_may_be_the_one_that_is_cut_off() -> None:
@@ -129,7 +129,7 @@ def test_a_claim_is_renewed_while_its_head_starts_and_no_longer(
                 lease.Lease(paths.lease, dataclasses.replace(claim, pid=1)).renew()  # the head is there
 
     monkeypatch.setattr(lease, "RENEW", 0.0)
-    monkeypatch.setattr(successor, "LOOK_AGAIN", 0.0)
-    agent = Successor(paths, RunSpec("r", ReplicaSpec(("true",)), 1), 0, "node2", float, str, print)
+    monkeypatch.setattr(failover, "START_POLL_INTERVAL", 0.0)
+    agent = HeadFailover(paths, RunSpec("r", ReplicaSpec(("true",)), 1), 0, "node2", float, str, print)
     assert asyncio.run(agent._is_up(claim, Starting()))  # type: ignore[arg-type]
     assert beats == [0, 1, 2] and lease.read(paths.lease, 2).pid == 1

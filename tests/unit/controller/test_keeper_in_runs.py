@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from slurm_ft import env
-from slurm_ft.agent.command import modules_for
-from slurm_ft.agent.environ import RankPlace, rank_environment
+from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.observed import Observed
-from slurm_ft.agent.ranks import Planner
+from slurm_ft.agent.planner import Planner
+from slurm_ft.agent.preload import modules_to_preload
 from slurm_ft.controller.agents import Peer
 from slurm_ft.controller.controller import Controller
 from slurm_ft.core.events import Event, Kind
@@ -45,9 +45,9 @@ def test_a_spec_names_the_modes_that_there_are() -> None:
 
 def test_a_rank_finds_its_keeper_and_never_one_of_a_run_around_it() -> None:
     outer = {env.KEEPER: "/outer", env.KEEPER_MODE: "live"}
-    ours = rank_environment(outer, RankPlace(*PLACE, keeper="/ours", keeper_mode="both"), {})  # type: ignore[arg-type]
+    ours = rank_environment(outer, RankContext(*PLACE, keeper="/ours", keeper_mode="both"), {})  # type: ignore[arg-type]
     assert (ours[env.KEEPER], ours[env.KEEPER_MODE]) == ("/ours", "both")
-    none = rank_environment(outer, RankPlace(*PLACE), {})  # type: ignore[arg-type]
+    none = rank_environment(outer, RankContext(*PLACE), {})  # type: ignore[arg-type]
     assert (none[env.KEEPER], none[env.KEEPER_MODE]) == ("", "off")
 
 
@@ -84,9 +84,9 @@ class Wire:
 def test_a_script_that_keeps_its_state_has_that_imported_ahead(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("import torch\nfrom slurm_ft.train import keep\n")
-    assert "slurm_ft.train.kept" in modules_for(("python", str(script)), gpu=False)
+    assert "slurm_ft.train.kept" in modules_to_preload(("python", str(script)), gpu=False)
     script.write_text("from slurm_ft.train import progress\n")
-    assert modules_for(("python", str(script)), gpu=False) == ()
+    assert modules_to_preload(("python", str(script)), gpu=False) == ()
 
 
 def test_a_second_word_on_where_the_state_came_from_is_passed_on() -> None:

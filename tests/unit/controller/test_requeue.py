@@ -14,8 +14,9 @@ from slurm_ft.core.events import Event, EventLog, Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import STOP_WORDS
 from slurm_ft.errors import LaunchError
+from slurm_ft.files import write_json
 from slurm_ft.launch.base import Session
-from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import Done, JobView, SubmittedJob, Unreachable
 from slurm_ft.slurm.states import parse_states
 from slurm_ft.submit import slurm_job

@@ -19,20 +19,22 @@ from hypothesis import strategies as st
 
 from slurm_ft import __version__, gpus
 from slurm_ft.cli import cli
-from slurm_ft.health import hosts, node
-from slurm_ft.health.hosts import absent, answers_in, command, faults_of, in_parts, search_folders
+from slurm_ft.health.checks import select_checks
+from slurm_ft.health.hosts import collect_faults, search_folders, worker_command
+from slurm_ft.health.network import has_rdma, interface_faults, match_names, plugin_faults, port_faults
 from slurm_ft.health.node import (
     GIB,
-    Wanted,
-    bounded,
-    checks,
-    folder_faults,
+    NodeRequirements,
     gpu_faults,
     limits_too_low,
     memory_faults,
     process_faults,
     stale_faults,
 )
+from slurm_ft.health.peers import ProbeServer, clock_offsets, probe_peer, publish_endpoint, wait_for_endpoints
+from slurm_ft.health.runner import run_checks
+from slurm_ft.health.storage import folder_faults
+from slurm_ft.health.worker import check_this_host, decode_responses, encode_response, search_path_faults
 
 
 def put(root: Path, **files: str) -> None:
@@ -70,16 +72,16 @@ def no_nvidia(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_gpus_that_are_there_and_idle_are_no_fault(tmp_path: Path) -> None:
-    assert gpu_faults(Wanted(gpus=2, root=gpu_host(tmp_path))) == []
-    assert gpu_faults(Wanted(root=gpu_host(tmp_path))) == []
+    assert gpu_faults(NodeRequirements(gpus=2, root=gpu_host(tmp_path))) == []
+    assert gpu_faults(NodeRequirements(root=gpu_host(tmp_path))) == []
 
 
 def test_a_cpu_host_is_well_when_no_gpu_is_expected(tmp_path: Path) -> None:
-    assert gpu_faults(Wanted(gpus=0, root=tmp_path)) == []
+    assert gpu_faults(NodeRequirements(gpus=0, root=tmp_path)) == []
 
 
 def test_a_missing_gpu_is_a_fault(tmp_path: Path) -> None:
-    assert gpu_faults(Wanted(gpus=8, root=gpu_host(tmp_path))) == ["2 of 8 GPUs are there"]
+    assert gpu_faults(NodeRequirements(gpus=8, root=gpu_host(tmp_path))) == ["2 of 8 GPUs are there"]
 
 
 def test_a_stranger_on_a_gpu_is_a_fault_and_a_process_of_this_job_is_none(tmp_path: Path) -> None:
@@ -88,25 +90,25 @@ def test_a_stranger_on_a_gpu_is_a_fault_and_a_process_of_this_job_is_none(tmp_pa
         put(tmp_path, **{f"sys/class/kfd/kfd/proc/{pid}/vram_{number}": str(22 * GIB)})
     process(tmp_path, 50, SLURM_JOB_ID="4")
     process(tmp_path, 51, SLURM_JOB_ID="5")
-    wanted = Wanted(gpus=2, environ={"SLURM_JOB_ID": "5"}, root=tmp_path)
+    wanted = NodeRequirements(gpus=2, environ={"SLURM_JOB_ID": "5"}, root=tmp_path)
     assert gpu_faults(wanted) == ["process 50 holds 22.0 GiB of GPU 0000:c1:00.0"]
 
 
 def test_memory_that_nobody_is_seen_to_hold_is_a_fault(tmp_path: Path) -> None:
-    faults = gpu_faults(Wanted(root=gpu_host(tmp_path, gpus=1, used=3 * GIB)))
+    faults = gpu_faults(NodeRequirements(root=gpu_host(tmp_path, gpus=1, used=3 * GIB)))
     assert faults == ["3.0 GiB of GPU 0000:c1:00.0 are in use, and no process is seen to hold them"]
 
 
 @pytest.mark.parametrize(("mode", "faults"), [("live", 0), ("both", 0), ("snapshot", 1), ("off", 1), ("odd", 1)])
 def test_memory_that_the_runs_own_keeper_may_hold_is_no_fault(tmp_path: Path, mode: str, faults: int) -> None:
-    wanted = Wanted(environ={"SLURM_FT_KEEPER_MODE": mode}, root=gpu_host(tmp_path, gpus=1, used=3 * GIB))
+    wanted = NodeRequirements(environ={"SLURM_FT_KEEPER_MODE": mode}, root=gpu_host(tmp_path, gpus=1, used=3 * GIB))
     assert len(gpu_faults(wanted)) == faults
 
 
 def test_a_rank_that_has_outlived_its_agent_is_a_fault(tmp_path: Path) -> None:
     process(tmp_path, 60, parent=1, SLURM_FT_ATTEMPT="2", SLURM_FT_SOCKET="x", SLURM_FT_RUN="/runs/a")
     process(tmp_path, 61, parent=59, SLURM_FT_ATTEMPT="2", SLURM_FT_SOCKET="x", SLURM_FT_RUN="/runs/a")
-    (fault,) = process_faults(Wanted(root=tmp_path))
+    (fault,) = process_faults(NodeRequirements(root=tmp_path))
     assert fault == "process 60 is left over from attempt 2 of a replica of /runs/a"
 
 
@@ -118,16 +120,16 @@ def test_shared_memory_of_ended_programs_is_a_fault_and_what_is_in_use_is_none(t
         put(tmp_path, **{f"dev/shm/{name}": ""})
         os.truncate(tmp_path / "dev/shm" / name, 100 << 20)
     put(tmp_path, **{"proc/9/maps": "7f00-7f01 rw-s 0 00:19 5 /dev/shm/nccl-used\n"})
-    (fault,) = stale_faults(Wanted(root=tmp_path))
+    (fault,) = stale_faults(NodeRequirements(root=tmp_path))
     assert fault == "1 files of ended programs, such as nccl-dead, hold 100 MiB of /dev/shm"
 
 
 def test_a_keeper_for_which_there_is_no_memory_is_a_fault(tmp_path: Path) -> None:
     put(tmp_path, **{"proc/meminfo": f"MemTotal: {99 * GIB} kB\nMemAvailable:   {20 * 1024**2} kB\n"})
-    assert memory_faults(Wanted(root=tmp_path, state=10 * GIB)) == []
-    (fault,) = memory_faults(Wanted(root=tmp_path, state=10 * GIB, copies=2))
+    assert memory_faults(NodeRequirements(root=tmp_path, state=10 * GIB)) == []
+    (fault,) = memory_faults(NodeRequirements(root=tmp_path, state=10 * GIB, copies=2))
     assert fault.startswith("a keeper needs 40.0 GiB of memory for two snapshots of its own ranks and two of a")
-    (fault,) = memory_faults(Wanted(root=tmp_path, state=10 * GIB, environ={"SLURM_MEM_PER_NODE": "4096"}))
+    (fault,) = memory_faults(NodeRequirements(root=tmp_path, state=10 * GIB, environ={"SLURM_MEM_PER_NODE": "4096"}))
     assert fault.endswith("for two snapshots, and 4.0 GiB are free")
 
 
@@ -163,19 +165,19 @@ def slingshot(root: Path, down: str = "") -> Path:
 )
 def test_a_pattern_of_nccls_stands_for_these_names(pattern: str, meant: dict[str, list[str]]) -> None:
     assert {item.replace("^=", "^"): names for item, names in
-            node.matching(pattern, ["hsn0", "hsn1", "nmn0", "lo"]).items()} == meant  # fmt: skip
+            match_names(pattern, ["hsn0", "hsn1", "nmn0", "lo"]).items()} == meant  # fmt: skip
 
 
 def test_a_fabric_interface_that_is_missing_or_down_is_a_fault(tmp_path: Path) -> None:
     names = {"NCCL_SOCKET_IFNAME": "hsn0,hsn1,hsn2", "GLOO_SOCKET_IFNAME": "hsn0"}
-    assert node.interface_faults(names, slingshot(tmp_path, down="hsn1")) == [
+    assert interface_faults(names, slingshot(tmp_path, down="hsn1")) == [
         "the network interface hsn1 is down",
         "there is no network interface `hsn2`, which NCCL_SOCKET_IFNAME names",
     ]
-    assert node.interface_faults({"NCCL_SOCKET_IFNAME": "^lo"}, slingshot(tmp_path)) == []
-    (fault,) = node.interface_faults({"GLOO_SOCKET_IFNAME": "^lo,docker"}, slingshot(tmp_path))
+    assert interface_faults({"NCCL_SOCKET_IFNAME": "^lo"}, slingshot(tmp_path)) == []
+    (fault,) = interface_faults({"GLOO_SOCKET_IFNAME": "^lo,docker"}, slingshot(tmp_path))
     assert fault == "GLOO_SOCKET_IFNAME is `^lo,docker`, and gloo understands whole names alone"
-    (fault,) = node.interface_faults({"GLOO_SOCKET_IFNAME": "hsn"}, slingshot(tmp_path))
+    (fault,) = interface_faults({"GLOO_SOCKET_IFNAME": "hsn"}, slingshot(tmp_path))
     assert fault == "there is no network interface `hsn`, which GLOO_SOCKET_IFNAME names"
 
 
@@ -187,22 +189,22 @@ def infiniband(root: Path, port: int = 1, **states: str) -> Path:
 
 def test_infiniband_ports_must_be_active_where_they_are_named(tmp_path: Path) -> None:
     infiniband(tmp_path, mlx5_0="4: ACTIVE\n", mlx5_1="1: DOWN\n", mlx5_2="2: INIT\n")
-    assert node.port_faults({}, tmp_path) == []
+    assert port_faults({}, tmp_path) == []
     named = {"NCCL_IB_HCA": "mlx5_0:1,mlx5_1,mlx5_7"}
-    assert node.port_faults(named, tmp_path) == [
+    assert port_faults(named, tmp_path) == [
         "no port of mlx5_1 is active",
         "there is no InfiniBand device `mlx5_7`, which NCCL_IB_HCA names",
     ]
     infiniband(tmp_path, mlx5_0="1: DOWN\n")
-    assert node.port_faults({}, tmp_path) == ["no port of any InfiniBand device is active"]
-    assert node.has_rdma(tmp_path) and not node.has_rdma(tmp_path / "nowhere")
+    assert port_faults({}, tmp_path) == ["no port of any InfiniBand device is active"]
+    assert has_rdma(tmp_path) and not has_rdma(tmp_path / "nowhere")
 
 
 @pytest.mark.parametrize("allowed", ["^mlx5_bond_0", "^=mlx5_bond_0", "^mlx5_1:1", "mlx5", "^mlx5_0:1", "mlx5_0:2"])
 def test_of_the_infiniband_devices_that_are_allowed_one_active_port_is_enough(tmp_path: Path, allowed: str) -> None:
     infiniband(tmp_path, mlx5_0="4: ACTIVE\n", mlx5_1="1: DOWN\n", mlx5_bond_0="1: DOWN\n")
     infiniband(tmp_path, port=2, mlx5_0="4: ACTIVE\n")
-    assert node.port_faults({"NCCL_IB_HCA": allowed}, tmp_path) == []
+    assert port_faults({"NCCL_IB_HCA": allowed}, tmp_path) == []
 
 
 def test_a_host_none_of_whose_allowed_infiniband_ports_is_active_is_unfit_and_one_without_any_is_not(
@@ -211,9 +213,9 @@ def test_a_host_none_of_whose_allowed_infiniband_ports_is_active_is_unfit_and_on
     infiniband(tmp_path, mlx5_0="1: DOWN\n", mlx5_bond_0="4: ACTIVE\n")
     infiniband(tmp_path, port=2, mlx5_0="4: ACTIVE\n")
     fault = ["no port of an InfiniBand device that NCCL_IB_HCA allows is active"]
-    assert node.port_faults({"NCCL_IB_HCA": "^mlx5_bond_0,mlx5_0:2"}, tmp_path) == fault
-    assert node.port_faults({"NCCL_IB_HCA": "mlx5_0:1"}, tmp_path) == ["no port of mlx5_0:1 is active"]
-    assert node.port_faults({"NCCL_IB_HCA": "^mlx5_bond_0"}, tmp_path / "nowhere") == []
+    assert port_faults({"NCCL_IB_HCA": "^mlx5_bond_0,mlx5_0:2"}, tmp_path) == fault
+    assert port_faults({"NCCL_IB_HCA": "mlx5_0:1"}, tmp_path) == ["no port of mlx5_0:1 is active"]
+    assert port_faults({"NCCL_IB_HCA": "^mlx5_bond_0"}, tmp_path / "nowhere") == []
 
 
 def compiled(folder: Path, name: str, symbol: str) -> Path:
@@ -230,8 +232,8 @@ def test_a_network_plugin_must_really_load_and_be_one(tmp_path: Path) -> None:
     torn.write_text("no library")
 
     def faults(plugin: object) -> list[str]:
-        wanted = Wanted(environ={"NCCL_NET_PLUGIN": str(plugin)})
-        return bounded({"plugin": checks(wanted, frozenset({"network"}))["the network plugin"]}, 5.0)
+        wanted = NodeRequirements(environ={"NCCL_NET_PLUGIN": str(plugin)})
+        return run_checks({"plugin": select_checks(wanted, frozenset({"network"}))["the network plugin"]}, 5.0)
 
     assert faults(good) == [] and faults("none") == []
     assert faults(f"missing,{good}") == [] and faults("NONE") == []
@@ -242,8 +244,8 @@ def test_a_network_plugin_must_really_load_and_be_one(tmp_path: Path) -> None:
 
 
 def test_a_slingshot_host_without_a_plugin_would_go_over_tcp() -> None:
-    assert node.plugin_faults({}) == []
-    (fault,) = node.plugin_faults({"FI_CXI_RX_MATCH_MODE": "hybrid"})
+    assert plugin_faults({}) == []
+    (fault,) = plugin_faults({"FI_CXI_RX_MATCH_MODE": "hybrid"})
     assert "data would go over TCP" in fault
 
 
@@ -271,7 +273,7 @@ def crash() -> list[str]:
 
 def test_a_check_that_hangs_or_dies_is_a_fault_and_the_others_are_heard() -> None:
     begun = time.monotonic()
-    found = bounded({"a": hang, "b": lambda: ["b is wrong"], "c": crash, "d": list, "e": lambda: 1 / 0}, 5.0)  # type: ignore[dict-item,return-value]
+    found = run_checks({"a": hang, "b": lambda: ["b is wrong"], "c": crash, "d": list, "e": lambda: 1 / 0}, 5.0)  # type: ignore[dict-item,return-value]
     assert found == [
         "the check of a did not answer within 5 s",
         "b is wrong",
@@ -291,7 +293,7 @@ def answer(host: str, *faults: str, **more: object) -> dict[str, object]:
 def test_the_answers_of_the_hosts_are_put_together_one_line_a_fault() -> None:
     answers = [answer("n1"), answer("n3", "GPUs are away", version="0.0"), answer("n4", "x")]
     words = "srun: error: Task launch for StepId=5.4 failed on node n2: Job credential expired\nsrun: done\n"
-    assert faults_of(["n1", "n2", "n3", "n4"], answers, words) == [
+    assert collect_faults(["n1", "n2", "n3", "n4"], answers, words) == [
         ("n2", "no answer: srun: error: Task launch for StepId=5.4 failed on node n2: Job credential expired"),
         ("n3", "GPUs are away"),
         ("n3", f"slurm-ft there is 0.0, and here {__version__}"),
@@ -302,7 +304,7 @@ def test_the_answers_of_the_hosts_are_put_together_one_line_a_fault() -> None:
 def test_the_host_whose_clock_is_off_is_named_and_not_its_neighbours() -> None:
     hosts = ["n1", "n2", "n3", "n4"]
     answers = [answer("n1", ahead=-300.0), answer("n2", ahead=300.0), answer("n3", ahead=0.0), answer("n4", ahead=0.0)]
-    assert faults_of(hosts, answers, "") == [("n2", "its clock is 300.0 s behind the others'")]
+    assert collect_faults(hosts, answers, "") == [("n2", "its clock is 300.0 s behind the others'")]
 
 
 def torn(lines: list[str]) -> list[str]:
@@ -318,24 +320,24 @@ def test_long_answers_of_several_hosts_are_whole_although_slurm_tears_and_mixes_
     one: list[str], other: list[str]
 ) -> None:
     first, second = answer("n1", *one), answer("n2", *other)
-    lines = [torn(in_parts(each)) for each in (first, second)]
+    lines = [torn(encode_response(each)) for each in (first, second)]
     mixed = [line for both in itertools.zip_longest(*lines, fillvalue="") for line in both]
-    assert answers_in("\n".join(["srun: a word of its own", *mixed, "7"])) == [first, second]
+    assert decode_responses("\n".join(["srun: a word of its own", *mixed, "7"])) == [first, second]
 
 
 def test_an_answer_whose_end_has_not_come_is_none() -> None:
-    lines = in_parts(answer("n1", "x" * 2000))
-    assert len(lines) > 1 and answers_in("\n".join(lines[:-1])) == []
+    lines = encode_response(answer("n1", "x" * 2000))
+    assert len(lines) > 1 and decode_responses("\n".join(lines[:-1])) == []
 
 
 def test_a_task_answers_in_parts_that_its_asker_joins() -> None:
     order = {"gpus": 64, "environ": {}, "shared": "", "scratch": "", "folder": "", "hosts": ["n1"], "areas": ["node"],
              "word": "w", "folders": {"/no/such" + "x" * 1200: "PATH"}, "seconds": 10.0}  # fmt: skip
     environ = os.environ | {"SLURM_FT_CHECK": json.dumps(order), "SLURMD_NODENAME": "n1"}
-    argv = [sys.executable, "-m", "slurm_ft.health.hosts"]
+    argv = [sys.executable, "-m", "slurm_ft.health.worker"]
     out = subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=60, check=True).stdout
     assert max(map(len, out.splitlines())) < 1024
-    (said,) = answers_in(out)
+    (said,) = decode_responses(out)
     assert said["host"] == "n1" and any("/no/such" in fault for fault in said["faults"])
 
 
@@ -344,7 +346,7 @@ def test_clocks_are_measured_against_most_of_them(offsets: list[float]) -> None:
     names = [f"n{number}" for number in range(len(offsets))]
     ahead = {host: after - before for host, before, after in zip(names, offsets, offsets[1:], strict=False)}
     middle = sorted(offsets)[len(offsets) // 2]
-    for host, offset in hosts.clocks(names, ahead).items():
+    for host, offset in clock_offsets(names, ahead).items():
         assert offset == pytest.approx(offsets[int(host[1:])] - middle, abs=1e-6)
 
 
@@ -353,31 +355,33 @@ def test_folders_of_programs_and_libraries_that_are_here_must_be_there_too(tmp_p
     environ = {"PATH": f"/bin:{tmp_path}/none:relative:", "LD_LIBRARY_PATH": f"{tmp_path}/rocm:/bin"}
     folders = search_folders(environ)
     assert folders == {"/bin": "PATH", f"{tmp_path}/rocm": "LD_LIBRARY_PATH"}
-    assert absent(folders) == []
+    assert search_path_faults(folders) == []
     (tmp_path / "rocm").rmdir()
-    assert absent(folders) == [f"there is no {tmp_path}/rocm, which LD_LIBRARY_PATH names"]
+    assert search_path_faults(folders) == [f"there is no {tmp_path}/rocm, which LD_LIBRARY_PATH names"]
 
 
 def test_what_is_asked_of_the_hosts_is_not_among_the_arguments_that_others_can_read() -> None:
-    argv, environ = command(["n1"], {"word": "secret"}, {"SLURM_JOB_ID": "5", "TOKEN": "mine", "SLURM_NNODES": "9"})
+    argv, environ = worker_command(
+        ["n1"], {"word": "secret"}, {"SLURM_JOB_ID": "5", "TOKEN": "mine", "SLURM_NNODES": "9"}
+    )
     assert not any("secret" in word or "mine" in word for word in argv)
     assert json.loads(environ["SLURM_FT_CHECK"]) == {"word": "secret"}
     assert environ["TOKEN"] == "mine" and "SLURM_NNODES" not in environ
 
 
 def test_a_post_answers_who_knows_the_word_and_nobody_else() -> None:
-    post = hosts.Post("127.0.0.1", "secret")
+    post = ProbeServer("127.0.0.1", "secret")
     with pytest.raises(ConnectionError):
-        hosts.call("127.0.0.1", post.port, "guess")
+        probe_peer("127.0.0.1", post.port, "guess")
     assert not post.wait(0)
-    assert abs(hosts.call("127.0.0.1", post.port, "secret")[0]) < 1.0
+    assert abs(probe_peer("127.0.0.1", post.port, "secret")[0]) < 1.0
     assert post.wait(5)
 
 
 def test_tokens_of_hosts_that_do_not_write_are_missed(tmp_path: Path) -> None:
-    hosts.write_token(tmp_path, "n1", {"port": 5})
-    assert hosts.tokens(tmp_path, ["n1"]) == {"n1": {"port": 5}}
-    assert hosts.tokens(tmp_path, ["n1", "n2"], 0.0) == {"n1": {"port": 5}}
+    publish_endpoint(tmp_path, "n1", {"port": 5})
+    assert wait_for_endpoints(tmp_path, ["n1"]) == {"n1": {"port": 5}}
+    assert wait_for_endpoints(tmp_path, ["n1", "n2"], 0.0) == {"n1": {"port": 5}}
 
 
 # --- the command ---------------------------------------------------------------------------------------
@@ -421,10 +425,10 @@ def test_a_host_whose_name_leads_nowhere_says_so_and_is_checked_all_the_same(
         assert others == ["n2"]
         raise OSError("it stands for 127.0.1.1 here, which no other host reaches")
 
-    monkeypatch.setattr(hosts, "reachable", reachable)
+    monkeypatch.setattr("slurm_ft.health.worker.reachable_address", reachable)
     order = {"gpus": 0, "environ": {}, "shared": "", "scratch": "", "folder": str(tmp_path), "hosts": ["n1", "n2"],
              "word": "w", "folders": {"/no/such": "PATH"}, "areas": [], "seconds": 10.0}  # fmt: skip
-    answer = hosts.look(order, "n1")
+    answer = check_this_host(order, "n1")
     assert answer["faults"] == [
         "this host has no address that the others reach: it stands for 127.0.1.1 here, which no other host reaches",
         "there is no /no/such, which PATH names",

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft import env
-from slurm_ft.agent.environ import RankPlace, rank_environment
+from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.network import PORTS, free_port
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
@@ -23,7 +23,7 @@ from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.base import StepRequest
 from slurm_ft.launch.srun import Allocation, step_argv, step_environment
 from slurm_ft.paths import RunPaths
-from slurm_ft.processes import tail
+from slurm_ft.postmortem import tail
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.states import Phase, parse_state
 from slurm_ft.slurm.units import NoTime, read_time
@@ -33,13 +33,13 @@ QUICK = Policy(in_place=Budget(1, 600.0), step=Budget(2, 1800.0), backoff=0.0)
 STEP = step_argv(StepRequest(RunPaths("/r"), 3, 2, ("n1", "n2")), Allocation("7", 8))
 
 
-def place(**changes: object) -> RankPlace:
+def place(**changes: object) -> RankContext:
     known: dict[str, object] = {
         "run": "/r", "replica": 0, "replicas": 2, "min_replicas": 1, "attempt": 1, "rank": 0, "local_rank": 0,
         "ranks": 1, "ranks_per_host": 1, "first_host": "n1", "port": 20000, "socket": "@s", "lighthouse": "",
         "error_file": "/r/e",
     }  # fmt: skip
-    return RankPlace(**(known | changes))  # type: ignore[arg-type]
+    return RankContext(**(known | changes))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(

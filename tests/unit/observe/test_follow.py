@@ -10,11 +10,12 @@ from slurm_ft.cli import submit
 from slurm_ft.core import events
 from slurm_ft.core.events import Event, Kind, written
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError
+from slurm_ft.files import write_json
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.live import choose, follow
 from slurm_ft.observe.status import ReplicaRow, Snapshot, with_measured
 from slurm_ft.observe.text import width
-from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.paths import RunPaths
 from tests.histories import T0, History, failed_run, healed_run, write_run
 
 

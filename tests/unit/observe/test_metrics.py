@@ -24,9 +24,10 @@ from slurm_ft.cli import cli
 from slurm_ft.cli.show import listens_on
 from slurm_ft.core.events import Event, EventLog, Kind
 from slurm_ft.errors import UsageError
+from slurm_ft.files import write_json
 from slurm_ft.observe import metrics
 from slurm_ft.observe.metrics import METRICS, RunMetrics
-from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.paths import RunPaths
 from tests.histories import T0, History, failed_run, healed_run, write_run
 from tests.waiting import wait_until
 

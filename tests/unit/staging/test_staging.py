@@ -17,8 +17,9 @@ from slurm_ft.controller.staging import Staging
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError, TryAgain, UsageError
 from slurm_ft.paths import RunPaths
-from slurm_ft.staging import FOLDERS, Copy, copy_of, host, pack, shared, start_argv
-from slurm_ft.staging.host import NoCopy
+from slurm_ft.staging import host, pack
+from slurm_ft.staging.host import StagingError
+from slurm_ft.staging.layout import FOLDERS, StagedEnvironment, shared_path, staging_dir, start_argv
 from slurm_ft.staging.pack import Archive, Source
 from tests.waiting import run
 
@@ -59,7 +60,7 @@ def source(here: Path) -> Source:
 
 @pytest.fixture
 def archive(here: Path, tmp_path: Path) -> Archive:
-    return pack.packed(source(here), tmp_path / "kept")
+    return pack.ensure_archive(source(here), tmp_path / "kept")
 
 
 @pytest.fixture
@@ -70,7 +71,7 @@ def copy(tmp_path: Path) -> Path:
 
 
 def test_what_python_reads_is_copied_and_the_rest_is_a_link(here: Path, archive: Archive, copy: Path) -> None:
-    host.receive(copy, None, Path(archive.path), archive.sha256)
+    host.install(copy, None, Path(archive.path), archive.sha256)
     for name in (*COPIED, *LINKED, "env/bin/python", f"{PACKAGES.replace('lib', 'lib64', 1)}/torch/__init__.py"):
         place = Path(f"{copy}{here}", name)
         assert place.exists(), "all names below the environment are there"
@@ -84,8 +85,8 @@ def test_an_environment_below_its_base_has_its_own_place(here: Path, tmp_path: P
     (here / "env").rename(here / "base/envs/mine")
     inner = here / "base/envs/mine"
     what = Source((str(here / "base"), str(inner)), frozenset([str(inner / "lib/python3.11/site-packages")]))
-    archive = pack.packed(what, tmp_path / "kept")
-    host.receive(copy, None, Path(archive.path), archive.sha256)
+    archive = pack.ensure_archive(what, tmp_path / "kept")
+    host.install(copy, None, Path(archive.path), archive.sha256)
     assert not Path(f"{copy}{inner}").is_symlink()
     assert Path(f"{copy}{inner}/lib/python3.11/site-packages/torch/__init__.py").resolve().is_relative_to(copy)
     assert Path(f"{copy}{here}/base/envs/other").is_symlink()
@@ -106,10 +107,10 @@ def test_the_same_content_is_packed_once_and_another_takes_its_place(here: Path,
     subprocess.run(["sha256sum", "--check", "--quiet", kept.with_suffix(".sha256")], cwd=kept.parent, check=True)
     before = kept.stat().st_ino
     (here / PACKAGES / "torch/__pycache__/new.pyc").write_text("Python writes these whenever it likes")
-    assert pack.packed(source(here), kept.parent) == archive
+    assert pack.ensure_archive(source(here), kept.parent) == archive
     assert kept.stat().st_ino == before
     (here / PACKAGES / "torch/__init__.py").write_text("weights = 22\n")
-    changed = pack.packed(source(here), kept.parent)
+    changed = pack.ensure_archive(source(here), kept.parent)
     assert changed.sha256 != archive.sha256
     assert {path.name for path in kept.parent.iterdir()} == {
         f"{Path(changed.path).stem}.{end}" for end in ("tar", "sha256")
@@ -128,7 +129,7 @@ def test_an_environment_that_changes_while_it_is_packed_is_not_used(
 
     monkeypatch.setattr(pack, "_write", write_beside_pip)
     with pytest.raises(TryAgain, match="changes while it is packed"):
-        pack.packed(source(here), tmp_path / "kept")
+        pack.ensure_archive(source(here), tmp_path / "kept")
     assert list((tmp_path / "kept").iterdir()) == []
 
 
@@ -137,7 +138,7 @@ def test_what_was_sent_badly_is_read_from_the_shared_archive(archive: Archive, c
     data = bytearray(Path(archive.path).read_bytes())
     data[len(data) // 2] ^= 1
     sent.write_bytes(data)
-    host.receive(copy, sent, Path(archive.path), archive.sha256)
+    host.install(copy, sent, Path(archive.path), archive.sha256)
     assert (copy / FOLDERS).exists()
     assert not sent.exists()
 
@@ -146,13 +147,13 @@ def test_a_host_without_a_copy_says_why_in_one_sentence(
     archive: Archive, copy: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = copy.parents[1]
-    with pytest.raises(NoCopy, match=r"\.tar is damaged$"):
-        host.receive(copy, None, Path(archive.path), "another")
-    with pytest.raises(NoCopy, match="there is no folder /nowhere"):
-        host.receive(Path("/nowhere/slurm-ft-0/python-0"), None, Path(archive.path), archive.sha256)
+    with pytest.raises(StagingError, match=r"\.tar is damaged$"):
+        host.install(copy, None, Path(archive.path), "another")
+    with pytest.raises(StagingError, match="there is no folder /nowhere"):
+        host.install(Path("/nowhere/slurm-ft-0/python-0"), None, Path(archive.path), archive.sha256)
     monkeypatch.setattr(shutil, "disk_usage", lambda place: shutil._ntuple_diskusage(10, 10, 0))  # type: ignore[attr-defined]
-    with pytest.raises(NoCopy, match=f"{disk} has 0.0 GB left, and the environment takes 0.0 GB"):
-        host.receive(copy, None, Path(archive.path), archive.sha256)
+    with pytest.raises(StagingError, match=f"{disk} has 0.0 GB left, and the environment takes 0.0 GB"):
+        host.install(copy, None, Path(archive.path), archive.sha256)
     assert [*copy.parent.iterdir(), *copy.iterdir()] == [copy], "nothing half done is left"
 
 
@@ -160,7 +161,7 @@ def test_a_link_of_somebody_elses_is_not_followed(archive: Archive, copy: Path, 
     (tmp_path / "elsewhere").mkdir()
     copy.parent.symlink_to(tmp_path / "elsewhere")
     with pytest.raises(PermissionError, match="is not a folder of this user's alone"):
-        host.receive(copy, None, Path(archive.path), archive.sha256)
+        host.install(copy, None, Path(archive.path), archive.sha256)
     assert list((tmp_path / "elsewhere").iterdir()) == []
 
 
@@ -171,8 +172,8 @@ def test_copies_that_nobody_looks_after_go_and_others_stay(archive: Archive, cop
     copy.parent.chmod(0o700)
     user = subprocess.Popen(["sleep", "60"], env={env.COPY: str(used)})
     try:
-        assert host.users(str(used)) == [user.pid]
-        host.receive(copy, None, Path(archive.path), archive.sha256)
+        assert host.find_processes(str(used)) == [user.pid]
+        host.install(copy, None, Path(archive.path), archive.sha256)
         assert (left.exists(), used.exists()) == (False, True)
     finally:
         user.kill()
@@ -194,23 +195,23 @@ def test_a_python_starts_from_the_copy_where_there_is_one(tmp_path: Path, there:
 
 def test_a_rank_finds_in_the_copy_what_is_there_and_all_else_where_it_was(tmp_path: Path) -> None:
     (tmp_path / FOLDERS).write_text(json.dumps(["/home/me/env"]))
-    copy = Copy.found({env.COPY: str(tmp_path)})
+    copy = StagedEnvironment.found({env.COPY: str(tmp_path)})
     assert copy.command(("/home/me/env/bin/python", "x.py")) == (f"{tmp_path}/home/me/env/bin/python", "x.py")
     assert copy.command(("python", "x.py")) == ("python", "x.py")
     assert copy.command(("/home/me/environment/run",)) == ("/home/me/environment/run",)
     found = copy.environment({"PATH": "/home/me/env/bin:/usr/bin", "PYTHONPATH": "/home/me", "HOME": "/home/me"})
     assert found == {"PATH": f"{tmp_path}/home/me/env/bin:/usr/bin", "PYTHONPATH": "/home/me", "HOME": "/home/me"}
-    assert Copy.found({env.COPY: "/gone"}) == Copy.found({}) == Copy()
-    assert Copy().environment(found) == found
+    assert StagedEnvironment.found({env.COPY: "/gone"}) == StagedEnvironment.found({}) == StagedEnvironment()
+    assert StagedEnvironment().environment(found) == found
     # A head that an agent starts must not name this host's copy to others.
-    assert shared(f"{tmp_path}/home/me/env/bin/python", {env.COPY: str(tmp_path)}) == "/home/me/env/bin/python"
+    assert shared_path(f"{tmp_path}/home/me/env/bin/python", {env.COPY: str(tmp_path)}) == "/home/me/env/bin/python"
 
 
 def test_the_folder_has_one_name_on_all_hosts_and_another_for_each_run() -> None:
-    first, second = (copy_of(f"/runs/{name}", "$DISK/", {"DISK": "/local"}) for name in "ab")
+    first, second = (staging_dir(f"/runs/{name}", "$DISK/", {"DISK": "/local"}) for name in "ab")
     assert first.startswith(f"/local/slurm-ft-{os.getuid()}/python-")
     assert first != second
-    assert copy_of("/runs/a", "", {}) == ""
+    assert staging_dir("/runs/a", "", {}) == ""
     with pytest.raises(SpecError, match="--stage is `disk`"):
         RunSpec("r", ReplicaSpec(("true",)), host=HostSpec(stage="disk")).validate()
 
@@ -226,14 +227,14 @@ def python_that_says(folder: Path, **about: Any) -> str:
 def test_the_hosts_own_python_is_not_copied_and_a_modules_packages_are(tmp_path: Path) -> None:
     own = python_that_says(tmp_path, prefixes=["/usr", "/usr"], path=["/usr/lib/python3/dist-packages"])
     with pytest.raises(UsageError, match="is the host's own, and there is no environment to copy"):
-        pack.source([own], {})
+        pack.find_source([own], {})
     packages = "/apps/torch/lib/python3.11/site-packages"
     own = python_that_says(
         tmp_path, prefixes=["/usr", "/usr"], path=[packages, "/home/me"], more=[packages, "/home/me"]
     )
-    assert pack.source([own], {}) == Source((packages,), frozenset([packages]))
+    assert pack.find_source([own], {}) == Source((packages,), frozenset([packages]))
     with pytest.raises(UsageError, match="does not say where its environment is"):
-        pack.source(["/bin/true"], {})
+        pack.find_source(["/bin/true"], {})
 
 
 def test_a_run_has_its_copy_before_steps_are_launched_and_takes_it_away(
@@ -249,7 +250,7 @@ def test_a_run_has_its_copy_before_steps_are_launched_and_takes_it_away(
 
     async def story() -> None:
         for disk in ("disk", "nowhere"):
-            folder = copy_of(paths.root, str(tmp_path / disk), {})
+            folder = staging_dir(paths.root, str(tmp_path / disk), {})
             made = Staging(paths, spec, folder, None, notes.append, lambda: None)
             assert made.busy
             await made.run(["local0", "local1"])

@@ -13,15 +13,16 @@ from typing import Any
 
 import pytest
 
-from slurm_ft import config, control, env, paths
+from slurm_ft import config, control, env
 from slurm_ft.cli import common
 from slurm_ft.control import Deadline
 from slurm_ft.controller.head import HeadPlace
 from slurm_ft.controller.steps import probe_argv
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, TryAgain, UsageError
-from slurm_ft.gpus import shared_vni
-from slurm_ft.health import hosts
+from slurm_ft.files import write_json
+from slurm_ft.gpu_visibility import shared_vni
+from slurm_ft.health.slingshot import compare_vnis
 from slurm_ft.launch.base import Allocation
 from slurm_ft.launch.keeper import KeeperRequest, keeper_argv
 from slurm_ft.launch.srun import head_argv, srun_argv, step_environment
@@ -29,7 +30,7 @@ from slurm_ft.observe import runs
 from slurm_ft.observe.jobs import job_of
 from slurm_ft.observe.status import ReplicaRow, Snapshot
 from slurm_ft.observe.step_creation import with_srun_reasons
-from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import SlurmClient, StepView, SubmittedJob
 from slurm_ft.slurm.rows import SEPARATOR
@@ -37,6 +38,7 @@ from slurm_ft.submit import batch_step, sbatch_lines, slurm_job
 from slurm_ft.submit.placement import check_gpus
 from slurm_ft.submit.sbatch import rejection_error, rejection_reason, submitted_job
 from slurm_ft.submit.time_limit import lead_seconds, time_limit_alarm
+from slurm_ft.text_files import read_text_file
 from tests.histories import failed_run, write_run
 from tests.unit.submit.test_script import call
 
@@ -136,9 +138,9 @@ def test_the_profiles_ask_for_a_vni_of_the_job_and_a_sites_own_word_is_kept(tmp_
 
 
 def test_steps_without_a_common_vni_are_told_with_the_line_to_write() -> None:
-    assert hosts.fault({"a": "", "b": ""}) == hosts.fault({"a": "3,9", "b": "4,9"}) == ""
-    assert "--network=job_vni,single_node_vni" in hosts.fault({"a": "3", "b": "4"})
-    assert "b: none" in hosts.fault({"a": "3", "b": ""})
+    assert compare_vnis({"a": "", "b": ""}) == compare_vnis({"a": "3,9", "b": "4,9"}) == ""
+    assert "--network=job_vni,single_node_vni" in compare_vnis({"a": "3", "b": "4"})
+    assert "b: none" in compare_vnis({"a": "3", "b": ""})
     assert shared_vni({"SLINGSHOT_VNIS": "3,9"}) == {"SLINGSHOT_VNIS": "9,3"}
     assert shared_vni({"SLINGSHOT_VNIS": "3"}) == shared_vni({}) == {}
 
@@ -296,7 +298,7 @@ def test_settings_are_read_however_they_were_saved(tmp_path: Path) -> None:
         for line_end in ("\n", "\r\n", "\r"):
             for blank in (" ", "\u00a0", "\t"):
                 file.write_bytes(text.replace("\n", line_end).replace(" = ", f"{blank}={blank}").encode(encoding))
-                assert paths.read(file).splitlines()[0] == "# ours"
+                assert read_text_file(file).splitlines()[0] == "# ours"
                 assert config.read(file).values == {"partition": "gr\u00f6\u00dfer"}
     file.write_bytes(text.encode("cp1252"))
     with pytest.raises(UsageError, match=r"c\.toml, line 2: the byte 0xf6 is no letter in UTF-8"):

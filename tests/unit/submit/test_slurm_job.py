@@ -15,8 +15,9 @@ from slurm_ft.cli import cli
 from slurm_ft.cli import submit as command
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError
+from slurm_ft.files import read_json
 from slurm_ft.observe.jobs import JobWatch
-from slurm_ft.paths import RunPaths, read_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable
 from slurm_ft.submit import slurm_job
 from slurm_ft.submit.chain import submit_chain

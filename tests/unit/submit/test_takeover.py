@@ -11,13 +11,14 @@ from slurm_ft.controller.requeue import RequeuePlan
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import TryAgain
+from slurm_ft.files import write_json
 from slurm_ft.launch.base import Session
 from slurm_ft.observe import report
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.incidents import HEAD
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
-from slurm_ft.paths import RunPaths, write_json
+from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.states import parse_state
 from slurm_ft.slurm.units import NoTime

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.agent.environ import RankPlace, rank_environment
+from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.launch.base import Session
 from slurm_ft.paths import RunPaths
 from slurm_ft.submitit_plugin.environment import SlurmFTJobEnvironment
@@ -15,7 +15,7 @@ from slurm_ft.submitit_plugin.environment import SlurmFTJobEnvironment
 
 def test_tasks_and_hosts_are_those_of_the_whole_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Session("a", "7", ("n1", "n2", "n3", "n4")).write(RunPaths(tmp_path))
-    place = RankPlace(str(tmp_path), 1, 2, 1, 1, 5, 1, 8, 4, "n3", 20000, "@s", "http://l", "/e", nodes=("n3", "n4"))
+    place = RankContext(str(tmp_path), 1, 2, 1, 1, 5, 1, 8, 4, "n3", 20000, "@s", "http://l", "/e", nodes=("n3", "n4"))
     for name, value in rank_environment({"SLURM_JOB_ID": "7", "PATH": os.environ["PATH"]}, place, {}).items():
         monkeypatch.setenv(name, value)
     here = SlurmFTJobEnvironment()

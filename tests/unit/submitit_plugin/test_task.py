@@ -17,7 +17,7 @@ import pytest
 import submitit
 from submitit.core.utils import DelayedSubmission, JobPaths, cloudpickle_dump, pickle_load
 
-from slurm_ft.agent.environ import RankPlace, rank_environment
+from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.submit.submitit_files import attempt_result, requeue_marker, torchft_marker
 from slurm_ft.submit.submitit_results import write_missing_results
 from slurm_ft.submitit_plugin.environment import SINGLE_REPLICA
@@ -41,7 +41,7 @@ class Task:
         submission = DelayedSubmission(function)
         submission.set_timeout(600, 3)
         submission.dump(self.paths.submitted_pickle)
-        place = RankPlace(
+        place = RankContext(
             str(self.run), 0, 1, 1, attempt, 3, 1, 4, 2, "10.0.0.1", 20000, "", "", "", nodes=("n1", "n2")
         )
         batch = {"SLURM_JOB_ID": "12", "SUBMITIT_EXECUTOR": "slurm_ft", "OMP_NUM_THREADS": ""}

@@ -16,9 +16,10 @@ import pytest
 import torch
 
 import slurm_ft.train
-from slurm_ft.agent.command import rank_argv
 from slurm_ft.agent.network import free_port
-from slurm_ft.processes import die_with_parent, read_error
+from slurm_ft.postmortem import read_error
+from slurm_ft.processes import die_with_parent
+from slurm_ft.rank_command import rank_argv
 
 OURS = ("SLURM_FT", "TORCHELASTIC", "PYTHON")
 CLEAN = {name: value for name, value in os.environ.items() if not name.startswith(OURS)}
@@ -431,7 +432,7 @@ def test_a_signal_that_a_rank_is_deaf_to_looks_free_to_its_program(folder: Path)
         os.kill(os.getpid(), signal.SIGUSR1)
         """,
     )
-    deaf = die_with_parent(os.getpid(), unheard=signal.SIGUSR1)
+    deaf = die_with_parent(os.getpid(), ignored_signal=signal.SIGUSR1)
     argv = rank_argv(("python", "p.py"), sys.executable)
     done = subprocess.run(argv, env=CLEAN, capture_output=True, text=True, timeout=30, preexec_fn=deaf)
     assert (done.returncode, done.stdout) == (0, "True\nheard\n"), done.stderr

@@ -29,12 +29,12 @@ from slurm_ft.launch.srun import detach_srun, head_argv, step_environment
 from slurm_ft.lease import RENEW, Claim, LeaseWatch
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
-from slurm_ft.staging import shared
+from slurm_ft.staging.layout import shared_path
 
 STAGGER = 0.5
-MOST_STAGGER = 10.0
+MAX_STAGGER = 10.0
 """Seconds that nobody waits longer for his turn, in a run of any size."""
-MOST_TRIES = 2
+MAX_TRIES = 2
 
 
 def stale_after(head_timeout: float) -> float:
@@ -50,25 +50,25 @@ class Election:
         self._watch = LeaseWatch()
         self.tries = 0
 
-    def stands(self, now: float, silence: float, seen: Claim | None) -> bool:
+    def should_claim(self, now: float, silence: float, seen: Claim | None) -> bool:
         """Shall we claim the epoch after `seen` now? `silence` is since when no controller has been heard;
         `seen` is None when the lease cannot be read."""
         unchanged = self._watch.unchanged(now, seen)
-        if seen is None or seen.ended is not None or self.tries >= MOST_TRIES:
+        if seen is None or seen.ended is not None or self.tries >= MAX_TRIES:
             return False
-        turn = min(self._place * STAGGER, MOST_STAGGER) + (MOST_STAGGER if seen.host == self._host else 0.0)
+        turn = min(self._place * STAGGER, MAX_STAGGER) + (MAX_STAGGER if seen.host == self._host else 0.0)
         return silence >= self._head_timeout + turn and unchanged >= stale_after(self._head_timeout) + turn
 
 
-LOOK_INTERVAL = 0.5
-LOOK_AFTER = 2.0
+POLL_INTERVAL = 0.5
+CHECK_LEASE_AFTER = 2.0
 """Seconds of silence after which the lease is looked at: two of the controller's answers are missing."""
-LOOK_AGAIN = 0.1
-STARTS_WITHIN = 30.0
+START_POLL_INTERVAL = 0.1
+START_TIMEOUT = 30.0
 """Seconds for a new head to take over the claim that was made for it."""
 
 
-class Successor:
+class HeadFailover:
     """Watches over the head of a run for one agent. The head gets a step of its own in the job, or in a run without
     Slurm a process. The srun client that starts it is ended as soon as the head is up: it runs inside our replica's
     step, and the head must not end with that.
@@ -95,13 +95,13 @@ class Successor:
 
     async def watch(self) -> None:
         while not self._resigned:
-            await asyncio.sleep(LOOK_INTERVAL)
-            if self._silence() < LOOK_AFTER:
+            await asyncio.sleep(POLL_INTERVAL)
+            if self._silence() < CHECK_LEASE_AFTER:
                 continue
             seen = await asyncio.to_thread(self._newest)
             if seen is not None:
                 self._learnt(seen.epoch)
-            if self._election.stands(time.monotonic(), self._silence(), seen) and not self._resigned:
+            if self._election.should_claim(time.monotonic(), self._silence(), seen) and not self._resigned:
                 assert seen is not None
                 await self._take_over(seen)
 
@@ -118,15 +118,15 @@ class Successor:
             return
         self._election.tries += 1
         self._learnt(claim.epoch)
-        _say(f"no head for {silence:.0f} s; starting one on {self._host} (epoch {claim.epoch})")
+        _log(f"no head for {silence:.0f} s; starting one on {self._host} (epoch {claim.epoch})")
         try:
             argv, environment = self._command(claim.epoch)
             process = start_detached(argv, environment, self._paths.head_log)
         except (OSError, SlurmFTError) as error:
-            _say(f"a head cannot be started here: {error} (try {self._election.tries} of {MOST_TRIES})")
+            _log(f"a head cannot be started here: {error} (try {self._election.tries} of {MAX_TRIES})")
             return
         if not await self._is_up(claim, process):
-            _say(f"the head on {self._host} did not come up (try {self._election.tries} of {MOST_TRIES})")
+            _log(f"the head on {self._host} did not come up (try {self._election.tries} of {MAX_TRIES})")
         if self._spec.cluster != "local":
             detach_srun(process.pid)
             await asyncio.to_thread(process.wait)
@@ -139,13 +139,13 @@ class Successor:
         try:
             return leases.take(self._paths.lease, claim)
         except OSError as error:
-            _say(f"the lease cannot be claimed: {error}")
+            _log(f"the lease cannot be claimed: {error}")
             return False
 
     def _command(self, epoch: int) -> tuple[list[str], dict[str, str]]:
         address = self._address()
         options = [f"--run-dir={self._paths.root}", f"--epoch={epoch}", f"--host={self._host}", f"--address={address}"]
-        python = shared(sys.executable, os.environ)  # it starts steps on hosts that do not have our copy
+        python = shared_path(sys.executable, os.environ)  # it starts steps on hosts that do not have our copy
         argv = [python, "-m", "slurm_ft.submit.takeover", *options]
         if self._spec.cluster == "kubernetes":
             from slurm_ft.launch.kubernetes.head_pod import head_argv as head_pod_argv
@@ -160,10 +160,10 @@ class Successor:
     async def _is_up(self, claim: Claim, process: subprocess.Popen[bytes]) -> bool:
         """Has the head that we have started taken our claim over? Until then the claim is renewed: a head that
         is slow to start is not deposed by the next agent."""
-        give_up = time.monotonic() + STARTS_WITHIN
+        give_up = time.monotonic() + START_TIMEOUT
         renewed = time.monotonic()
         while process.poll() is None and time.monotonic() < give_up:
-            await asyncio.sleep(LOOK_AGAIN)
+            await asyncio.sleep(START_POLL_INTERVAL)
             seen = await asyncio.to_thread(self._newest)
             if seen is not None and (seen.epoch, seen.pid) != (claim.epoch, claim.pid):
                 return seen.epoch == claim.epoch
@@ -206,11 +206,11 @@ def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:
     job = claim.job_id
     with contextlib.suppress(SlurmFTError, OSError):
         job = Session.read(paths).allocation.slurm_id
-    _say(f"{why}; releasing job {job}")
+    _log(f"{why}; releasing job {job}")
     while isinstance(answer := SlurmClient().cancel(job), Unreachable):
-        _say(f"job {job} cannot be released yet: {answer.reason}")
+        _log(f"job {job} cannot be released yet: {answer.reason}")
         time.sleep(30)
 
 
-def _say(words: str) -> None:
+def _log(words: str) -> None:
     print(f"slurm-ft agent: {words}", file=sys.stderr, flush=True)

@@ -11,17 +11,18 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from slurm_ft.agent import container
-from slurm_ft.agent.command import BOOTSTRAP, ZYGOTE, expand_titan, program_index
-from slurm_ft.agent.container import Container
-from slurm_ft.agent.entrance import Entrance, Order
-from slurm_ft.processes import child_called, die_with_parent
+from slurm_ft.containers import runtimes
+from slurm_ft.containers.environ import split_by_precedence
+from slurm_ft.containers.process import ContainerProcess, ExecRequest
+from slurm_ft.containers.runtimes import Container
+from slurm_ft.processes import die_with_parent, find_host_pid
+from slurm_ft.rank_command import BOOTSTRAP, ZYGOTE, expand_titan, program_index
 from slurm_ft.slurm import job_signals
 
 PACKET_BYTES = 60_000
 
 
-class Preload(NamedTuple):
+class ZygoteSpec(NamedTuple):
     """What a zygote is made of: the command, the modules to import ahead, the environment, of which the user has
     `chosen` a part, and the container that it runs in, if in any."""
 
@@ -29,10 +30,10 @@ class Preload(NamedTuple):
     modules: Sequence[str]
     environment: Mapping[str, str]
     chosen: Mapping[str, str] = {}
-    container: Container | None = None
+    runtimes: Container | None = None
 
 
-class Forker:
+class ZygoteClient:
     """One zygote. It is started at once and forks as soon as its imports are done.
 
     `on_pid(rank, pid)` tells that a rank was forked, `on_exit(rank, code, at)` how it ended, and `on_gone()`
@@ -41,7 +42,7 @@ class Forker:
 
     def __init__(
         self,
-        preload: Preload,
+        preload: ZygoteSpec,
         on_pid: Callable[[int, int], None],
         on_exit: Callable[[int, int, float], None],
         on_gone: Callable[[], None],
@@ -51,16 +52,16 @@ class Forker:
         self._socket: socket.socket | None = None
         self._waiting: list[bytes] = []  # for the container to come up
         self.why = ""
-        self._process: subprocess.Popen[bytes] | Entrance
+        self._process: subprocess.Popen[bytes] | ContainerProcess
         if preload.container is None:
             self._start_here(preload)
         else:
-            inherited, own = container.parted(self._environment, preload.chosen)
-            python, argv = container.argv_inside(preload.command, preload.modules)
-            order = Order(argv, inherited, own)
-            self._process = Entrance(preload.container, python, order, self._enter, self._stays_away)
+            inherited, own = split_by_precedence(self._environment, preload.chosen)
+            python, argv = runtimes.container_argv(preload.command, preload.modules)
+            order = ExecRequest(argv, inherited, own)
+            self._process = ContainerProcess(preload.container, python, order, self._enter, self._stays_away)
 
-    def _start_here(self, preload: Preload) -> None:
+    def _start_here(self, preload: ZygoteSpec) -> None:
         near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with far:
             self._process = subprocess.Popen(
@@ -69,7 +70,7 @@ class Forker:
                 stdin=subprocess.DEVNULL,
                 process_group=0,
                 pass_fds=(far.fileno(),),
-                preexec_fn=die_with_parent(os.getpid(), unheard=job_signals.step_warning_signal(os.environ)),
+                preexec_fn=die_with_parent(os.getpid(), ignored_signal=job_signals.step_warning_signal(os.environ)),
             )
         self._enter(near)
 
@@ -127,8 +128,8 @@ class Forker:
         message = json.loads(packet)
         if "code" in message:
             self._on_exit(message["rank"], message["code"], message["at"])
-        elif isinstance(self._process, Entrance):
-            self._on_pid(message["rank"], child_called(self._process.pid, message["pid"]))
+        elif isinstance(self._process, ContainerProcess):
+            self._on_pid(message["rank"], find_host_pid(self._process.pid, message["pid"]))
         else:
             self._on_pid(message["rank"], message["pid"])
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import slurm_ft
-from slurm_ft.agent.command import is_python, program_index
 from slurm_ft.core.spec import RunSpec
+from slurm_ft.rank_command import is_python, program_index
 
 DEVICES = {"rocm": ("/dev/kfd", "/dev/dri"), "cuda": ("nvidia.com/gpu=all",)}
 """The GPUs of each platform as Podman takes them: AMD's devices, and NVIDIA's by the Container Device Interface."""
@@ -32,7 +32,7 @@ class Bind(NamedTuple):
         return f"{self.source}:{self.target}" + ":ro" * self.read_only
 
 
-def binds_of(spec: RunSpec, root: Path, folder: Path, scratch: str = "") -> list[Bind]:
+def collect_binds(spec: RunSpec, root: Path, folder: Path, scratch: str = "") -> list[Bind]:
     """What the container has of the host, at the same path: the run folder, the working folder, that of the script, the
     site's scratch folder, /tmp (the keeper's socket is there) and slurm_ft; then what the user names."""
     command = spec.replica.command
@@ -42,16 +42,16 @@ def binds_of(spec: RunSpec, root: Path, folder: Path, scratch: str = "") -> list
     named = [Bind.parse(text) for text in spec.replica.binds]
     taken = {"/", *(bind.target for bind in named)}
     wanted = [os.path.normpath(place) for place in places if place.exists() and os.path.normpath(place) not in taken]
-    binds = [Bind(place, place) for place in dict.fromkeys(wanted) if not _within(place, wanted)]
+    binds = [Bind(place, place) for place in dict.fromkeys(wanted) if not _is_nested(place, wanted)]
     package = os.path.dirname(os.path.abspath(slurm_ft.__file__))
     return [*binds, Bind(package, package, True), *named]
 
 
-def _within(place: str, others: Sequence[str]) -> bool:
+def _is_nested(place: str, others: Sequence[str]) -> bool:
     """Is this place in one of the others?"""
     return any(place != other and Path(place).is_relative_to(other) for other in others)
 
 
-def lacking(binds: Sequence[Bind]) -> str:
+def check_sources(binds: Sequence[Bind]) -> str:
     """The first of these that this host has not, in words."""
     return next((f"this host has no `{bind.source}` to bind" for bind in binds if not Path(bind.source).exists()), "")

@@ -1,6 +1,6 @@
 """The first process in a container of ours: it calls the agent, which stays outside, and becomes what it is told to be.
 
-    python3 -I -S container_entry.py @SOCKET
+    python3 -I -S entrypoint.py @SOCKET
 
 So each runtime is asked for one thing alone, to start this file with the image's own Python, and whatever else a
 process needs comes by the socket: its command line, its environment, which may hold secrets, and the socket itself,
@@ -14,10 +14,10 @@ import signal
 import socket
 import sys
 
-MOST_BYTES = 1 << 20
+MAX_PACKET_BYTES = 1 << 20
 
 
-def facts_here() -> "dict[str, object]":
+def collect_info() -> "dict[str, object]":
     """What tells whether ranks can run here: the Python, and which /dev/shm and whose files it sees."""
     try:
         shm = os.stat("/dev/shm").st_dev
@@ -32,8 +32,8 @@ def main() -> None:
         agent.connect("\0" + sys.argv[1][1:])
     except OSError:
         sys.exit("slurm-ft: the container hides the host's network")
-    agent.send(json.dumps(facts_here()).encode())
-    packet = agent.recv(MOST_BYTES)
+    agent.send(json.dumps(collect_info()).encode())
+    packet = agent.recv(MAX_PACKET_BYTES)
     if not packet:  # we were only to be looked at, or are not fit
         return
     order = json.loads(packet.decode())

@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.agent.binds import DEVICES, Bind
-from slurm_ft.paths import read_json, write_json
+from slurm_ft.containers.binds import DEVICES, Bind
+from slurm_ft.files import read_json, write_json
 
 CONFIG, ROOT = "config.json", "rootfs"
-SHARED = frozenset({"network", "ipc", "uts"})
+SHARED_NAMESPACES = frozenset({"network", "ipc", "uts"})
 """Namespaces that a bundle must not have of its own."""
 
 
@@ -26,10 +26,12 @@ def root_binds(root: Path, own: Path) -> list[Bind]:
     return [Bind(str(place), f"/{place.name}") for place in sorted(root.iterdir()) if not place.is_symlink()]
 
 
-def bundle(config: Mapping[str, Any], root: Sequence[Bind], binds: Sequence[Bind], platform: str) -> dict[str, Any]:
+def adapt_config(
+    config: Mapping[str, Any], root: Sequence[Bind], binds: Sequence[Bind], platform: str
+) -> dict[str, Any]:
     """The user's OCI bundle as ours: the host's network and /dev/shm, and these binds above those of its root."""
     linux = dict(config.get("linux", {}))
-    linux["namespaces"] = [each for each in linux.get("namespaces", []) if each.get("type") not in SHARED]
+    linux["namespaces"] = [each for each in linux.get("namespaces", []) if each.get("type") not in SHARED_NAMESPACES]
     devices = [Bind(path, path) for path in DEVICES.get(platform, ()) if path.startswith("/")]
     wanted = [Bind("/dev/shm", "/dev/shm"), *devices, *binds]
     targets = {bind.target for bind in wanted}
@@ -49,14 +51,14 @@ def _mounts(binds: Sequence[Bind]) -> list[dict[str, Any]]:
     ]
 
 
-def is_one(folder: Path) -> bool:
+def is_bundle(folder: Path) -> bool:
     """Is this folder a bundle?"""
     return (folder / CONFIG).is_file()
 
 
-def make(theirs: Path, own: Path, binds: Sequence[Bind], platform: str) -> dict[str, str]:
+def create(theirs: Path, own: Path, binds: Sequence[Bind], platform: str) -> dict[str, str]:
     """Make our bundle of the user's; gives the variables of the image."""
     config = read_json(theirs / CONFIG)
     root = root_binds(theirs / config.get("root", {}).get("path", ROOT), own / ROOT)
-    write_json(own / CONFIG, bundle(config, root, binds, platform))
+    write_json(own / CONFIG, adapt_config(config, root, binds, platform))
     return dict(item.split("=", 1) for item in config.get("process", {}).get("env", []) if "=" in item)

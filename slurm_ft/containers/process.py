@@ -1,4 +1,4 @@
-"""Starts a container and lets its first process in (container_entry.py): it calls on a socket of this agent's own.
+"""Starts a container and lets its first process in (entrypoint.py): it calls on a socket of this agent's own.
 
 What the runtime prints goes on to where we print. Where no process calls, its last words say why.
 """
@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import json
 import os
-import re
 import secrets
 import signal
 import socket
@@ -19,26 +18,22 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
-from slurm_ft.agent import cgroups, container
-from slurm_ft.agent.container import Container
-from slurm_ft.agent.container_entry import MOST_BYTES, facts_here
-from slurm_ft.core.spec import RunSpec
-from slurm_ft.errors import UsageError
-from slurm_ft.gpus import all_gpus
-from slurm_ft.paths import RunPaths
+from slurm_ft.containers import cgroups
+from slurm_ft.containers.diagnosis import check_compatibility, explain_start_failure
+from slurm_ft.containers.entrypoint import MAX_PACKET_BYTES, collect_info
+from slurm_ft.containers.runtimes import Container
 from slurm_ft.processes import die_with_parent
 from slurm_ft.slurm import job_signals
 from slurm_ft.syscalls import ProcessHandle
 
-ENTRY = str(Path(__file__).with_name("container_entry.py"))
-KEPT = 4000
+ENTRYPOINT = str(Path(__file__).with_name("entrypoint.py"))
+OUTPUT_TAIL_CHARS = 4000
 """Characters of what was printed last."""
 
 
 @dataclass(frozen=True)
-class Order:
+class ExecRequest:
     """What the first process is to become. In `argv`, None stands for the number of its socket to us."""
 
     argv: Sequence[str | None]
@@ -50,12 +45,12 @@ class Order:
         return json.dumps({**self.__dict__, "folder": os.getcwd(), "deaf_to": deaf_to}).encode()
 
 
-class Entrance:
+class ContainerProcess:
     """`enter(connection)` is called when the first process is there, `fail(why)` when it will not come. Both are called
     by the loop, later."""
 
     def __init__(
-        self, inside: Container, python: str, order: Order | None, enter: Callable[[socket.socket], None],
+        self, inside: Container, python: str, order: ExecRequest | None, enter: Callable[[socket.socket], None],
         fail: Callable[[str], None],
     ) -> None:  # fmt: skip
         """Without an `order` the container is only looked at."""
@@ -75,7 +70,7 @@ class Entrance:
             self._loop.call_soon(self._over, inside.why)
             return
         try:
-            self._start(inside, [*inside.prefix, python, "-I", "-S", ENTRY, f"@{name}"])
+            self._start(inside, [*inside.prefix, python, "-I", "-S", ENTRYPOINT, f"@{name}"])
         except OSError as error:
             self._loop.call_soon(self._over, f"`{inside.prefix[0]}` cannot be started: {error.strerror}")
 
@@ -87,7 +82,7 @@ class Entrance:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             process_group=0,
-            preexec_fn=die_with_parent(os.getpid(), unheard=job_signals.step_warning_signal(os.environ)),
+            preexec_fn=die_with_parent(os.getpid(), ignored_signal=job_signals.step_warning_signal(os.environ)),
         )
         assert self._process.stdout is not None
         self._words = self._process.stdout.fileno()
@@ -105,7 +100,7 @@ class Entrance:
         if not data:
             self._loop.remove_reader(self._words)
         text = data.decode(errors="replace")
-        self._printed = (self._printed + text)[-KEPT:]
+        self._printed = (self._printed + text)[-OUTPUT_TAIL_CHARS:]
         if self._order is not None:
             sys.stderr.write(text)
             sys.stderr.flush()
@@ -115,7 +110,7 @@ class Entrance:
         if self._first is None:
             self._read()
             assert self._process is not None
-            self._over(sentence(self._printed, self._process.wait()))
+            self._over(explain_start_failure(self._printed, self._process.wait()))
 
     def _accept(self) -> None:
         connection, _ = self._door.accept()
@@ -134,10 +129,10 @@ class Entrance:
         """It has told of itself, and is told what to become."""
         self._loop.remove_reader(connection)
         try:
-            facts = json.loads(connection.recv(MOST_BYTES))
-            why = unfit(facts, facts_here()) or self._apply_limits()
+            facts = json.loads(connection.recv(MAX_PACKET_BYTES))
+            why = check_compatibility(facts, collect_info()) or self._apply_limits()
             if not why and self._order is not None:
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MOST_BYTES)
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MAX_PACKET_BYTES)
                 connection.send(self._order.packet())
         except (OSError, ValueError) as error:
             why = f"its first process cannot be told what to do: {error}"
@@ -186,76 +181,3 @@ class Entrance:
         if self._first is not None:
             self._first.close()
         self._process = self._first = None
-
-
-LOOK_WITHIN = 20.0
-"""Seconds for a container to come up before a run begins; less than a run on this machine has to start
-(submit/local_run.py). An image that has to be fetched may take longer, and the ranks wait for it."""
-
-
-def look_into_container(spec: RunSpec, paths: RunPaths, host: str) -> None:
-    """Try a run's container on this host before there are ranks. Raises UsageError where none could run in it."""
-    if spec.replica.image:
-        platform = next((gpu.platform for gpu in all_gpus()), "")
-        inside = container.container_of(spec, paths, host, f"slurm-ft-look-{os.getpid()}", platform)
-        python, _ = container.argv_inside(spec.replica.command, ())
-        asyncio.run(look(inside, python))
-
-
-async def look(inside: Container, python: str) -> None:
-    answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-
-    def enter(connection: socket.socket) -> None:
-        connection.close()
-        answer.set_result("")
-
-    def fail(why: str) -> None:
-        if not answer.done():
-            answer.set_result(why)
-
-    entrance = Entrance(inside, python, None, enter, fail)
-    try:
-        why = await asyncio.wait_for(answer, LOOK_WITHIN)
-    except TimeoutError:
-        return
-    finally:
-        entrance.kill()
-        entrance.wait()
-    if why:
-        raise UsageError(f"no rank can run in this container: {why}", "see docs/containers.md")
-
-
-OLDEST_PYTHON = (3, 10)
-
-
-def unfit(facts: Mapping[str, Any], here: Mapping[str, Any]) -> str:
-    """What stands against a container that has told this of itself, in words; `here` is the same of the host."""
-    version = tuple(facts["python"])
-    if version < OLDEST_PYTHON:
-        return f"the image's Python is {'.'.join(map(str, version))}, and slurm-ft needs 3.10 or newer there"
-    if facts["files"] == here["files"]:
-        return "its runtime has started no container; Slurm does so where its oci.conf is missing"
-    if facts["shm"] != here["shm"]:
-        return "the container hides the host's /dev/shm, by which the processes of a host talk"
-    return ""
-
-
-WORDS = (
-    (r"(?i)exec format error|architecture .* could not run", "the image is made for another processor"),
-    (r"(?i)no such image|image not known|could not open image|manifest unknown|unauthorized|initializing source|"
-     r"pinging container registry|failed to import", "the image cannot be had: "),
-    (r"python[\w.]*\W.*(not found|no such file)", "the image has no Python of the name that the command begins with"),
-    (r"oci\.conf|RunTime\w+ never configured", "Slurm has no runtime for containers here: its oci.conf lacks one"),
-    (r"unrecognized option '--container-image", "Slurm has no Pyxis here"),
-    (r"^slurm-ft: ", ""),
-)  # fmt: skip
-"""What runtimes and container_entry.py print, and what it means; with a colon or nothing, what was printed follows."""
-
-
-def sentence(printed: str, code: int) -> str:
-    """Why a container has not come up, from what its runtime has printed."""
-    lines = [line.strip() for line in printed.splitlines() if line.strip()]
-    for pattern, meaning in WORDS:
-        if found := next((line for line in lines if re.search(pattern, line)), ""):
-            return meaning + (re.sub(r"^(slurm-ft|Error|FATAL): +", "", found) if meaning[-2:] in ("", ": ") else "")
-    return lines[-1] if lines else f"its runtime exited with code {code}"

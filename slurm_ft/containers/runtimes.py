@@ -1,6 +1,6 @@
 """The container that a host's ranks run in (`--image`): for each runtime a prefix of a command line.
 
-The agent stays on the host. In the container runs the zygote alone (container_entry.py, zygote.py), from which the
+The agent stays on the host. In the container runs the zygote alone (entrypoint.py, zygote.py), from which the
 ranks are forked, so an attempt that follows another needs no new container. slurm-ft need not be in the image: its
 folder is there at the same path as outside, read-only, and nothing of the host's Python is beside it.
 
@@ -10,24 +10,22 @@ numbers of their own. Pure, but for `container_of`.
 
 from __future__ import annotations
 
-import itertools
 import os
-import re
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from slurm_ft import config, env
-from slurm_ft.agent import oci_bundle
-from slurm_ft.agent.binds import DEVICES, Bind, binds_of, lacking
-from slurm_ft.agent.command import BOOTSTRAP, ZYGOTE, expand_titan, is_python, program_index, rank_argv
+from slurm_ft import config
+from slurm_ft.containers import oci_bundle
+from slurm_ft.containers.binds import DEVICES, Bind, check_sources, collect_binds
+from slurm_ft.containers.environ import HOST_ONLY
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.gpus import MASKS
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.srun import INDEPENDENT_TASKS, srun_argv, step_environment
 from slurm_ft.paths import RunPaths
+from slurm_ft.rank_command import BOOTSTRAP, ZYGOTE, expand_titan, is_python, program_index, rank_argv
 
 PROGRAMS = {"apptainer": ("apptainer", "singularity"), "podman": ("podman",), "pyxis": ("srun",), "oci": ("srun",)}
 """The programs of each runtime; the first that there is counts."""
@@ -39,15 +37,6 @@ PYTHON = "python3"
 FABRIC = "/dev/infiniband"
 GPU_FLAGS = {"rocm": ("--rocm",), "cuda": ("--nv",)}
 """The same for Apptainer."""
-
-OF_HOST = re.compile(
-    r"PATH|LD_\w+|PYTHON(PATH|HOME|USERBASE|STARTUP|EXECUTABLE)|VIRTUAL_ENV\w*|_?CONDA_\w+|_CE_\w+|"
-    r"MODULE\w*|LOADEDMODULES|_LMFILES_\w*|_*LMOD_\w+|BASH_\w+(%%)?|SHELL|PWD|OLDPWD|TMPDIR|HOSTNAME|"
-    r"SSL_CERT_\w+|REQUESTS_CA_BUNDLE|CURL_CA_BUNDLE"
-)
-"""Variables that speak of the host's programs and files: in the container they would be wrong."""
-OURS = frozenset(item.name for item in env.VARIABLES if item.set_by in ("agent", "srun"))
-"""Those that no image can know better."""
 
 
 @dataclass(frozen=True)
@@ -62,10 +51,10 @@ class Container:
     """Whether the runtime may start it outside the job step's cgroups."""
 
 
-def choose(image: str, named: str, find: Callable[[str], str | None] = shutil.which) -> tuple[str, str]:
+def choose_runtime(image: str, named: str, find: Callable[[str], str | None] = shutil.which) -> tuple[str, str]:
     """The runtime for an image, and where its program is: the one that is named, else what the image is made for, else
     what this host has. Raises UsageError where there is none."""
-    if not named and oci_bundle.is_one(Path(image)):
+    if not named and oci_bundle.is_bundle(Path(image)):
         named = "oci"
     elif not named and image.endswith(".sqsh"):
         named = "pyxis"
@@ -76,13 +65,15 @@ def choose(image: str, named: str, find: Callable[[str], str | None] = shutil.wh
     raise UsageError(f"this host has {lacks} to run `{image}` with", "load its module, or name --container-runtime")
 
 
-def apptainer(program: str, image: str, binds: Sequence[Bind], platform: str) -> tuple[str, ...]:
+def apptainer_prefix(program: str, image: str, binds: Sequence[Bind], platform: str) -> tuple[str, ...]:
     """`--cleanenv`: the environment comes by the agent, which knows what of it is the host's alone."""
     words = (word for bind in binds for word in ("--bind", str(bind)))
     return (program, "exec", "--cleanenv", *GPU_FLAGS.get(platform, ()), *words, image)
 
 
-def podman(image: str, binds: Sequence[Bind], platform: str, name: str, has: Callable[[str], bool]) -> tuple[str, ...]:
+def podman_prefix(
+    image: str, binds: Sequence[Bind], platform: str, name: str, has: Callable[[str], bool]
+) -> tuple[str, ...]:
     """The agent moves the container into the step's cgroups (cgroups.py), so systemd must not manage it. Its root is
     the user, or the image's user could not write the run folder. It replaces an older container of the same name, left
     by a power loss or a killed step."""
@@ -110,7 +101,7 @@ def pyxis_options(image: str, binds: Sequence[Bind]) -> tuple[str, ...]:
     return (f"--container-image={name}", f"--container-mounts={mounts}", "--no-container-entrypoint")
 
 
-def container_of(
+def prepare_container(
     spec: RunSpec,
     paths: RunPaths,
     host: str,
@@ -123,24 +114,24 @@ def container_of(
     image, folder = spec.replica.image, Path.cwd()
     scratch = config.expand_path(spec.host.scratch, surroundings)
     try:
-        runtime, program = choose(image, spec.host.container_runtime, find)
-        binds = binds_of(spec, paths.root, folder, scratch)
-        if why := lacking(binds):
+        runtime, program = choose_runtime(image, spec.host.container_runtime, find)
+        binds = collect_binds(spec, paths.root, folder, scratch)
+        if why := check_sources(binds):
             raise UsageError(why)
         if runtime == "apptainer":
-            return Container(apptainer(program, image, binds, platform))
+            return Container(apptainer_prefix(program, image, binds, platform))
         if runtime == "podman":
-            return Container(podman(image, binds, platform, name, os.path.exists), leaves_cgroup=True)
+            return Container(podman_prefix(image, binds, platform, name, os.path.exists), leaves_cgroup=True)
         if runtime == "pyxis":
-            return _step(spec, paths, host, program, name, pyxis_options(image, binds), surroundings)
+            return _job_step_container(spec, paths, host, program, name, pyxis_options(image, binds), surroundings)
         own = paths.containers / name
-        variables = oci_bundle.make(Path(image).absolute(), own, binds, platform)
-        return _step(spec, paths, host, program, name, (f"--container={own}",), surroundings, variables)
+        variables = oci_bundle.create(Path(image).absolute(), own, binds, platform)
+        return _job_step_container(spec, paths, host, program, name, (f"--container={own}",), surroundings, variables)
     except (UsageError, OSError) as error:
         return Container(why=getattr(error, "message", str(error)))
 
 
-def _step(
+def _job_step_container(
     spec: RunSpec,
     paths: RunPaths,
     host: str,
@@ -161,26 +152,13 @@ def _step(
     )
     environment = step_environment(surroundings, str(paths.root))
     if variables is None:
-        environment = {n: value for n, value in environment.items() if n == "PATH" or not OF_HOST.fullmatch(n)}
+        environment = {n: value for n, value in environment.items() if n == "PATH" or not HOST_ONLY.fullmatch(n)}
     else:
         environment = {n: value for n, value in environment.items() if n.startswith("SLURM_")} | dict(variables)
     return Container((srun, *argv[1:]), environment)
 
 
-def crossing(environment: Mapping[str, str], chosen: Mapping[str, str]) -> dict[str, str]:
-    """What of a rank's environment is right in a container, too. What the user has `chosen` is."""
-    return {name: value for name, value in environment.items() if name in chosen or not OF_HOST.fullmatch(name)}
-
-
-def parted(environment: Mapping[str, str], chosen: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-    """The variables that the image's own win over, and those that win over the image's."""
-    masks = itertools.chain(*MASKS.values())
-    ours = {*OURS, *masks, *chosen, "no_proxy", "NO_PROXY"}
-    own = {name: value for name, value in environment.items() if name in ours or name.startswith("SLURM_")}
-    return {name: value for name, value in environment.items() if name not in own}, own
-
-
-def argv_inside(command: Sequence[str], modules: Sequence[str]) -> tuple[str, list[str | None]]:
+def container_argv(command: Sequence[str], modules: Sequence[str]) -> tuple[str, list[str | None]]:
     """The image's Python, and the zygote's command line with None for its socket. Where nothing is imported ahead, the
     zygote starts the ranks' program afresh."""
     argv = expand_titan(command, PYTHON)

@@ -1,0 +1,40 @@
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+from slurm_ft.processes import open_log
+
+PYSPY_TIMEOUT = 3.0
+"""Seconds for py-spy to look at all ranks of a host, side by side."""
+
+
+async def dump_stacks(ranks: Mapping[int, Path], program: str | None = None) -> None:
+    """Append the stacks of these processes (pid -> log), native code included. Does nothing without py-spy, which needs
+    the right to trace a process of the same user; some systems give it to root alone."""
+    program = program or shutil.which("py-spy")
+    if program is None:
+        return
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(PYSPY_TIMEOUT):
+            await asyncio.gather(*(_dump(program, pid, log) for pid, log in ranks.items()))
+
+
+async def _dump(program: str, pid: int, path: Path) -> None:
+    with open_log(path) as log:
+        try:
+            process = await asyncio.create_subprocess_exec(
+                program, "dump", "--pid", str(pid), stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log
+            )
+        except OSError:
+            return
+    try:
+        await process.wait()
+    except asyncio.CancelledError:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+        raise

@@ -36,7 +36,7 @@ class KeeperRequest:
 
     paths: RunPaths
     hosts: tuple[str, ...]
-    start_detached: int
+    start: int
     orphan_timeout: float
     copies: int = 1
 

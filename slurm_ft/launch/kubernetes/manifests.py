@@ -55,7 +55,7 @@ class PodOptions:
     gpus: int = 0
     gpu_resource: str = "amd.com/gpu"
     cpus: int = 0
-    parse_memory: str = ""
+    memory: str = ""
     template: Mapping[str, Any] | None = None
 
 

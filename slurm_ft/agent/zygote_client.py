@@ -30,7 +30,7 @@ class ZygoteSpec(NamedTuple):
     modules: Sequence[str]
     environment: Mapping[str, str]
     chosen: Mapping[str, str] = {}
-    runtimes: Container | None = None
+    container: Container | None = None
 
 
 class ZygoteClient:

@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from slurm_ft import faults
 from slurm_ft.control import POLL_SECONDS, RESPONSE_TIMEOUT, Deadline, Now, Wait, inject, injection_request
 from slurm_ft.core.state import State
 from slurm_ft.errors import RunFailed
-from slurm_ft.faults import Strike
+from slurm_ft.faults.kinds import Target, parse_fault
+from slurm_ft.faults.planning import PlannedFault, choose_target
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.paths import RunPaths
 
@@ -19,13 +19,13 @@ from slurm_ft.paths import RunPaths
 class InjectionResult:
     """What came of a strike: whom it hit, or why it did not fall."""
 
-    fault: Strike
+    fault: PlannedFault
     replica: int | None = None
     rank: int = 0
     error: str = ""
 
 
-Injector = Callable[[Strike, int | None, int], str]
+Injector = Callable[[PlannedFault, int | None, int], str]
 """Carries a strike out at a replica (None: at the run) and a rank; gives why it could not, or ''."""
 
 
@@ -34,7 +34,7 @@ def request_injector(
 ) -> Injector:
     """Strikes by asking the run itself, as `slurm-ft inject` does."""
 
-    def strike(what: Strike, replica: int | None, rank: int) -> str:
+    def strike(what: PlannedFault, replica: int | None, rank: int) -> str:
         request = injection_request(replica, rank, what.kind)
         try:
             inject(paths, request, watch, Deadline(RESPONSE_TIMEOUT, wait, clock))
@@ -46,7 +46,7 @@ def request_injector(
 
 
 def run_campaign(
-    strikes: Iterable[Strike],
+    strikes: Iterable[PlannedFault],
     watch: RunWatch,
     ranks: int,
     hosts: int,
@@ -66,11 +66,11 @@ def run_campaign(
             if (left := strike.at - (clock() - began)) <= 0:
                 break
             wait(min(POLL_SECONDS, left))
-        whom = faults.aim(strike, healthy_replicas(watch), ranks, hosts)
+        whom = choose_target(strike, healthy_replicas(watch), ranks, hosts)
         if whom is None:
             tell(InjectionResult(strike, error="the last healthy replica is spared"))
             continue
-        replica = None if faults.parse(strike.kind)[0].target is faults.Target.RUN else whom[0]
+        replica = None if parse_fault(strike.kind)[0].target is Target.RUN else whom[0]
         tell(InjectionResult(strike, replica, whom[1], striker(strike, replica, whom[1])))
 
 

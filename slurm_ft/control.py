@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.controller import requeue
-from slurm_ft.core.events import Event, Follower, Kind
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
+from slurm_ft.event_log import Follower
 from slurm_ft.files import read_json, write_json
 from slurm_ft.lease import held_by_process
 from slurm_ft.observe import liveness, runs
@@ -166,7 +167,7 @@ def await_save(follower: Follower, gone: Callable[[], bool], wait: Wait = time.s
     """The SAVE_ENDED that comes next, or None when the run is over without it."""
     while True:
         last = gone()
-        for event in follower.news():
+        for event in follower.poll():
             if event.kind in (Kind.SAVE_ENDED, Kind.RUN_ENDED):
                 return event if event.kind is Kind.SAVE_ENDED else None
         if last:

@@ -17,7 +17,7 @@ from unittest import mock
 from slurm_ft.controller.confirmations import Confirmations
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import LONG, State
+from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, State
 from slurm_ft.train import fencing
 from tests.simulation import Simulation
 
@@ -102,8 +102,8 @@ class OutageSimulation(Simulation):
         elif kind == "rack":
             self.dead.update(dice.sample(nodes, min(spares, len(nodes) // 2)))
         elif kind == "rare":
-            self.after(LONG + 10, lambda: self._raise(self.steps[0][-1].agents[0], kind))
-            return LONG + 20
+            self.after(ASSUME_PROGRESS_AFTER + 10, lambda: self._raise(self.steps[0][-1].agents[0], kind))
+            return ASSUME_PROGRESS_AFTER + 20
         elif kind in ("storage", "endless storage", "bug"):
             self.errors |= dict.fromkeys([*nodes, *self.state.spares], kind.removeprefix("endless "))
             return dice.choice([45.0, 200.0])

@@ -31,7 +31,7 @@ from slurm_ft.controller import agents
 from slurm_ft.controller import controller as controllers
 from slurm_ft.controller.lighthouse import Arrivals
 from slurm_ft.controller.loop import History
-from slurm_ft.core import commits, hangs
+from slurm_ft.core import commits
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica
@@ -208,13 +208,11 @@ class Simulation:
                 ReturnWatch=mock.Mock(),
                 Keepers=mock.Mock(),
                 Injector=mock.Mock(),
-                HangWatch=hangs.HangWatch,
             ),
             mock.patch.object(agents, "time", clock),
             mock.patch.object(news, "time", clock),
             mock.patch.object(observed, "time", clock),
-            mock.patch.object(observed, "TOLD_ONE_BY_ONE", 3),
-            mock.patch.object(hangs, "time", clock),
+            mock.patch.object(observed, "UNBATCHED_COMMITS", 3),
         ):
             yield
 
@@ -647,7 +645,7 @@ class Simulation:
 
     def _check_the_end(self) -> None:
         told = Counter[tuple[int | None, int, int]]()
-        for event in commits.each(self.log.disk + self.log.waiting):
+        for event in commits.expand(self.log.disk + self.log.waiting):
             if event.kind is Kind.COMMIT:
                 told[event.replica, event.data["attempt"], event.data["step"]] += 1
         if twice := [vote for vote, count in told.items() if count > 1 or vote not in self.votes]:

@@ -13,6 +13,7 @@ from typing import Any
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.decide import decide
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, Replica, State
 from slurm_ft.core.transitions import fold
@@ -215,8 +216,10 @@ class World:
         """The launcher is `broken` or `mended`."""
         self.launcher_works = word == "mended"
 
-    def stop(self, code: int = 143, why: str = "a stop was asked for") -> None:
-        self.take(Kind.STOP_REQUESTED, why=why, code=code)
+    def stop(self, code: int = 143, why: str = "") -> None:
+        """Stops the run for `why`, or else at the user's request."""
+        reason = Reason.OTHER if why else Reason.USER_STOP
+        self.take(Kind.STOP_REQUESTED, why=why or "the user requested a stop", reason_code=reason, code=code)
 
     def restart(self) -> None:
         """The controller dies and another one takes over from the log."""

@@ -20,9 +20,10 @@ from collections.abc import Callable
 
 from slurm_ft import env
 from slurm_ft import lease as leases
-from slurm_ft.core.events import Clock, Event, EventLog, Kind, newest
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
+from slurm_ft.event_log import Clock, EventLog, last_timestamp
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.process import start_detached
 from slurm_ft.launch.srun import detach_srun, head_argv, step_environment
@@ -195,7 +196,7 @@ class HeadFailover:
 def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:
     why = f"no host could take over from the head on {claim.before or 'the head host'}"
     log, clock = EventLog(paths.events), Clock()
-    clock.not_before(newest(paths.events))
+    clock.not_before(last_timestamp(paths.events))
     started = {"host": claim.host, "pid": claim.pid, "before": claim.before, "silence": claim.silence, "age": 0.0}
     log.append(Event(clock(), Kind.HEAD_STARTED, None, started, claim.epoch))
     log.append(Event(clock(), Kind.RUN_ENDED, None, {"code": EXIT_TRY_AGAIN, "why": why}, claim.epoch))

@@ -34,7 +34,7 @@ from slurm_ft.agent.ranks import Exit, Ranks
 from slurm_ft.agent.stacks import dump_stacks
 from slurm_ft.channel import Client, Message
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.timeouts import until_sign
+from slurm_ft.core.timeouts import until_heartbeat
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.faults.inject import inject
 from slurm_ft.files import read_json
@@ -328,7 +328,7 @@ class Agent:
                 self._orphaned = True
                 self._do(self._give_up(silence))
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._to_say.wait(), until_sign(time.time(), self._every, self._place))
+                await asyncio.wait_for(self._to_say.wait(), until_heartbeat(time.time(), self._every, self._place))
 
     async def _watch_silence(self) -> None:
         """The controller soon gives a host up that is cut off: its ranks must not come back to the Lighthouse with the

@@ -13,8 +13,8 @@ from statistics import median
 from typing import Any
 
 from slurm_ft.channel import Message
-from slurm_ft.core.commits import TOLD_ONE_BY_ONE, Commits
-from slurm_ft.core.hangs import STANDING_PHASES, Pace
+from slurm_ft.core.commits import UNBATCHED_COMMITS, Commits
+from slurm_ft.core.hangs import STEPLESS_PHASES, StepTimes
 from slurm_ft.core.state import CHECKPOINT, TRAIN
 
 Send = Callable[[dict[str, Any]], None]
@@ -35,11 +35,11 @@ class _RankNews:
     votes: int = 0
     again: bool = False
     optimizer_steps: int = 0
-    pace: Pace | None = None
+    pace: StepTimes | None = None
 
     def moved(self, now: float) -> None:
         if self.pace is None:
-            self.pace = Pace(now)
+            self.pace = StepTimes(now)
         else:
             self.pace.moved(now)
 
@@ -85,12 +85,12 @@ class Observed:
     @property
     def joins(self) -> bool:
         """Do commits wait for the next sign of life?"""
-        return self.join is not None and self._votes > TOLD_ONE_BY_ONE
+        return self.join is not None and self._votes > UNBATCHED_COMMITS
 
     @property
     def settled(self) -> bool:
         """Has it trained for a while? Then progress waits for the next sign of life, too."""
-        return self.joins or self._samples > TOLD_ONE_BY_ONE
+        return self.joins or self._samples > UNBATCHED_COMMITS
 
     def packet(self, rank: int, packet: dict[str, Any]) -> None:
         """Take in one packet of a rank; its `m` is the sender's monotonic clock, the same as ours."""
@@ -179,7 +179,7 @@ class Observed:
     def _host_is_in(self, newest: _RankNews) -> bool:
         """Is the host in another phase, by the newest word of a rank? While one of its ranks does something in which no
         step ends, that is what the host does: a thousand of them say so once for each checkpoint."""
-        standing = (news.phase for news in self._ranks.values() if news.phase in STANDING_PHASES)
+        standing = (news.phase for news in self._ranks.values() if news.phase in STEPLESS_PHASES)
         before, self._phase = self._phase, next(standing, newest.phase)
         return self._phase != before
 

@@ -11,9 +11,9 @@ from types import TracebackType
 from slurm_ft import config
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.api.run import Run
-from slurm_ft.core.events import written
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
+from slurm_ft.event_log import log_size
 from slurm_ft.paths import RunPaths
 from slurm_ft.submit import local_run, slurm_job
 from slurm_ft.submit.starting_point import announce
@@ -69,7 +69,7 @@ class Cluster:
         check_titan(spec.replica, spec.replicas)
         folder = None if run_dir is None else str(run_dir)
         announce(spec, self._runs, folder)
-        since = written(RunPaths(folder).events) if folder and "%j" not in folder else 0
+        since = log_size(RunPaths(folder).events) if folder and "%j" not in folder else 0
         if self.kind == "local":
             submitted = local_run.start(spec, local_run.new_submission(spec, self._runs, folder))
         else:

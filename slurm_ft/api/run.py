@@ -118,7 +118,7 @@ class Run:
         """All its events, as they come, until it ends or is left by everybody."""
         attempts: dict[int | None, int] = {}
         for news, _ in self._news():
-            for event in commits.each(news, attempts):
+            for event in commits.expand(news, attempts):
                 yield event
             await asyncio.sleep(POLL_SECONDS)
 

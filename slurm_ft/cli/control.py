@@ -11,14 +11,15 @@ from typing import Any
 
 import click
 
-from slurm_ft import control, faults
+from slurm_ft import control
 from slurm_ft.campaign import InjectionResult, request_injector, run_campaign
 from slurm_ft.cli import common
 from slurm_ft.control import Deadline
-from slurm_ft.core.events import Follower
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFailed, UsageError
-from slurm_ft.faults import FAULTS, Target
+from slurm_ft.event_log import Follower
+from slurm_ft.faults.kinds import DEFAULT_FAULTS, FAULTS, Target, parse_fault
+from slurm_ft.faults.planning import schedule_faults
 from slurm_ft.files import read_json
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.jobs import describe_job
@@ -138,7 +139,7 @@ def _duration(ctx: click.Context, param: click.Parameter, value: str | None) -> 
 def _checked_kinds(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
     for value in values:
         try:
-            faults.parse(value)
+            parse_fault(value)
         except UsageError as error:
             raise click.BadParameter(f"{error.message}; {error.hint}", ctx, param) from None
     return values
@@ -202,7 +203,7 @@ def inject_command(
     if replica is not None or at_step is not None or seconds is not None:
         raise UsageError("--every strikes replicas at random", "leave out --replica, --rank, --at-step and --seconds")
     chosen = seed if seed is not None else random.SystemRandom().randrange(1 << 31)
-    strikes = list(faults.schedule(chosen, kinds or faults.BY_DEFAULT, every, duration))
+    strikes = list(schedule_faults(chosen, kinds or DEFAULT_FAULTS, every, duration))
     common.say(f"seed {chosen}: {len(strikes)} strikes in {duration:g} s")
     if dry_run:
         for strike in strikes:
@@ -218,7 +219,7 @@ def inject_command(
 def _checked_once(kinds: tuple[str, ...], replica: int | None) -> str:
     if len(kinds) != 1:
         raise UsageError(f"{len(kinds)} kinds of fault are given", "give one --kind, or --every for many")
-    target = faults.parse(kinds[0])[0].target
+    target = parse_fault(kinds[0])[0].target
     if target is not Target.RUN and replica is None:
         raise UsageError(f"`{kinds[0]}` strikes a {target} of a replica", "say which with --replica")
     return kinds[0]
@@ -232,14 +233,14 @@ def _once(paths: RunPaths, request: dict[str, Any], at_step: int | None, patienc
     watch = RunWatch(paths)
     control.await_step(watch, request["replica"], at_step, patience)
     kind = request["kind"]
-    lasts = request.get("seconds", faults.parse(kind)[0].lasts or 0.0)
+    lasts = request.get("seconds", parse_fault(kind)[0].lasts or 0.0)
     control.inject(paths, request, watch, Deadline(control.RESPONSE_TIMEOUT + lasts))
     whom = _whom(kind, request["replica"], request["rank"])
     common.say(f"{kind}: {whom} of run {paths.root.name} was struck")
 
 
 def _whom(kind: str, replica: int | None, rank: int) -> str:
-    target = faults.parse(kind)[0].target
+    target = parse_fault(kind)[0].target
     if target is Target.RUN:
         return f"the {kind}" if kind in ("controller", "lighthouse") else "the folder"
     return f"rank {rank} of replica {replica}" if target is Target.RANK else f"a host of replica {replica}"

@@ -87,16 +87,18 @@ def plan_command(run: str | None, runs_folder: str, plot: Path | None, as_json: 
 
     Failures are drawn at random, and the decisions of a real run repair them. docs/planning.md says what is assumed.
     """
-    from slurm_ft.plan import advice  # with the controller
+    from slurm_ft.plan import advice
+    from slurm_ft.plan.figure import draw_plan
+    from slurm_ft.plan.output import plan_lines, plan_to_json  # with the controller
 
     found = advice.plan(_wish(run, runs_folder, options))
     if plot:
-        advice.draw(found, plot)
+        draw_plan(found, plot)
         common.say(f"wrote {plot}")
     if as_json:
-        common.print_json(advice.to_json(found))
+        common.print_json(plan_to_json(found))
         return
-    for line in advice.lines(found):
+    for line in plan_lines(found):
         click.echo(line)
 
 
@@ -106,7 +108,7 @@ def _wish(run: str | None, runs_folder: str, options: dict[str, Any]) -> Any:
 
     from slurm_ft.observe import runs
     from slurm_ft.plan import rates
-    from slurm_ft.plan.advice import Wish
+    from slurm_ft.plan.advice import PlanInputs
     from slurm_ft.plan.simulate import Recovery
 
     table, mtbf = options.pop("failures"), options.pop("mtbf_host")
@@ -115,7 +117,7 @@ def _wish(run: str | None, runs_folder: str, options: dict[str, Any]) -> Any:
     given["gpus"], given["memory"] = given.pop("gpus_per_node", None), given.pop("gpu_memory")
     recovery, known = Recovery(), None
     if run is not None:
-        seen = rates.of_run(runs.find(run, runs_folder))
+        seen = rates.from_run(runs.find(run, runs_folder))
         spec, recovery, known = seen.spec, seen.recovery, seen.rates
         given["policy"] = spec.policy
         told = {"hosts": spec.hosts, "step": seen.step, "sync_steps": seen.sync_steps, "nodes": spec.replica.hosts}
@@ -126,7 +128,7 @@ def _wish(run: str | None, runs_folder: str, options: dict[str, Any]) -> Any:
         hint = "as in `slurm-ft plan --hosts 512 --step 4s --state 80GB`, or --from RUN"
         raise UsageError(f"nothing can be planned without {', '.join(missing)}", hint)
     found = rates.read_table(table) if table or known is None else known
-    return Wish(
+    return PlanInputs(
         **{"state": None, **given, "gpus": given["gpus"] or 8},
         rates=found.with_mtbf(mtbf) if mtbf else found,
         recovery=replace(recovery, **{name: seconds for name, seconds in times.items() if seconds}),

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import click
 
+from slurm_ft import event_log
 from slurm_ft.cli import common
-from slurm_ft.core import events
 from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.files import write_atomic
 from slurm_ft.observe import accounting, explain, listing, liveness, logs, metrics, report, runs, status, text
@@ -191,7 +191,9 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, as_
         return
     click.echo(status.headline(reading.snapshot, now, alive))
     queue = "" if snapshot.started is not None else describe_job(paths, snapshot)
-    shown = explain.lines(explained, reading.snapshot, policy, alive, queue) + unhealthy_node_lines(ledger.state.unfit)
+    shown = explain.lines(explained, reading.snapshot, policy, alive, queue) + unhealthy_node_lines(
+        ledger.state.unhealthy
+    )
     for line in (*shown, *explain.lost_host_lines(ledger.state.lost), *explain.timeout_lines(policy, ledger)):
         click.echo(line)
 
@@ -291,7 +293,7 @@ def _report(paths: RunPaths, as_json: bool, sacct: bool, clusters: str) -> None:
     _warn("" if computed.sessions else f"`{paths.events}` holds no event yet: the run has not started")
     accounts = None
     if sacct:
-        told = list(events.read(paths.events))
+        told = list(event_log.read(paths.events))
         found = accounting.query(told, clusters or cluster_of(os.environ))
         accounts = accounting.reconcile(told, computed.incidents, found, computed.snapshot.ended)
     if as_json:

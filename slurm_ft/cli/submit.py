@@ -31,9 +31,9 @@ from slurm_ft.controller import requeue
 from slurm_ft.controller.requeue import begun_again, goes_on_in
 from slurm_ft.controller.resume import check_same_training
 from slurm_ft.controller.spec_changes import program_of
-from slurm_ft.core.events import written
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, UsageError
+from slurm_ft.event_log import log_size
 from slurm_ft.files import write_json
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.job_failure import diagnose
@@ -285,7 +285,7 @@ def _gpus(options: dict[str, Any], cluster: str) -> int | None:
 
 def _written(run_dir: str | None) -> int:
     """How much of the log in this run folder is of earlier sessions."""
-    return written(RunPaths(run_dir).events) if run_dir and "%j" not in run_dir else 0
+    return log_size(RunPaths(run_dir).events) if run_dir and "%j" not in run_dir else 0
 
 
 def _submit_script(script: Script, options: dict[str, Any]) -> None:
@@ -439,7 +439,7 @@ def _wait(paths: RunPaths, job_id: str, cluster: str, where: str = "", since: in
 def _await_start(paths: RunPaths, since: int, gone: Callable[[], bool]) -> int:
     """Returns where the new job's events begin, or the end of the log if the job is gone without any."""
     while (start := liveness.session_start(paths, since)) is None:
-        end = written(paths.events)
+        end = log_size(paths.events)
         if gone():
             return liveness.session_start(paths, since) or end
         time.sleep(POLL_SECONDS)
@@ -470,5 +470,5 @@ def _following(paths: RunPaths, job_id: str, code: int | None, where: str, since
     click.echo(words, err=True)
     if begun_again(paths, _watch(paths, following, where)):
         return following
-    diagnose(paths, following, written(paths.events), SlurmClient(cluster=where)).show()
+    diagnose(paths, following, log_size(paths.events), SlurmClient(cluster=where)).show()
     return ""

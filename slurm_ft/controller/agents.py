@@ -293,7 +293,7 @@ class MissingRanks:
         elif self._since.get(spot, (0, 0.0))[0] != replica.attempt:
             self._since[spot] = replica.attempt, now
 
-    def excuse_all(self) -> None:
+    def reset_timers(self) -> None:
         """That nobody was heard was our own doing."""
         self._since.clear()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from slurm_ft.core.hangs import ALONE, STANDING_PHASES, Pace, patience
+from slurm_ft.core.hangs import GRACE_FACTOR, STEPLESS_PHASES, StepTimes, hang_timeout
 from slurm_ft.core.progress import ReplicaProgress, RunProgress
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.timeouts import HANG_AFTER
@@ -18,7 +18,7 @@ class StallTimer:
     """Times the pauses of a progress counter."""
 
     def __init__(self, count: int, now: float) -> None:
-        self.pace, self._count, self._longest = Pace(now), count, 0.0
+        self.pace, self._count, self._longest = StepTimes(now), count, 0.0
 
     def advance(self, count: int, now: float) -> bool:
         """Returns whether the counter has changed."""
@@ -31,7 +31,7 @@ class StallTimer:
     def limit(self, hang_after: float, paused: bool) -> float:
         """Returns the length of a pause that is a stall. Earlier pauses, as for checkpoints, raise it."""
         usual = math.inf if paused else 2 * self._longest
-        return max(patience(self.pace, (), hang_after), min(usual, ALONE * hang_after))
+        return max(hang_timeout(self.pace, (), hang_after), min(usual, GRACE_FACTOR * hang_after))
 
 
 class Alerts:
@@ -97,4 +97,4 @@ def _count(known: ReplicaProgress) -> int:
 
 
 def _paused(state: RunState, replica: Replica) -> bool:
-    return state.is_writing(replica) or not STANDING_PHASES.isdisjoint(replica.phases.values())
+    return state.is_writing(replica) or not STEPLESS_PHASES.isdisjoint(replica.phases.values())

@@ -17,7 +17,7 @@ from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, UNREPORTED, Index, owner
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.interval import Interval, parse_interval
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.state import LONG, Replica, RunState, State
+from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, Replica, RunState, State
 
 RETRY = 10.0
 """Seconds between requests while a checkpoint is overdue. It doubles with each failed write, up to the interval."""
@@ -167,7 +167,7 @@ class Schedule:
             if now - max(state.started, self._tried.get(SHARED, 0.0)) >= interval.seconds:
                 self._request(SHARED, [state.replicas[number] for number in state.running], now, signal=True)
             return
-        patience = {State.TRAINING: min(RETRY, max(2.0, interval.seconds)), State.RUNNING: LONG}
+        patience = {State.TRAINING: min(RETRY, max(2.0, interval.seconds)), State.RUNNING: ASSUME_PROGRESS_AFTER}
         if not self._warned and any(now - r.since > patience.get(r.state, math.inf) for r in state.replicas):
             self._warned = True
             self._note(

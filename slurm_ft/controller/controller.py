@@ -47,17 +47,20 @@ from slurm_ft.controller.retention import Catalog
 from slurm_ft.controller.staging import BUSY, Staging
 from slurm_ft.controller.steps import Keepers, Launched, ReturnWatch, SpareWatch, Standbys, Steps
 from slurm_ft.core.checkpoints import Index
-from slurm_ft.core.commits import Commits, apart
-from slurm_ft.core.decide import explain, is_calm
-from slurm_ft.core.divergence import DivergenceWatch, went_on
-from slurm_ft.core.events import READ_EVERY, Clock, Event, EventLog, Follower, Kind, by_snapshot, newest
-from slurm_ft.core.hangs import HangWatch
-from slurm_ft.core.progress import SAMPLE_INTERVAL, RunProgress, interval, snapshot
-from slurm_ft.core.slow import SlowWatch
+from slurm_ft.core.commits import Commits, expand_commits
+from slurm_ft.core.decide import explain, is_steady
+from slurm_ft.core.divergence import DivergenceDetector, resume_source
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.hangs import HangDetector
+from slurm_ft.core.progress import SAMPLE_INTERVAL, RunProgress, record_interval
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.state import RANKS_RUN, STEP_EXISTS, STOP_WORDS, Replica, RunState, State
-from slurm_ft.core.timeouts import life_interval
+from slurm_ft.core.state import RANKS_RUN, STEP_EXISTS, Replica, RunState, State
+from slurm_ft.core.state_json import snapshot
+from slurm_ft.core.stragglers import StragglerDetector
+from slurm_ft.core.timeouts import heartbeat_interval
 from slurm_ft.errors import EXIT_TRY_AGAIN, LaunchError
+from slurm_ft.event_log import SNAPSHOT_INTERVAL, Clock, EventLog, Follower, fold_cached, last_timestamp
 from slurm_ft.files import write_json
 from slurm_ft.io_thread import IOThread
 from slurm_ft.launch.base import Ended, Launcher
@@ -139,7 +142,7 @@ class Controller:
         self._on_disk: dict[tuple[int, int, int], int] = {}  # how much of each agent's news is
         self._answers: dict[bytes, Message] = {}  # to signs of life
         self._lost: dict[tuple[int, int, int], int] = {}  # news that an agent could not keep
-        self._every = life_interval(spec.replicas * spec.replica.hosts)
+        self._every = heartbeat_interval(spec.replicas * spec.replica.hosts)
         self._peers = Peers(server, self._every)
         self._hosts = HostWatch(lambda work: self._do(work))
         self._save_requests = SaveRequests(self._peers)
@@ -149,7 +152,7 @@ class Controller:
         self._work: set[asyncio.Task[None]] = set()
         self._standbys = Standbys(paths, spec, launcher, self._peers.send, self._do)
         self._steps = Steps(paths, launcher, self._peers, self._standbys, self._do, self._step_exited)
-        self._hangs = HangWatch(spec.policy.hang_after, spec.policy.min_replicas, spec.policy.restarts_unreported)
+        self._hangs = HangDetector(spec.policy.hang_after, spec.policy.min_replicas, spec.policy.restarts_unreported)
         self._alerts = Alerts(
             spec.policy.hang_after, lambda *who, **data: self.supervisor.take(Kind.NOTE, *who, **data)
         )
@@ -170,8 +173,8 @@ class Controller:
         self._spares = SpareWatch(spec, launcher, self._state, self.supervisor.take)
         self._keepers = Keepers(paths, spec, launcher, self.supervisor.take)
         self._staging = Staging(paths, spec, copy, launcher.allocation, self._note, self._changed.set)
-        self._divergence = DivergenceWatch(paths, spec, self._every, self._state, self.supervisor.take)
-        self._slow = SlowWatch(spec.policy.slow_after, self._clock, self._state, self.supervisor.take)
+        self._divergence = DivergenceDetector(paths.rank_log, spec, self._every, self._state, self.supervisor.take)
+        self._slow = StragglerDetector(spec.policy.slow_after, self._state, self.supervisor.take)
         self._injector = Injector(paths, spec, self._log, self._peers, self._state, self.supervisor.take)
         self._returns = ReturnWatch(launcher.allocation, self._clock, self._state, self.supervisor.take)
         self._checkpoints = Collector(self._state, self.supervisor.take)
@@ -214,9 +217,9 @@ class Controller:
         self._host = host
         self._do(self._lease.keep(self._able, self._changed.set))
         history, log = await asyncio.to_thread(retry, self._read_log)
-        self._clock.not_before(await asyncio.to_thread(retry, newest, self._paths.events))
+        self._clock.not_before(await asyncio.to_thread(retry, last_timestamp, self._paths.events))
         self._open_epoch(history.epoch)
-        await asyncio.to_thread(history.read_on, log)
+        await asyncio.to_thread(history.catch_up, log)
         adopted = self._recover(history)
         if not adopted:
             self._begin(hosts, job_id, host)
@@ -244,19 +247,19 @@ class Controller:
             self.supervisor.act()
             self._tell_survivors()
             self._say_reasons()
-            self._calm = is_calm(self.supervisor.state)
+            self._calm = is_steady(self.supervisor.state)
             if self.supervisor.state.ended is None:
                 self._changed.clear()
                 await self._changed.wait()
         return await self._end(self.supervisor.state.ended)
 
     def _read_log(self) -> tuple[History, Follower]:
-        return by_snapshot(History(), self._paths.events, self._paths.history)
+        return fold_cached(History(), self._paths.events, self._paths.history)
 
     async def _read_ahead(self) -> None:
         """Read the log for the controller that follows us: it begins where the last snapshot ends."""
         while True:
-            await asyncio.sleep(READ_EVERY)
+            await asyncio.sleep(SNAPSHOT_INTERVAL)
             with contextlib.suppress(OSError):
                 await self._files.do(self._read_log)
 
@@ -358,7 +361,7 @@ class Controller:
                 continue
             self._steps.adopt(replica, replica.pid)
             if replica.state is State.TRAINING and self._training.of(replica.id).reports:
-                self._hangs.adopted(replica.id)
+                self._hangs.adopted(replica.id, time.monotonic())
             self._peers.expect(replica, self._lost_host(), self._spec.policy.agent_timeout - CALLS_WITHIN)
             if replica.state is State.ENDING:
                 self.end_step(replica, self._spec.policy.kill_grace)
@@ -472,17 +475,17 @@ class Controller:
         if message.get("warned") and not self.supervisor.state.stop:  # Slurm has told the steps, and not the head
             self._stop(*SIGNALS[signal.SIGUSR2])
         self._hangs.waits(peer.replica, peer.index, int(message.get("waits", 0)))
-        self._slow.heard(peer.replica, peer.index, peer.host, message.get("pace", {}))
+        self._slow.add(peer.replica, peer.index, peer.host, message.get("pace", {}), self._clock())
         self._checkpoints.heartbeat(peer.replica, peer.index, message)
         got = self._deliveries.last(peer.who)
         if not self.supervisor.said and self._log.settle(0.0):
-            first = self.supervisor.commits.first_news(peer.replica) if peer.index == 0 else None
+            first = self.supervisor.commits.first_message(peer.replica) if peer.index == 0 else None
             self._on_disk[peer.who] = got if first is None else first - 1
         replica = self.supervisor.state.replicas[peer.replica]
         if message.get("attempt") == replica.attempt and replica.state is State.TRAINING:
-            self._hangs.restore_pace(replica.id, message.get("report_seconds", 0.0))
+            self._hangs.restore_step_time(replica.id, message.get("report_seconds", 0.0))
             if self._training.optimizer_stepped(replica.id, peer.index, message.get("optimizer_steps", 0)):
-                self._hangs.optimizer_stepped(replica.id)
+                self._hangs.optimizer_stepped(replica.id, time.monotonic())
         if _missed(replica, message, got):
             self._peers.ask_who(name)
         else:
@@ -521,7 +524,7 @@ class Controller:
         the same (see agent/news.py)."""
         if peer.host in replica.unreachable and replica.state in RANKS_RUN:
             self.supervisor.take(Kind.AGENT_RECONNECTED, replica.id, step=peer.step, host=peer.host)
-            self._hangs.excuse_all(time.monotonic())
+            self._hangs.reset_timers(time.monotonic())
         if replica.state in RANKS_RUN and message["attempt"] < replica.attempt:
             self.start_ranks(replica)
         elif replica.state is State.CLEARING:
@@ -535,7 +538,7 @@ class Controller:
             return
         self._check_resumed(peer.replica, message["step"])
         if message["step"] != self._training.of(peer.replica).step:
-            self._hangs.moved(peer.replica)
+            self._hangs.moved(peer.replica, time.monotonic())
         self._training.progress(peer.replica, message, self._clock() - float(message.get("age", 0.0)))
         if not self.supervisor.state.collective:  # there a step counts once it is committed
             self._get_on(peer.replica, message["attempt"])
@@ -552,7 +555,7 @@ class Controller:
             return
         if kind is Kind.WEIGHTS:
             if current:
-                self._divergence.heard(peer.replica, message)
+                self._divergence.add(peer.replica, message, time.monotonic())
             return
         if kind is Kind.PHASE and current and replica.state is State.TRAINING and not message.get("source"):
             self.supervisor.say(peer.replica, int(message["rank"]), str(message["phase"]))
@@ -567,12 +570,12 @@ class Controller:
             self._check_resumed(peer.replica, None, message.get("loaded"))
             if current and self._training.of(peer.replica).member is None:
                 trained = self.supervisor.state.replicas[peer.replica].ever_joined
-                self._get_on(peer.replica, message["attempt"], **(went_on(message) if trained else {}))
+                self._get_on(peer.replica, message["attempt"], **(resume_source(message) if trained else {}))
             return
         if kind is Kind.COMMIT:
             self._training.commit(peer.replica, message, self._clock() - float(message.get("age", 0.0)))
         if current and kind is Kind.COMMIT:
-            self._hangs.moved(peer.replica)
+            self._hangs.moved(peer.replica, time.monotonic())
         elif current and kind is Kind.QUORUM:
             self._training.of(peer.replica).quorum_id = message.get("quorum_id")
         elif current and kind is Kind.MEMBER:
@@ -596,13 +599,13 @@ class Controller:
         if new is None:
             return
         if attempt != known.attempt:  # a controller before this one has died with them
-            for event in apart(replica, attempt, new):
+            for event in expand_commits(replica, attempt, new):
                 self._training.commit(replica, event.data, event.t)
                 self.supervisor.take(Kind.COMMIT, replica, **event.data, age=self._clock() - event.t)
             return
         self.supervisor.commits.add(replica, message["n"], new)
         self._training.commits(replica, new)
-        self._hangs.moved(replica, len(new), new.step_seconds)
+        self._hangs.moved(replica, time.monotonic(), len(new), new.step_seconds)
 
     def _stepped(self, number: int, world: int) -> None:
         """A replica's optimizer steps. Without a Manager, and in a group no larger than the replica, it steps alone."""
@@ -640,7 +643,7 @@ class Controller:
 
     def _sample(self, replica: int, last: bool = False) -> None:
         """Record a replica's progress. Where all train one model, one of them speaks for all but for the last word."""
-        now, every = self._clock(), 0.0 if last else interval(SAMPLE_INTERVAL, self._clock() - self._calm_since)
+        now, every = self._clock(), 0.0 if last else record_interval(SAMPLE_INTERVAL, self._clock() - self._calm_since)
         if not last and self.supervisor.state.collective and now - self._sampled_at < every:
             return
         if sample := self._training.sample(replica, now, every):
@@ -649,7 +652,7 @@ class Controller:
 
     def _record_commits(self) -> None:
         now = self._clock()
-        if now - self._recorded_at >= interval(TICK, now - self._calm_since):
+        if now - self._recorded_at >= record_interval(TICK, now - self._calm_since):
             self._recorded_at = now
             self.supervisor.take_commits()
 
@@ -664,9 +667,9 @@ class Controller:
             if now - last > LATE:
                 # We were stopped, or a write of ours hung: that agents were not heard is our own doing.
                 self._peers.hear_all(now)
-                self._hangs.excuse_all(now)
+                self._hangs.reset_timers(now)
                 self._alerts.excuse(now)
-                self._missing.excuse_all()
+                self._missing.reset_timers()
             last = now
             self._note_adoption()
             self._miss_silent_agents(now)
@@ -683,8 +686,8 @@ class Controller:
         """See who is silent, hangs or is missing, though nobody says so."""
         self._find_hanging(now)
         self._find_missing(now)
-        self._divergence.look()
-        self._slow.look()
+        self._divergence.check(now)
+        self._slow.check(self._clock())
         self._schedule.tick(self.supervisor.state, self._checkpoints.defaults, self._clock())
         self._alerts.check(self.supervisor.state, self._training, now)
 
@@ -751,15 +754,17 @@ class Controller:
             self.supervisor.take(Kind.SAVE_REQUESTED, **request)
             self._save_requests.remind(self.supervisor.state, time.monotonic())
 
-    def _stop(self, why: str, code: int) -> None:
+    def _stop(self, why: str, code: int, reason: Reason = Reason.OTHER) -> None:
         if not self.supervisor.state.stop:
             self._save(why, self._spec.policy.save_within)
-        self.supervisor.take(Kind.STOP_REQUESTED, why=why, code=code, within=self._spec.policy.save_within)
+        self.supervisor.take(
+            Kind.STOP_REQUESTED, why=why, reason_code=reason, code=code, within=self._spec.policy.save_within
+        )
 
     def _signalled(self, why: str, code: int) -> None:
         """A signal while the run stops because somebody asked for that is a cancellation: Slurm kills us soon, and what
         is not over by then has no end on record."""
-        cancelled = code != EXIT_TRY_AGAIN and self.supervisor.state.stop == STOP_WORDS
+        cancelled = code != EXIT_TRY_AGAIN and self.supervisor.state.stop_reason is Reason.USER_STOP
         if cancelled and not self._hurried:
             self._hurried = True
             self._note(f"{why} while it was stopping: what is left is ended now")
@@ -780,7 +785,7 @@ class Controller:
         while True:
             await asyncio.sleep(REQUEST_INTERVAL)
             if await self._files.do(partial(requests.asked_for, self._paths.stop)):
-                self._stop(STOP_WORDS, 128 + signal.SIGTERM)
+                self._stop("the user requested a stop", 128 + signal.SIGTERM, Reason.USER_STOP)
             if await self._files.do(partial(requests.asked_for, self._paths.save)):
                 self._save("a save was asked for", max(MANUAL_SAVE_TIMEOUT, self._spec.policy.save_within))
             if not self._peers.missing:  # who has not called cannot be told
@@ -818,7 +823,7 @@ class Controller:
         order = {"type": "start", "attempt": replica.attempt, "every": self._every, "checkpoints": True}
         order["fencing"] = self._facts.get("fencing", False)  # not in a job begun by an older release
         meet = {"first_host": replica.addresses[0], "port": replica.agents[0]}
-        kept = replica.failure is None or not replica.failure.parted
+        kept = replica.failure is None or not replica.failure.diverged
         self._peers.tell(replica, {**order, **meet, "kept": kept})
 
     def clear_ranks(self, replica: Replica) -> None:

@@ -15,7 +15,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from slurm_ft.core.events import Event, EventLog
+from slurm_ft.core.events import Event
+from slurm_ft.event_log import EventLog
 
 STALLED_AFTER = 1.0
 """Seconds that a write may take before the file system is said to stall."""
@@ -53,7 +54,7 @@ class EventWriter:
 
     def hinder(self, obstacle: Callable[[], None]) -> None:
         """A fault on purpose: called before each write from now on, it may hang or raise an OSError."""
-        self._log.obstacle = obstacle
+        self._log.before_write = obstacle
 
     def append(self, event: Event) -> None:
         line = event.to_line()  # here, so that an event that cannot be written fails where it was made
@@ -114,7 +115,7 @@ class EventWriter:
     def _write_some(self) -> bool:
         """One round of the thread; False when the log is closed and nothing waits."""
         with self._changed:
-            while not self._waiting and self._log.whole:
+            while not self._waiting and self._log.flushed:
                 if self._closed:
                     return False
                 self._changed.wait()

@@ -6,8 +6,8 @@ import contextlib
 import sys
 from collections.abc import Collection, Iterable
 
-from slurm_ft.core.events import by_snapshot
 from slurm_ft.errors import SlurmFTError
+from slurm_ft.event_log import fold_cached
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
 from slurm_ft.slurm.hostlist import compress
@@ -19,7 +19,7 @@ def bad_hosts(paths: RunPaths) -> frozenset[str]:
     from slurm_ft.controller.loop import History
 
     with contextlib.suppress(OSError, KeyError):
-        return by_snapshot(History(), paths.events, paths.history)[0].state.bad_hosts
+        return fold_cached(History(), paths.events, paths.history)[0].state.bad_hosts
     return frozenset()
 
 

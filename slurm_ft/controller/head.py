@@ -384,7 +384,7 @@ def _controller_argv(paths: RunPaths, place: HeadPlace, epoch: int, last_word: i
 
 def _lighthouse_argv(paths: RunPaths, spec: RunSpec, place: HeadPlace, last_port: int) -> list[str]:
     options = spec.policy.lighthouse
-    most = round(1000 * timeouts.MOST_JOIN * timeouts.torchft_defaults(spec.policy)["quorum_timeout"])
+    most = round(1000 * timeouts.MAX_JOIN_FRACTION * timeouts.torchft_defaults(spec.policy)["quorum_timeout"])
     address = f"[{place.address}]" if ":" in place.address else place.address
     return [
         sys.executable, "-m", "slurm_ft.controller.lighthouse", f"--host={address}", f"--port={last_port}",

@@ -24,8 +24,9 @@ from types import ModuleType
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.core.commits import of_record
-from slurm_ft.core.events import Event, Follower, Kind, happened, written
+from slurm_ft.core.commits import from_record
+from slurm_ft.core.events import Event, Kind, occurred_at
+from slurm_ft.event_log import Follower, log_size
 from slurm_ft.files import write_atomic
 from slurm_ft.processes import raise_open_file_limit
 from slurm_ft.rank_command import expand_titan, is_python
@@ -113,7 +114,7 @@ def main() -> None:
     torchft = _load(path)
     least, most = options.join_timeout_ms / 1000, options.most_join_timeout_ms / 1000
     arrivals = Arrivals(least, max(least, most), options.between)
-    log = Follower(options.events, max(0, written(options.events) - RECENT))
+    log = Follower(options.events, max(0, log_size(options.events) - RECENT))
     arrivals.read(log)
     join_timeout = arrivals.patience
     if arrivals.lowered:
@@ -188,7 +189,7 @@ class Arrivals:
         if event.kind is Kind.RUN_STARTED:
             self._asked.clear()
         if event.kind is Kind.COMMITS:
-            for replicas, told in of_record(event):
+            for replicas, told in from_record(event):
                 self._asked.update(dict.fromkeys(replicas, told.ended))
                 self._intervals.extend([told.step_seconds] * min(len(told) - 1, ENOUGH))
                 self.between = self.between or told.lost > 1
@@ -205,7 +206,7 @@ class Arrivals:
             known = len(self._intervals) >= ENOUGH
             self.between = self.between or (known and int(event.data.get("lost") or 0) > 1)
         elif event.kind is Kind.PROGRESS and event.data.get("step"):
-            t = happened(event)
+            t = occurred_at(event)
             self._longest = max(self._longest, t - self._asked.setdefault(event.replica, t))
 
     @property

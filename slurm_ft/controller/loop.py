@@ -16,12 +16,14 @@ from slurm_ft.controller.agents import Deliveries, save_request
 from slurm_ft.core import decide, phases
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.commits import OpenCommits, join_records, to_record
-from slurm_ft.core.events import Event, Follower, Kind
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.progress import RunProgress
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import IN_PLACE, Replica, RunState, State
 from slurm_ft.core.transitions import is_behind, observe
 from slurm_ft.errors import LaunchError
+from slurm_ft.event_log import Follower
 
 OF_ONE_ALONE = frozenset({
     Kind.COMMIT, Kind.PROGRESS, Kind.PHASE, Kind.PHASES, Kind.QUORUM, Kind.MEMBER, Kind.TORCHFT_ERROR,
@@ -143,7 +145,9 @@ class Supervisor:
             case decide.SaveAndStop(code, why, within):
                 if self.state.save is None:
                     self.take(Kind.SAVE_REQUESTED, **save_request(self.state, why, within))
-                self.take(Kind.STOP_REQUESTED, why=why, code=code, within=within, giving_up=True)
+                self.take(
+                    Kind.STOP_REQUESTED, why=why, reason_code=Reason.OTHER, code=code, within=within, giving_up=True
+                )
             case decide.LowerQuorum():
                 self.take(Kind.QUORUM_LOWERED)
             case decide.Park(replica, why):
@@ -155,9 +159,9 @@ class Supervisor:
             case decide.ClearRanks(replica):
                 self.take(Kind.CLEARING, replica, attempt=self.state.replicas[replica].attempt)
                 self._effects.clear_ranks(self.state.replicas[replica])
-            case decide.EndStep(replica, then, why, grace):
+            case decide.EndStep(replica, then, why, grace, reason):
                 before = self.state.replicas[replica]
-                self.take(Kind.STEP_ENDING, replica, step=before.step, then=str(then), why=why)
+                self.take(Kind.STEP_ENDING, replica, step=before.step, then=str(then), why=why, reason_code=reason)
                 if before.pid is not None:
                     self._effects.end_step(before, grace)
             case decide.EndSave(id, outcome):
@@ -212,7 +216,7 @@ class History:
         """The training step of the last session that reported one, or 0."""
         return max((known.step or 0 for known in self.training.replicas.values()), default=0) or self.earlier_step
 
-    def read_on(self, log: Follower) -> None:
+    def catch_up(self, log: Follower) -> None:
         """Take in what the log has more by now."""
         for event in join_records(log.stream()):
             self.take(event)

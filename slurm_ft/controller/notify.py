@@ -53,7 +53,7 @@ def notice(event: Event, before: RunState) -> tuple[str, str] | None:
             return "spare_used", f"the spare {data['spare']} takes the place of {data['bad']} in replica {replica}"
         case Kind.HOST_SLOW:
             return "slow_host", str(data["what"])
-        case Kind.WEIGHTS if data["odd"] and before.parted is None:
+        case Kind.WEIGHTS if data["odd"] and before.divergence is None:
             return "weights_part", str(data["what"])
         case Kind.NOTE if data.get("still"):
             return "stands_still", str(data["text"])

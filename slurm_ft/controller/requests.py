@@ -16,13 +16,13 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 
-from slurm_ft import faults
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.event_writer import SETTLE_WITHIN, EventWriter
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, RunState
 from slurm_ft.errors import RunFolderError, UsageError
+from slurm_ft.faults.kinds import FAULTS, Target, parse_fault
 from slurm_ft.files import read_json
 from slurm_ft.paths import RunPaths
 from slurm_ft.storage import is_transient
@@ -65,8 +65,8 @@ def taken(paths: RunPaths, complain: Callable[[str], None]) -> Iterator[Inject]:
 
 def _understood(value: dict[str, object]) -> Inject:
     kind, replica, rank, seconds = value["kind"], value.get("replica"), value.get("rank", 0), value.get("seconds")
-    fault, _ = faults.parse(str(kind))
-    if fault.target is faults.Target.RUN:
+    fault, _ = parse_fault(str(kind))
+    if fault.target is Target.RUN:
         replica = None
     elif not isinstance(replica, int):
         raise ValueError(f"the replica is {replica!r}")
@@ -152,7 +152,7 @@ class Injector:
         if request.kind == "lighthouse":
             return kill_lighthouse(self._paths.root)
         if request.kind in ("disk-full", "slow-fs"):
-            lasts = faults.FAULTS[request.kind].lasts or 0.0
+            lasts = FAULTS[request.kind].lasts or 0.0
             self._log.hinder(obstacle(request.kind, lasts if request.seconds is None else request.seconds))
             return ""
         return f"the kind `{request.kind}` is unknown"

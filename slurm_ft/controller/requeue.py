@@ -21,10 +21,12 @@ from typing import TYPE_CHECKING
 
 from slurm_ft import env
 from slurm_ft.controller import exclusion
-from slurm_ft.core.commits import of_record
-from slurm_ft.core.events import Event, Follower, Kind, read
-from slurm_ft.core.state import LONG, STOP_WORDS
+from slurm_ft.core.commits import from_record
+from slurm_ft.core.events import Event, Kind, get_reason
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.state import ASSUME_PROGRESS_AFTER
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT, EXIT_TRY_AGAIN, EXIT_USAGE, RunFolderError, UsageError
+from slurm_ft.event_log import Follower, read
 from slurm_ft.files import read_json, write_json
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachable
@@ -62,13 +64,13 @@ class SessionEnding:
     """How a session ended. `idle` counts the sessions in a row, this one the last, that made no progress."""
 
     code: int
-    why: str = ""
+    reason: Reason = Reason.OTHER
     idle: int = 0
 
     @property
     def stopped(self) -> bool:
         """Did it end because somebody had asked for a stop?"""
-        return self.code > 128 and self.why == STOP_WORDS
+        return self.code > 128 and self.reason is Reason.USER_STOP
 
 
 @dataclass
@@ -84,7 +86,7 @@ class _Session:
         self.moved = self.moved or ran_long or event.kind is Kind.PROGRESSED
         self.saved = self.saved or (event.kind is Kind.SAVE_ENDED and event.data.get("complete") is True)
         steps = [event.data.get("step")] if event.kind is Kind.PROGRESS else []
-        for _, told in of_record(event) if event.kind is Kind.COMMITS else ():
+        for _, told in from_record(event) if event.kind is Kind.COMMITS else ():
             steps += told.train or ()
         for step in steps:
             if isinstance(step, int):
@@ -103,12 +105,12 @@ class _Session:
 def ending(events: Iterable[Event], code: int) -> SessionEnding:
     """How the last session in these events ended."""
     sessions: list[_Session] = []
-    why, silent = "", True
+    reason, silent = Reason.OTHER, True
     ran_since: dict[int | None, float] = {}
     for event in events:
         if event.kind is Kind.RUN_STARTED:
             sessions.append(_Session())
-            why, silent = "", True
+            reason, silent = Reason.OTHER, True
             ran_since.clear()
             continue
         if not sessions:
@@ -116,16 +118,15 @@ def ending(events: Iterable[Event], code: int) -> SessionEnding:
         silent = silent and event.kind not in REPORTS
         if event.kind is Kind.RANKS_STARTED:
             ran_since[event.replica] = event.t
-        elif event.kind is Kind.STOP_REQUESTED:
-            said = str(event.data.get("why", ""))
-            why = said if said == STOP_WORDS else why or said
-        ran_long = silent and event.t - ran_since.get(event.replica, event.t) > LONG
+        elif event.kind is Kind.STOP_REQUESTED and reason is not Reason.USER_STOP:
+            reason = get_reason(event.data)
+        ran_long = silent and event.t - ran_since.get(event.replica, event.t) > ASSUME_PROGRESS_AFTER
         sessions[-1].take(event, ran_long)
     idle = reached = 0
     for session in sessions:
         idle = 0 if session.got_on(reached) else idle + 1
         reached = max(reached, session.steps[1] if session.steps else 0)
-    return SessionEnding(code, why, idle)
+    return SessionEnding(code, reason, idle)
 
 
 def plan(
@@ -330,7 +331,7 @@ class _Begun:
         self.job_id = ""
 
     def __call__(self) -> bool:
-        for event in self._events.news():
+        for event in self._events.poll():
             if event.kind is Kind.RUN_STARTED:
                 self._begun, self.job_id = self._ended_so, str(event.data.get("job_id", ""))
             elif event.kind is Kind.RUN_ENDED:

@@ -13,9 +13,9 @@ from typing import Any
 
 from slurm_ft.controller.loop import History
 from slurm_ft.controller.spec_changes import changes, data_position, program_of
-from slurm_ft.core.events import written
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
+from slurm_ft.event_log import log_size
 from slurm_ft.files import read_json, write_json
 from slurm_ft.paths import RunPaths
 
@@ -25,7 +25,7 @@ def previous_spec(paths: RunPaths) -> RunSpec | None:
     if not os.path.exists(paths.spec):
         return None
     spec = RunSpec.from_json(read_json(paths.previous_spec if os.path.exists(paths.previous_spec) else paths.spec))
-    return spec if written(paths.events) else None
+    return spec if log_size(paths.events) else None
 
 
 def check_same_training(paths: RunPaths, spec: RunSpec) -> None:

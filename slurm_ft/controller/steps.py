@@ -21,11 +21,12 @@ from typing import Any, NamedTuple
 from slurm_ft import env
 from slurm_ft.channel import Message
 from slurm_ft.controller.agents import Peers
-from slurm_ft.core.decide import is_calm
-from slurm_ft.core.events import Clock, Event, Kind
+from slurm_ft.core.decide import is_steady
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.errors import LaunchError
+from slurm_ft.event_log import Clock
 from slurm_ft.health.slingshot import on_slingshot
 from slurm_ft.launch.base import Allocation, Ended, Launcher, StandbyRequest, StepHandle, StepRequest
 from slurm_ft.launch.group import StepGroup
@@ -182,7 +183,7 @@ class Standbys:
             now = state()
             busy = [host for replica in now.replicas for host in replica.hosts] if self._where == "all" else []
             lacking = (h for h in (*now.spares, *busy) if h not in self._steps and self._starts[h] < STANDBYS)
-            if (host := next(lacking, None)) and is_calm(now) and not hold():
+            if (host := next(lacking, None)) and is_steady(now) and not hold():
                 self._launch(host)
 
     def _launch(self, host: str) -> None:
@@ -375,9 +376,9 @@ class SpareWatch:
             return
         if what.startswith("srun: ") and SLURMCTLD_UNREACHABLE.search(what):
             return  # Slurm did not answer, which says nothing of the host
-        if what and state.unfit.get(host) != what:
+        if what and state.unhealthy.get(host) != what:
             self._take(Kind.HOST_UNFIT, host=host, what=what)
-        elif not what and host in state.unfit:
+        elif not what and host in state.unhealthy:
             self._take(Kind.HOST_FIT, host=host)
 
 

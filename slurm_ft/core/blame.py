@@ -31,7 +31,7 @@ def remedy(now: float, r: Replica, state: RunState, policy: Policy) -> tuple[Rem
 
 def node_is_missing(r: Replica, policy: Policy) -> bool:
     """A single failed launch does not prove it: a busy Slurm may refuse a step once."""
-    refused_once = r.failure and r.failure.launch and not r.failure.unfit and r.streak == 1 and policy.step.restarts
+    refused_once = r.failure and r.failure.launch and not r.failure.unhealthy and r.streak == 1 and policy.step.restarts
     return bool(r.suspects) and not refused_once
 
 
@@ -40,7 +40,7 @@ def _bad_node(now: float, r: Replica, state: RunState, policy: Policy) -> str:
         return r.suspects[0]
     if r.failure and r.failure.cause == known_errors.GPU and r.failure.host in r.hosts:
         return r.failure.host
-    worn = repeated_failures.worn_out(state.marks, now, policy.host)
+    worn = repeated_failures.failing_hosts(state.marks, now, policy.host)
     deaths = [host for t, host in r.deaths if now - t < policy.step.seconds or t > r.progressed]
     return next((host for host in r.hosts if host in worn or deaths.count(host) > 1), "")
 
@@ -75,9 +75,9 @@ def persistent_failure(now: float, state: RunState, policy: Policy) -> str:
     healthy = [r.state for r in _unaffected(marks, state) if r.state in (State.TRAINING, State.FINISHED, State.DONE)]
     if State.TRAINING in healthy and len(healthy) >= policy.min_replicas:
         return ""
-    why = repeated_failures.repeated(marks, [r.id for r in state.replicas], policy.same_failures)
+    why = repeated_failures.crash_loop(marks, [r.id for r in state.replicas], policy.same_failures)
     r = state.replicas[last.replica]
     if not why or (last.host and last.host not in r.hosts):  # a spare is being tried
         return ""
     in_outage = r.outage and r.outage.last >= last.t and r.outage.seconds < policy.outage_timeout
-    return "" if in_outage or remedy(now, r, state, policy)[0].rung == SPARE else why
+    return "" if in_outage or remedy(now, r, state, policy)[0].level == SPARE else why

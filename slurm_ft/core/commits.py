@@ -15,16 +15,15 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
 from slurm_ft.core import phases
-from slurm_ft.core.events import Event, Kind, changed, happened, measured, read, whole
-from slurm_ft.core.ranges import of_ranges, to_ranges
+from slurm_ft.core.events import Event, Kind, fast_replace, get_float, get_int, occurred_at
+from slurm_ft.core.ranges import from_ranges, to_ranges
 
-TOLD_ONE_BY_ONE = 16
+UNBATCHED_COMMITS = 16
 """Commits of an attempt."""
-WAITS = 2.0
+WAIT_FACTOR = 2.0
 """A step that takes so many times as long as usual has waited for something: see observe/goodput.py."""
 
 
@@ -68,9 +67,9 @@ class Commits:
         if not math.isfinite(self.loss or 0.0) and math.isfinite(other.loss or 0.0):
             return None  # the mean would hide that the loss has recovered
         usual, pause = self.step_seconds or other.step_seconds or usual, other.began - self.ended
-        waited = max(0.0, pause - WAITS * usual) if usual else 0.0
+        waited = max(0.0, pause - WAIT_FACTOR * usual) if usual else 0.0
         train = (self.train or other.train or (0, 0))[0], (other.train or self.train or (0, 0))[1]
-        return changed(
+        return fast_replace(
             other,
             first=self.first,
             began=self.began,
@@ -103,17 +102,17 @@ class Commits:
             return None, self
         (ended, train_end), (began, train_began) = self.at(last), self.at(last + 1)
         share = (last - self.first + 1) / len(self)
-        before = changed(self, last=last, ended=ended, tokens=None, waited=self.waited * share)
-        after = changed(self, first=last + 1, began=began, waited=self.waited * (1 - share))
+        before = fast_replace(self, last=last, ended=ended, tokens=None, waited=self.waited * share)
+        after = fast_replace(self, first=last + 1, began=began, waited=self.waited * (1 - share))
         if self.train and train_end is not None and train_began is not None:
-            before = changed(before, train=(self.train[0], train_end))
-            after = changed(after, train=(train_began, self.train[1]))
+            before = fast_replace(before, train=(self.train[0], train_end))
+            after = fast_replace(after, train=(train_began, self.train[1]))
         return before, after
 
     def to_data(self) -> dict[str, Any]:
         """Its fields but for the times. What is as usual is left out."""
         found: dict[str, Any] = {"steps": [self.first, self.last], "quorum_id": self.quorum_id}
-        for name, usual in USUAL.items():
+        for name, usual in DEFAULTS.items():
             if (value := getattr(self, name)) != usual:
                 found[name] = value
         return found
@@ -122,14 +121,14 @@ class Commits:
     def of(data: Mapping[str, Any], began: float, ended: float) -> Commits:
         """From `to_data`. Raises KeyError, ValueError or TypeError for what is none."""
         first, last = map(int, data["steps"])
-        told = {name: READ[name](data[name]) for name in USUAL if data.get(name) is not None}
-        return Commits(first, max(first, last), began, max(began, ended), whole(data, "quorum_id"), **told)
+        told = {name: PARSERS[name](data[name]) for name in DEFAULTS if data.get(name) is not None}
+        return Commits(first, max(first, last), began, max(began, ended), get_int(data, "quorum_id"), **told)
 
 
-USUAL: Mapping[str, object] = {
+DEFAULTS: Mapping[str, object] = {
     "committed": True, "train": None, "lost": 1, "loss": None, "tokens": None, "waited": 0.0, "error": "",
 }  # fmt: skip
-READ: Mapping[str, Callable[[Any], Any]] = {
+PARSERS: Mapping[str, Callable[[Any], Any]] = {
     "committed": lambda value: value is True,
     "train": lambda value: (int(value[0]), int(value[1])),
     "lost": lambda value: max(0, int(value)),
@@ -140,21 +139,21 @@ READ: Mapping[str, Callable[[Any], Any]] = {
 }
 
 
-def of_event(event: Event) -> Commits:
+def from_event(event: Event) -> Commits:
     """What a `commit` event tells."""
-    data, t, step = event.data, happened(event), whole(event.data, "step") or 0
-    train_step = whole(data, "train_step")
+    data, t, step = event.data, occurred_at(event), get_int(event.data, "step") or 0
+    train_step = get_int(data, "train_step")
     return Commits(
         first=step,
         last=step,
         began=t,
         ended=t,
-        quorum_id=whole(data, "quorum_id"),
+        quorum_id=get_int(data, "quorum_id"),
         committed=data.get("committed") is True,
         train=None if train_step is None else (train_step, train_step),
-        lost=max(0, whole(data, "lost") or 0),
-        loss=measured(data, "loss"),
-        tokens=whole(data, "tokens"),
+        lost=max(0, get_int(data, "lost") or 0),
+        loss=get_float(data, "loss"),
+        tokens=get_int(data, "tokens"),
     )
 
 
@@ -218,7 +217,7 @@ class OpenCommits:
             items[-1] = items[-1][0], together
             self._usual[replica] = together.step_seconds
 
-    def first_news(self, replica: int) -> int | None:
+    def first_message(self, replica: int) -> int | None:
         """The number of the first news that is not in the log, or None."""
         return self._open[replica][0][0] if replica in self._open else None
 
@@ -253,19 +252,19 @@ def to_record(groups: Iterable[Group]) -> dict[str, Any]:
     }
 
 
-def of_record(event: Event) -> list[Group]:
+def from_record(event: Event) -> list[Group]:
     """The groups of a `commits` event; those that are damaged are left out."""
     found = []
     for group in event.data.get("groups", ()):
         try:
             began, ended = map(float, group["t"])
-            found.append((of_ranges(group["replicas"]), Commits.of(group, began, ended)))
+            found.append((from_ranges(group["replicas"]), Commits.of(group, began, ended)))
         except (KeyError, ValueError, TypeError, AttributeError):
             continue
     return found
 
 
-JOINED = 60.0
+MAX_BATCH_SECONDS = 60.0
 """Seconds whose commits are joined at most."""
 
 
@@ -279,15 +278,15 @@ def join_commits(events: Iterable[Event]) -> Iterator[Event]:
         seen[event.replica] += usual
         if event.kind is Kind.RANKS_STARTED:
             seen[event.replica] = 0
-        joins = usual and event.replica is not None and seen[event.replica] > TOLD_ONE_BY_ONE
-        if together and (not joins or event.t - began > JOINED):
+        joins = usual and event.replica is not None and seen[event.replica] > UNBATCHED_COMMITS
+        if together and (not joins or event.t - began > MAX_BATCH_SECONDS):
             yield Event(last.t, Kind.COMMITS, None, to_record(together.take()), last.epoch)
         if not joins:
             yield event
             continue
         began, last = began if together else event.t, event
         assert event.replica is not None
-        together.add(event.replica, 0, of_event(event))
+        together.add(event.replica, 0, from_event(event))
     if together:
         yield Event(last.t, Kind.COMMITS, None, to_record(together.take()), last.epoch)
 
@@ -297,7 +296,7 @@ def join_records(events: Iterable[Event]) -> Iterator[Event]:
     few."""
     held: tuple[Event, list[Group]] | None = None
     for event in events:
-        groups = of_record(event) if event.kind is Kind.COMMITS else []
+        groups = from_record(event) if event.kind is Kind.COMMITS else []
         together = _joined(held[1], groups) if held and groups else None
         if held and together is None:
             yield replace(held[0], data=to_record(held[1]))
@@ -321,7 +320,7 @@ def _joined(before: Sequence[Group], after: Sequence[Group]) -> list[Group] | No
     return found if len(before) == len(after) else None
 
 
-def each(events: Iterable[Event], attempts: dict[int | None, Any] | None = None) -> Iterator[Event]:
+def expand(events: Iterable[Event], attempts: dict[int | None, Any] | None = None) -> Iterator[Event]:
     """These events, with each commit and phase as one of its own: as if it had been told alone. `attempts` are those
     that ran before them, and is kept up to date."""
     attempts = {} if attempts is None else attempts
@@ -329,22 +328,17 @@ def each(events: Iterable[Event], attempts: dict[int | None, Any] | None = None)
         if event.kind is Kind.RANKS_STARTED:
             attempts[event.replica] = event.data.get("attempt")
         if event.kind is Kind.PHASES:
-            yield from phases.apart(event, attempts)
+            yield from phases.expand(event, attempts)
             continue
         if event.kind is not Kind.COMMITS:
             yield event
             continue
-        alone = (apart(replica, attempts.get(replica), item, event.epoch)
-                 for replicas, item in of_record(event) for replica in replicas)  # fmt: skip
+        alone = (expand_commits(replica, attempts.get(replica), item, event.epoch)
+                 for replicas, item in from_record(event) for replica in replicas)  # fmt: skip
         yield from heapq.merge(*alone, key=lambda one: one.t)
 
 
-def read_each(path: Path) -> Iterator[Event]:
-    """The events of a log with each commit as one of its own."""
-    return each(read(path))
-
-
-def apart(replica: int, attempt: int | None, commits: Commits, epoch: int = 0) -> Iterator[Event]:
+def expand_commits(replica: int, attempt: int | None, commits: Commits, epoch: int = 0) -> Iterator[Event]:
     """An event for each of a replica's commits."""
     of_all = {"attempt": attempt, "rank": 0, "committed": commits.committed, "quorum_id": commits.quorum_id}
     for step in range(commits.first, commits.last + 1):

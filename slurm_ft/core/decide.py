@@ -15,10 +15,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from slurm_ft.core import blame, saves
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.restart_policy import GIVE_UP
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, IN_PLACE, RANKS_RUN, SPARE, Replica, RunState, State
-from slurm_ft.core.timeouts import life_interval
+from slurm_ft.core.timeouts import heartbeat_interval
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT
 
 LAST_SAVE_TIMEOUT = 600.0
@@ -89,7 +90,7 @@ class StartRanks:
 
     replica: int
     attempt: int
-    rung: str
+    level: str
     free: bool = False
 
 
@@ -108,6 +109,7 @@ class EndStep:
     then: State
     why: str
     grace: float
+    reason_code: Reason = Reason.OTHER
 
 
 @dataclass(frozen=True)
@@ -157,8 +159,8 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
     reasons: dict[int, str] = {}
     if state.ended is not None or not state.replicas:
         return [], reasons
-    state = replace(state, spares=tuple(host for host in state.spares if host not in state.unfit))
-    doomed = _doom(now, state, policy)
+    state = replace(state, spares=tuple(host for host in state.spares if host not in state.unhealthy))
+    doomed = _why_run_must_end(now, state, policy)
     if doomed and not state.stop and state.running and not (state.collective and state.first_done is not None):
         end, within = _failure_verdict(now, state, policy), max(policy.save_within, LAST_SAVE_TIMEOUT)
         return [SaveAndStop(end.code, doomed, within)], {r.id: r.why or doomed for r in state.replicas}
@@ -169,7 +171,7 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
     disturbed = doomed or state.first_done is not None
     for replica in state.replicas:
         if replica.state is State.TRAINING and not (
-            disturbed or replica.unreachable or _slow_host(replica, state, policy)
+            disturbed or replica.unreachable or _straggler(replica, state, policy)
         ):
             continue
         action, reasons[replica.id] = _choose(now, replica, state, policy, doomed)
@@ -215,16 +217,16 @@ def explain(now: float, state: RunState, reasons: Mapping[int, str]) -> dict[int
     return training | dict(reasons)
 
 
-CALM = frozenset({State.RUNNING, State.TRAINING})
+STEADY = frozenset({State.RUNNING, State.TRAINING})
 
 
-def is_calm(state: RunState) -> bool:
+def is_steady(state: RunState) -> bool:
     """Is there nothing to be done, and will there be nothing, whatever time it is, until something happens?"""
     over = state.save or state.stop or state.first_done is not None
-    return not over and all(replica.state in CALM and not replica.unreachable for replica in state.replicas)
+    return not over and all(replica.state in STEADY and not replica.unreachable for replica in state.replicas)
 
 
-def _doom(now: float, state: RunState, policy: Policy) -> str:
+def _why_run_must_end(now: float, state: RunState, policy: Policy) -> str:
     """Why the run cannot go on, or ''."""
     if state.stop:
         return state.stop
@@ -243,21 +245,23 @@ def _choose(now: float, r: Replica, state: RunState, policy: Policy, doomed: str
     if r.state is State.ENDING:
         return None, f"its step is being ended: {r.why}"
     if r.state is State.FINISHED and r.id in state.left:
-        return EndStep(r.id, State.STOPPED, state.stop, policy.stop_grace), state.stop
+        return EndStep(r.id, State.STOPPED, state.stop, policy.stop_grace, state.stop_reason), state.stop
     if r.state is State.FINISHED:
         return EndStep(r.id, State.DONE, "all its ranks ended well", policy.stop_grace), "all its ranks ended well"
     if r.unreachable and r.state in RANKS_RUN | {State.BROKEN} and not _keeps_ranks(now, r, state, policy):
         return DropAgent(r.id, next(iter(r.unreachable))), f"{', '.join(r.unreachable)} is unreachable"
     # Once a torchft run is finished, the number of replicas no longer matters, and a writer may finish.
     finished = state.collective and state.first_done is not None
-    late = (state.stop if finished else doomed) or _left_behind(now, r, state, policy)
-    if late and r.state in RANKS_RUN and state.save and late == state.stop:
+    late, reason = state.stop if finished else doomed, state.stop_reason
+    if not late:
+        late, reason = _left_behind(now, r, state, policy), Reason.PEERS_FINISHED
+    if state.stop and state.save and r.state in RANKS_RUN:
         return None, f"{late}; it has {max(0.0, state.save.due - now):.0f} s to save first"
     if late:
         grace = policy.stop_grace if r.state in RANKS_RUN else policy.kill_grace
-        return EndStep(r.id, State.STOPPED, late, grace), late
-    if slow := _slow_host(r, state, policy):
-        return _leave_slow_host(r, slow, state, policy)
+        return EndStep(r.id, State.STOPPED, late, grace, reason), late
+    if slow := _straggler(r, state, policy):
+        return _replace_straggler(r, slow, state, policy)
     if r.state is State.PARKED:
         return _parked(now, r, state, policy)
     return _next(now, r, state, policy)
@@ -286,7 +290,7 @@ def _reconnect_deadline(r: Replica, state: RunState, policy: Policy) -> float:
     return min(r.unreachable.values()) + max(policy.reconnect_timeout, policy.outage_timeout if last_copy else 0.0)
 
 
-def _slow_host(r: Replica, state: RunState, policy: Policy) -> str:
+def _straggler(r: Replica, state: RunState, policy: Policy) -> str:
     """The slow host of a replica in whose place a spare is to stand now, or ''. A replica that trains leaves it only
     while all its peers train, since it takes its state from them."""
     if not (policy.replace_slow and state.good_spare and state.collective):
@@ -297,7 +301,7 @@ def _slow_host(r: Replica, state: RunState, policy: Policy) -> str:
     return next(slow, "") if trained or r.state is State.PENDING else ""
 
 
-def _leave_slow_host(r: Replica, slow: str, state: RunState, policy: Policy) -> Choice:
+def _replace_straggler(r: Replica, slow: str, state: RunState, policy: Policy) -> Choice:
     if r.state is State.PENDING:
         return TakeSpare(r.id, slow, state.good_spare), f"the spare {state.good_spare} takes the place of {slow}"
     return EndStep(r.id, State.PENDING, state.slow[slow].what, policy.kill_grace), state.slow[slow].what
@@ -349,11 +353,11 @@ def _left_behind(now: float, r: Replica, state: RunState, policy: Policy) -> str
         return ""
     if r.state not in RANKS_RUN:
         return "the training was finished by its peers"
-    missed = None if r.committed is None else _misses(r, state)
+    missed = None if r.committed is None else _missed_steps(r, state)
     near = missed is not None and missed <= 1
     if near and (missed != 1 or not r.phases):
         return ""  # it has a part in what was finished, and may be writing it down
-    ago, news_take = now - state.first_done, life_interval(len(state.replicas) * len(r.hosts))
+    ago, news_take = now - state.first_done, heartbeat_interval(len(state.replicas) * len(r.hosts))
     if r.attempt > 1 and not near and (missed is None or ago > 1.0 + news_take):
         return "the training was finished by its peers"
     # One that has missed the last synchronisation would wait for another one for ever. Its word of having had a part
@@ -368,7 +372,7 @@ def _finished_step(state: RunState) -> int:
     return max((r.committed or 0 for r in state.replicas if r.state in FINISHED or r.then is State.DONE), default=0)
 
 
-def _misses(r: Replica, state: RunState) -> int:
+def _missed_steps(r: Replica, state: RunState) -> int:
     """Steps that were committed without it."""
     return 0 if r.committed is None else _finished_step(state) - r.committed
 
@@ -396,29 +400,29 @@ def _next(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
             return ClearRanks(r.id), f"{what}; what is left of the attempt is being ended"
         case State.CLEARING if now - r.since < policy.kill_grace + policy.agent_timeout:
             return None, "what is left of its ranks is being ended"
-    return _repair(now, r, state, policy)
+    return _recover(now, r, state, policy)
 
 
-def _repair(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
+def _recover(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
     """Returns the next action of the remedy for the replica's failure."""
     remedy, bad = blame.remedy(now, r, state, policy)
     what, at = r.failure.what if r.failure else "its step is gone", due(r, policy)
-    if remedy.rung == IN_PLACE:
+    if remedy.level == IN_PLACE:
         if at > now:
             return _delay(r, at, what), f"{what}; restarted in place in {at - now:.1f} s ({remedy.cost})"
         return StartRanks(r.id, r.attempt + 1, IN_PLACE, remedy.free), f"{what}; restarted in place"
     # A silent agent may only hang, so its host gets one launch before the replica waits for it.
     launch_failed = r.outage and r.failure and r.failure.launch and blame.node_is_missing(r, policy)
-    missing = remedy.rung != SPARE and r.suspects and (r.unreachable or launch_failed)
-    park = (missing or remedy.rung == GIVE_UP) and _may_park(now, r, state, policy)
-    if not park and (missing or remedy.rung == GIVE_UP):
+    missing = remedy.level != SPARE and r.suspects and (r.unreachable or launch_failed)
+    park = (missing or remedy.level == GIVE_UP) and _may_park(now, r, state, policy)
+    if not park and (missing or remedy.level == GIVE_UP):
         why = f"{what}; there is no spare" if missing else f"{what}; {len(r.restarts)} restarts are used up"
         return EndStep(r.id, State.FAILED, why, policy.kill_grace), why
     if r.state is not State.PENDING:
         return EndStep(r.id, State.PENDING, what, policy.kill_grace), f"{what}; its step is started again"
     if park:
         return Park(r.id, what), what
-    if remedy.rung == SPARE:
+    if remedy.level == SPARE:
         spare = state.good_spare or state.spares[0]
         return TakeSpare(r.id, bad, spare, remedy.trial), f"{what}; the spare {spare} takes the place of {bad}"
     if at > now:
@@ -439,13 +443,13 @@ def _ready(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
         return StartRanks(r.id, r.attempt + 1, ""), "its ranks are being started"
     if r.restarts and r.restarts[-1][1] != IN_PLACE and r.restarts[-1][0] > r.failure.t:
         return StartRanks(r.id, r.attempt + 1, ""), "its ranks are being started in a new step"
-    return _repair(now, r, state, policy)
+    return _recover(now, r, state, policy)
 
 
 def _verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     """The exit code of a run whose replicas are all in a final state."""
     done = [r for r in state.replicas if r.state is State.DONE]
-    behind = [r for r in done if state.collective and _misses(r, state) > 1]
+    behind = [r for r in done if state.collective and _missed_steps(r, state) > 1]
     why = f"{len(done) - len(behind)} of {len(state.replicas)} replicas finished"
     for r in behind:
         why += f"; replica {r.id} ended at step {r.committed} of {_finished_step(state)} and has other weights"
@@ -455,7 +459,7 @@ def _verdict(now: float, state: RunState, policy: Policy) -> EndRun:
     if done and state.collective and state.broken_off and state.broken_off[1] >= _finished_step(state) - 1:
         why += f", but replica {state.broken_off[0]} did not write the last checkpoint to its end"
         return EndRun(state.stop_code if state.stop else EXIT_FAILED, why)
-    late = [r for r in state.replicas if r.id in state.late_writers and r not in done and _misses(r, state) > 0]
+    late = [r for r in state.replicas if r.id in state.late_writers and r not in done and _missed_steps(r, state) > 0]
     if done and state.collective and late and not state.writes.final_writer:
         why += f", but replica {late[0].id} fell behind while it wrote a checkpoint, and has not written the result"
         return EndRun(state.stop_code if state.stop else EXIT_FAILED, why)

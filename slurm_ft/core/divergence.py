@@ -10,16 +10,15 @@ tell who is right.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from slurm_ft.core.events import Kind
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.state import FINAL, RANKS_RUN, Divergence, Place, Replica, RunState, State
+from slurm_ft.core.state import FINAL, RANKS_RUN, Divergence, RankId, Replica, RunState, State
 from slurm_ft.errors import EXIT_PERMANENT
-from slurm_ft.paths import RunPaths
 
 TOLERANCE = 1e-6
 """Relative to the weights' norm. Replicas apply identical updates whatever their dtype, so this only has to cover the
@@ -30,7 +29,7 @@ of life."""
 
 
 @dataclass(frozen=True)
-class Look:
+class Fingerprint:
     """What a rank tells of its weights. `whole`: all ranks of its replica must have the same."""
 
     size: int
@@ -39,12 +38,12 @@ class Look:
     sums: tuple[float, ...]
 
     @staticmethod
-    def of(told: Mapping[str, Any]) -> Look:
+    def of(told: Mapping[str, Any]) -> Fingerprint:
         sums = tuple(map(float, told["sums"]))
-        return Look(int(told["size"]), bool(told["whole"]), float(told["norm"]), sums)
+        return Fingerprint(int(told["size"]), bool(told["whole"]), float(told["norm"]), sums)
 
 
-def same(a: Look, b: Look) -> bool:
+def same_weights(a: Fingerprint, b: Fingerprint) -> bool:
     """Are these the same weights, but for rounding, as of the same sums in another order? Weights that are lost in both
     (NaN) do not differ."""
     if not math.isfinite(a.norm) or not math.isfinite(b.norm):
@@ -55,9 +54,9 @@ def same(a: Look, b: Look) -> bool:
     return apart <= TOLERANCE * max(a.norm, b.norm)
 
 
-def compare(step: int, looks: Mapping[Place, Look]) -> Divergence | None:
+def compare(step: int, looks: Mapping[RankId, Fingerprint]) -> Divergence | None:
     """Who differs from whom among the ranks that gave their numbers at a step; None where all that must be equal is."""
-    odd: set[Place] = set()
+    odd: set[RankId] = set()
     clear, within = True, False
     for places in _comparable(looks):
         groups = _groups(places, looks)
@@ -71,20 +70,20 @@ def compare(step: int, looks: Mapping[Place, Look]) -> Divergence | None:
     return Divergence(step, tuple(sorted(odd)), clear, within) if odd else None
 
 
-def _comparable(looks: Mapping[Place, Look]) -> Iterable[Sequence[Place]]:
+def _comparable(looks: Mapping[RankId, Fingerprint]) -> Iterable[Sequence[RankId]]:
     """The ranks that must have equal weights, together. Those with another number of weights have another part."""
     whole = all(look.whole for look in looks.values())
-    sets: dict[tuple[int, int], list[Place]] = {}
+    sets: dict[tuple[int, int], list[RankId]] = {}
     for place, look in sorted(looks.items()):
         sets.setdefault((0 if whole else place[1], look.size), []).append(place)
     return sets.values()
 
 
-def _groups(places: Sequence[Place], looks: Mapping[Place, Look]) -> list[list[Place]]:
+def _groups(places: Sequence[RankId], looks: Mapping[RankId, Fingerprint]) -> list[list[RankId]]:
     """These ranks, those with the same weights together."""
-    groups: list[list[Place]] = []
+    groups: list[list[RankId]] = []
     for place in places:
-        alike = next((group for group in groups if same(looks[group[0]], looks[place])), None)
+        alike = next((group for group in groups if same_weights(looks[group[0]], looks[place])), None)
         if alike is None:
             groups.append(alike := [])
         alike.append(place)
@@ -101,7 +100,7 @@ class Comparison:
 
     def __init__(self, wait: float = WAIT) -> None:
         self._wait = wait
-        self._open: dict[tuple[int, int], tuple[float, dict[Place, Look]]] = {}
+        self._open: dict[tuple[int, int], tuple[float, dict[RankId, Fingerprint]]] = {}
         self._last = (-1, -1)
         self.equal_at: int | None = None
 
@@ -116,10 +115,10 @@ class Comparison:
             return 0
         looks = self._open.setdefault(key, (now, {}))[1]
         ranks = message["ranks"] if "ranks" in message else {message["rank"]: message}
-        looks.update({(replica, int(rank)): Look.of(told) for rank, told in ranks.items()})
+        looks.update({(replica, int(rank)): Fingerprint.of(told) for rank, told in ranks.items()})
         return len(looks)
 
-    def news(self, there: Collection[Place], known: Divergence | None, now: float) -> Divergence | None:
+    def news(self, there: Collection[RankId], known: Divergence | None, now: float) -> Divergence | None:
         """The next thing that is new beside what is `known`, of the comparisons that can be made by now. `there` are
         the ranks that run; without some of them nobody can be told to be the odd one."""
         for key, (since, looks) in sorted(self._open.items()):
@@ -142,16 +141,16 @@ class Comparison:
         return None
 
 
-MOST_NAMES = 4
+MAX_NAMES = 4
 
 
-def still_parted(state: RunState) -> Divergence | None:
+def active_divergence(state: RunState) -> Divergence | None:
     """Whose weights are known to differ, without those that train no more: they differ from nobody. One that is being
     started again is among them, since nobody has seen yet that it has healed."""
-    if state.parted is None:
+    if state.divergence is None:
         return None
     away = {r.id for r in state.replicas if r.state in FINAL or r.state is State.PARKED}
-    return replace(state.parted, odd=tuple(place for place in state.parted.odd if place[0] not in away))
+    return replace(state.divergence, odd=tuple(place for place in state.divergence.odd if place[0] not in away))
 
 
 def notes(state: RunState) -> tuple[str, ...]:
@@ -159,13 +158,13 @@ def notes(state: RunState) -> tuple[str, ...]:
     found = []
     if state.separate and not state.collective:
         hosts = sum(len(replica.hosts) for replica in state.replicas)
-        found.append(separate_words(len(state.replicas), hosts))
-    if state.parted:
-        found.append(state.parted.what)
-    return (*found, *(host.words for host in state.slow.values() if host.until is None))
+        found.append(describe_separate(len(state.replicas), hosts))
+    if state.divergence:
+        found.append(state.divergence.what)
+    return (*found, *(host.description for host in state.slow.values() if host.until is None))
 
 
-def after_divergence(state: RunState, parted: Divergence, wanted: str) -> str:
+def choose_response(state: RunState, parted: Divergence, wanted: str) -> str:
     """What follows when weights differ, by `--on-divergence`. Only an odd one can be healed, and only from a replica
     that is none."""
     if not parted.odd:
@@ -174,11 +173,11 @@ def after_divergence(state: RunState, parted: Divergence, wanted: str) -> str:
     return "note" if wanted == "heal" and not (parted.clear and healthy) else wanted
 
 
-def words(state: RunState, parted: Divergence) -> str:
+def describe(state: RunState, parted: Divergence) -> str:
     """Whose weights differ, or that all are equal again."""
     if not parted.odd:
         return f"all weights are equal again at step {parted.step}"
-    names = _listed([_name(state, parted, replica) for replica in parted.replicas])
+    names = _join_names([_name(state, parted, replica) for replica in parted.replicas])
     before = "" if parted.equal_at is None else f", and had the same at step {parted.equal_at}"
     when = f"at step {parted.step}{before}"
     if parted.clear:
@@ -194,17 +193,17 @@ def _name(state: RunState, parted: Divergence, number: int) -> str:
     hosts = dict.fromkeys(replica.hosts[rank // replica.ranks_per_host] for rank in ranks)
     who = f"replica {number}"
     if parted.within or len(ranks) < replica.ranks:
-        who = f"rank{'s' if len(ranks) > 1 else ''} {_listed(list(map(str, ranks)))} of {who}"
-    return f"{who} on {_listed(list(hosts))}"
+        who = f"rank{'s' if len(ranks) > 1 else ''} {_join_names(list(map(str, ranks)))} of {who}"
+    return f"{who} on {_join_names(list(hosts))}"
 
 
-def _listed(names: list[str]) -> str:
-    if len(names) > MOST_NAMES:
-        names = [*names[:MOST_NAMES], f"{len(names) - MOST_NAMES} more"]
+def _join_names(names: list[str]) -> str:
+    if len(names) > MAX_NAMES:
+        names = [*names[:MAX_NAMES], f"{len(names) - MAX_NAMES} more"]
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
-def went_on(stepped: Mapping[str, Any]) -> dict[str, Any]:
+def resume_source(stepped: Mapping[str, Any]) -> dict[str, Any]:
     """Where a program that has trained before has its state from, by what its first steps tell: a checkpoint of its
     own, and when that was written, or nothing. {} where that is not known."""
     if not isinstance(stepped.get("loaded"), bool):
@@ -212,7 +211,7 @@ def went_on(stepped: Mapping[str, Any]) -> dict[str, Any]:
     return {"source": "disk", "saved": stepped.get("saved")} if stepped["loaded"] else {"source": "none"}
 
 
-def separate_words(replicas: int, hosts: int) -> str:
+def describe_separate(replicas: int, hosts: int) -> str:
     """Several replicas whose program joins no Lighthouse, and the line that was probably meant."""
     return (
         f"these are {replicas} separate trainings: the program uses no torchft, so its replicas share nothing. "
@@ -220,13 +219,18 @@ def separate_words(replicas: int, hosts: int) -> str:
     )
 
 
-class DivergenceWatch:
+class DivergenceDetector:
     """`state` gives the run's state; `take` records an event. Hosts tell what is new `every` so many seconds."""
 
     def __init__(
-        self, paths: RunPaths, spec: RunSpec, every: float, state: Callable[[], RunState], take: Callable[..., object]
+        self,
+        rank_log: Callable[[int, int, int], object],
+        spec: RunSpec,
+        every: float,
+        state: Callable[[], RunState],
+        take: Callable[..., object],
     ) -> None:
-        self._paths, self._wanted = paths, spec.policy.on_divergence
+        self._rank_log, self._wanted = rank_log, spec.policy.on_divergence
         self._ranks = spec.replicas * spec.replica.ranks
         self._state, self._take = state, take
         self._comparison = Comparison(WAIT + every)
@@ -236,26 +240,26 @@ class DivergenceWatch:
         """The newest step at which the weights were compared and equal."""
         return self._comparison.equal_at
 
-    def heard(self, replica: int, message: Mapping[str, Any]) -> None:
+    def add(self, replica: int, message: Mapping[str, Any], now: float) -> None:
         """Ranks of a host have told their weights. When they are not the last ones, `look` sees later whether others
         are to come."""
-        if self._comparison.take(replica, message, time.monotonic()) == self._ranks:
-            self.look()
+        if self._comparison.take(replica, message, now) == self._ranks:
+            self.check(now)
 
-    def look(self) -> None:
+    def check(self, now: float) -> None:
         """Compare what can be compared by now."""
         if not self._comparison:
             return
         state = self._state()
         there = [(r.id, rank) for r in state.replicas if r.state in RANKS_RUN for rank in range(r.ranks)]
-        found = self._comparison.news(there, still_parted(state), time.monotonic())
+        found = self._comparison.news(there, active_divergence(state), now)
         if found is None or state.stop:
             return
-        then = after_divergence(state, found, self._wanted)
-        what = words(state, found)
+        then = choose_response(state, found, self._wanted)
+        what = describe(state, found)
         self._take(Kind.WEIGHTS, **{**asdict(found), "what": what}, then=then)
         if then == "stop":  # without a save: nobody knows whose weights are right
-            self._take(Kind.STOP_REQUESTED, why=what, code=EXIT_PERMANENT)
+            self._take(Kind.STOP_REQUESTED, why=what, reason_code=Reason.OTHER, code=EXIT_PERMANENT)
         for replica in found.replicas if then == "heal" else ():
             self._restart(state.replicas[replica], found)
 
@@ -264,5 +268,5 @@ class DivergenceWatch:
         rank = next(rank for number, rank in parted.odd if number == replica.id)
         about = {"attempt": replica.attempt, "rank": rank, "host": replica.hosts[rank // replica.ranks_per_host]}
         what = f"its weights are not those of its peers at step {parted.step}"
-        path = self._paths.rank_log(replica.id, replica.attempt, rank)
+        path = self._rank_log(replica.id, replica.attempt, rank)
         self._take(Kind.RANK_FAILED, replica.id, **about, what=what, parted=True, log=str(path))

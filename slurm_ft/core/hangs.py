@@ -18,7 +18,6 @@ A new controller restarts each replica's timer, and learns its pace from the age
 from __future__ import annotations
 
 import math
-import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -29,22 +28,22 @@ from slurm_ft.core.state import CHECKPOINT, FINAL, RANKS_RUN, Replica, RunState,
 
 FACTOR = 20.0
 """How many of its own steps a replica may stand still; far above the spread of healthy steps."""
-ALONE = 10.0
+GRACE_FACTOR = 10.0
 """A replica without moving peers, or without a known pace, has this many times `hang_after`: it may be saving."""
-START_FLOOR = 120.0
+MIN_STARTUP_TIMEOUT = 120.0
 """Seconds that a program has for its imports, its data and its model, at least."""
-REMEMBERED = 32
+WINDOW = 32
 LONG_PAUSE = 1.0
 """Seconds; a shorter one says nothing of a hang."""
 
 
 @dataclass
-class Pace:
+class StepTimes:
     """How one replica has moved since its attempt began; times in seconds on one clock."""
 
     moved_at: float
-    steps: deque[float] = field(default_factory=lambda: deque(maxlen=REMEMBERED))
-    pauses: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=REMEMBERED))
+    steps: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
+    pauses: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=WINDOW))
     """The long ones, and its begin: when each ended, and how long it was."""
 
     def __post_init__(self) -> None:
@@ -52,7 +51,7 @@ class Pace:
 
     def moved(self, now: float, steps: int = 1, step_seconds: float = 0.0) -> None:
         """It has made so many steps since the last time, each but the first in `step_seconds`."""
-        others = min(steps - 1, REMEMBERED)
+        others = min(steps - 1, WINDOW)
         first = max(0.0, now - self.moved_at - (steps - 1) * step_seconds)
         if first >= LONG_PAUSE:
             self.pauses.append((now - (steps - 1) * step_seconds, first))
@@ -71,14 +70,14 @@ class Pace:
         return all(pause < max(span, LONG_PAUSE) or ended <= now - span for ended, pause in pauses)
 
 
-def patience(pace: Pace, peers: Iterable[Pace], hang_after: float) -> float:
+def hang_timeout(pace: StepTimes, peers: Iterable[StepTimes], hang_after: float) -> float:
     """Seconds that a replica may stand still: by its own steps, or by its peers' when it has made too few."""
     usual = pace.usual or [seconds for peer in peers for seconds in peer.usual]
-    return max(hang_after, FACTOR * median(usual)) if usual else ALONE * hang_after
+    return max(hang_after, FACTOR * median(usual)) if usual else GRACE_FACTOR * hang_after
 
 
 def hanging(
-    paces: Mapping[int, Pace],
+    paces: Mapping[int, StepTimes],
     training: frozenset[int],
     standing: frozenset[int],
     alone: bool,
@@ -94,11 +93,11 @@ def hanging(
     """
     still = {replica: now - paces[replica].moved_at for replica in training if replica in paces}
     late = [r for r, seconds in still.items() if seconds > hang_after]  # nobody has less time
-    usual = {r: patience(paces[r], paces.values(), hang_after) for r in late}
-    limits = {r: max(limit, ALONE * hang_after) if r in standing else limit for r, limit in usual.items()}
+    usual = {r: hang_timeout(paces[r], paces.values(), hang_after) for r in late}
+    limits = {r: max(limit, GRACE_FACTOR * hang_after) if r in standing else limit for r, limit in usual.items()}
     found = {r: still[r] for r in late if still[r] > limits[r]}
     if alone:
-        return {r: seconds for r, seconds in found.items() if seconds > ALONE * hang_after}
+        return {r: seconds for r, seconds in found.items() if seconds > GRACE_FACTOR * hang_after}
     waited_for = found.keys() - waiting if waiting else set[int]()
     peers = [paces[r] for r in still if r not in found and r not in standing]
     return {
@@ -108,10 +107,15 @@ def hanging(
     }
 
 
-def deadlocked(paces: Mapping[int, Pace], training: frozenset[int], now: float, hang_after: float) -> dict[int, float]:
+def deadlocked(
+    paces: Mapping[int, StepTimes], training: frozenset[int], now: float, hang_after: float
+) -> dict[int, float]:
     """The first that stopped, with the seconds since, where all that should move have stood still for too long."""
     still = {replica: now - paces[replica].moved_at for replica in training if replica in paces}
-    if any(s <= max(ALONE * hang_after, patience(paces[r], paces.values(), hang_after)) for r, s in still.items()):
+    if any(
+        s <= max(GRACE_FACTOR * hang_after, hang_timeout(paces[r], paces.values(), hang_after))
+        for r, s in still.items()
+    ):
         return {}
     return dict(sorted(still.items(), key=lambda item: -item[1])[:1])
 
@@ -124,7 +128,7 @@ def stuck_at_start(
     `started` holds when, for those that have not moved yet; `joined` are those that have made their Manager: what comes
     after that, the first quorum, one may wait for as long as its peers train between two synchronisations.
     """
-    limit = max(START_FLOOR, 2 * hang_after)
+    limit = max(MIN_STARTUP_TIMEOUT, 2 * hang_after)
     return {r: now - t for r, t in started.items() if peers_train and r not in set(joined) and now - t > limit}
 
 
@@ -134,11 +138,11 @@ def _position(known: ReplicaProgress) -> str:
     return f" after {max(known.optimizer_steps.values())} optimizer steps" if known.optimizer_steps else ""
 
 
-STANDING_PHASES = frozenset({CHECKPOINT, "eval"})
+STEPLESS_PHASES = frozenset({CHECKPOINT, "eval"})
 """Phases in which no step ends, so that a replica may stand still for longer."""
 
 
-class HangWatch:
+class HangDetector:
     """`hang_after` (seconds, 0 turns it off), `min_replicas` and `restarts_unreported` are the policy's."""
 
     def __init__(self, hang_after: float, min_replicas: int, restarts_unreported: bool = False) -> None:
@@ -146,7 +150,7 @@ class HangWatch:
         self._reporting: set[int] = set()
         self._stepped_at: dict[int, float] = {}  # each replica's last optimizer step
         self._hang_after, self._min_replicas = hang_after, min_replicas
-        self._paces: dict[int, Pace] = {}
+        self._paces: dict[int, StepTimes] = {}
         self._left: dict[int, tuple[int, float]] = {}  # how many ranks have ended well, and when the last did
         self._waits: dict[int, dict[int, int]] = {}  # of each replica: how many ranks wait for a quorum, by host
         self._enough = True  # replicas are there, or on their way, for a quorum
@@ -159,40 +163,39 @@ class HangWatch:
         self._left.pop(replica, None)
         self._waits.pop(replica, None)
 
-    def moved(self, replica: int, steps: int = 1, step_seconds: float = 0.0) -> None:
+    def moved(self, replica: int, now: float, steps: int = 1, step_seconds: float = 0.0) -> None:
         """The replica has reported a step or a commit."""
         if replica not in self._reporting:
             self._reporting.add(replica)
             self._paces.pop(replica, None)  # reports may be much rarer than optimizer steps
-        self._advance(replica, steps, step_seconds)
+        self._advance(replica, now, steps, step_seconds)
 
-    def optimizer_stepped(self, replica: int) -> None:
-        self._stepped_at[replica] = time.monotonic()
+    def optimizer_stepped(self, replica: int, now: float) -> None:
+        self._stepped_at[replica] = now
         if self._restarts_unreported and replica not in self._reporting:
-            self._advance(replica)
+            self._advance(replica, now)
 
-    def restore_pace(self, replica: int, seconds: float) -> None:
+    def restore_step_time(self, replica: int, seconds: float) -> None:
         """Take an agent's median time between two reports, if this controller has measured none."""
         if seconds and replica in self._reporting and not self._paces[replica].steps:
             self._paces[replica].steps.extend([seconds] * 3)  # outweighs the first, partial interval
 
-    def _advance(self, replica: int, steps: int = 1, step_seconds: float = 0.0) -> None:
-        now = time.monotonic()
+    def _advance(self, replica: int, now: float, steps: int = 1, step_seconds: float = 0.0) -> None:
         if replica in self._paces:
             self._paces[replica].moved(now, steps, step_seconds)
         else:
-            self._paces[replica] = Pace(now)
+            self._paces[replica] = StepTimes(now)
 
     def waits(self, replica: int, index: int, ranks: int) -> None:
         """So many of its ranks on this host wait for a quorum."""
         self._waits.setdefault(replica, {})[index] = ranks
 
-    def adopted(self, replica: int) -> None:
+    def adopted(self, replica: int, now: float) -> None:
         """It trains already, and counts as one that has moved just now."""
         self._reporting.add(replica)
-        self._paces[replica] = Pace(time.monotonic())
+        self._paces[replica] = StepTimes(now)
 
-    def excuse_all(self, now: float) -> None:
+    def reset_timers(self, now: float) -> None:
         """That nobody was seen to move was our own doing."""
         for pace in self._paces.values():
             pace.moved_at = now
@@ -223,7 +226,7 @@ class HangWatch:
         replicas = state.replicas
         finished = state.collective and state.first_done is not None  # who is left may be writing the last checkpoint
         training = frozenset(r.id for r in replicas if r.state is State.TRAINING)
-        standing = frozenset(r.id for r in replicas if not STANDING_PHASES.isdisjoint(r.phases.values()))
+        standing = frozenset(r.id for r in replicas if not STEPLESS_PHASES.isdisjoint(r.phases.values()))
         standing |= {r.id for r in replicas if state.is_writing(r)}
         alone = finished or sum(r.state not in FINAL for r in replicas) == 1
         waiting = frozenset(r.id for r in replicas if self._waits_as_a_whole(r))
@@ -231,7 +234,7 @@ class HangWatch:
         if not found and self._may_go_on(state, now):
             found = deadlocked(self._paces, training, now, self._hang_after)
             if found:
-                self.excuse_all(now)  # they may have waited for this one
+                self.reset_timers(now)  # they may have waited for this one
         return {r: seconds for r, seconds in found.items() if not self._optimizer_runs(r, now)}
 
     def _optimizer_runs(self, replica: int, now: float) -> bool:
@@ -246,7 +249,7 @@ class HangWatch:
         before = self._enough
         self._enough = sum(r.state not in FINAL | {State.PARKED} for r in state.replicas) >= self._min_replicas
         if self._enough and not before:
-            self.excuse_all(now)
+            self.reset_timers(now)
         return self._enough
 
     def _behind(self, state: RunState, now: float) -> Iterator[tuple[int, float]]:
@@ -261,5 +264,5 @@ class HangWatch:
                 self._left[r.id] = len(r.done_ranks), now
             since = self._left[r.id][1]
             seconds = now - max(since, self._paces[r.id].moved_at if r.id in self._paces else since)
-            if seconds > ALONE * self._hang_after:
+            if seconds > GRACE_FACTOR * self._hang_after:
                 yield r.id, seconds

@@ -1,16 +1,68 @@
-"""Classifies the error of a failed rank by the table in known_errors.toml."""
+"""Classifies the error of a failed rank as a GPU, storage or network error."""
 
 from __future__ import annotations
 
 import functools
 import re
-import tomllib
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 GPU, STORAGE, NETWORK = "gpu", "storage", "network"
 TRANSIENT = frozenset({STORAGE, NETWORK})
+
+# Errors that the infrastructure causes, as case-insensitive regular expressions. The first list with a match wins.
+#
+# Leave out what a program bug usually causes: out of memory, illegal memory access, device-side asserts,
+# ncclInvalidUsage, and "connection closed by peer", which only says that another rank has exited.
+PATTERNS = {
+    # The node is replaced at once.
+    GPU: [
+        r"uncorrectable (ECC|NVLink) error",
+        r"(cuda|hip)Error(ECC(Un|Not)correctable|NvlinkUncorrectable|SystemNotReady)",
+        r"CUDA_ERROR_(ECC|NVLINK)_UNCORRECTABLE",
+        r"fallen off the bus",
+        r"GPU is lost",
+        r"GPU requires reset",
+        r"Unable to determine the device handle for GPU",
+        r"Error 802: system not yet initialized",
+        r"\bXid( \([^)]*\))?:? (48|64|74|79|95|119|120)\b",
+        r"HW Exception by GPU.*ECC",
+        r"uncorrectable hardware error",
+    ],
+    # Retried with backoff for --outage-timeout.
+    STORAGE: [
+        r"Input/output error",
+        r"Remote I/O error",
+        r"Stale (NFS )?file handle",
+        r"Transport endpoint is not connected",
+        r"Cannot send after transport endpoint shutdown",
+        r"No locks available",
+        r"No space left on device",
+        r"Disk quota exceeded",
+        r"\[Errno (5|28|37|107|108|116|121|122)\]",
+        r"PytorchStreamWriter failed writing file",
+        r"An error occurred \((SlowDown|ServiceUnavailable|InternalError|503)\)",
+    ],
+    # Likewise. RCCL uses NCCL's messages.
+    NETWORK: [
+        r"Network is (unreachable|down)",
+        r"No route to host",
+        r"Host is down",
+        r"Connection timed out",
+        r"Temporary failure in name resolution",
+        r"\[Errno (100|101|102|110|112|113)\]",
+        r"nccl(System|Remote)Error",
+        r"NCCL error.*(unhandled system error|network error)",
+        r"NET/(IB|OFI).*(completion|completed).* with (error|status)",
+        r"IBV_WC_RETRY_EXC_ERR",
+        r"Watchdog caught collective operation timeout",
+        r"Timed out waiting \d+ms for (send|recv) operation",
+        r"client socket has timed out",
+        r"\b(EndpointConnectionError|ConnectTimeout(Error)?|ReadTimeout(Error)?)\b",
+        r"\b50[234] Server Error",
+        r"TimeoutError: status: (Cancelled|DeadlineExceeded)",
+    ],
+}
 
 RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
 UNCHAINED_TRACEBACK = re.compile(r"(?<!following exception:\n\n)(?<!exception occurred:\n\n)^Traceback ", re.MULTILINE)
@@ -18,12 +70,7 @@ UNCHAINED_TRACEBACK = re.compile(r"(?<!following exception:\n\n)(?<!exception oc
 
 @functools.cache
 def _patterns() -> dict[str, re.Pattern[str]]:
-    table = tomllib.loads(_TABLE)
-    return {cause: re.compile("|".join(patterns), re.IGNORECASE) for cause, patterns in table.items()}
-
-
-# Read on import: the first use may come during a storage outage.
-_TABLE = Path(__file__).with_suffix(".toml").read_text(encoding="utf-8")
+    return {cause: re.compile("|".join(patterns), re.IGNORECASE) for cause, patterns in PATTERNS.items()}
 
 
 def classify(failure: Mapping[str, Any]) -> str:

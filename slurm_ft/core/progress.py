@@ -7,25 +7,23 @@ attempt ends. `state.json` is for readers that do not want to fold the event log
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from slurm_ft.core import divergence
-from slurm_ft.core.commits import Commits, of_record
-from slurm_ft.core.events import Event, Kind, happened, measured, number, whole
+from slurm_ft.core.commits import Commits, from_record
+from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number, occurred_at
 from slurm_ft.core.state import FINAL, Replica, RunState, State
 
 SAMPLE_INTERVAL = 5.0
 """Seconds between two recorded samples of a replica's progress, where much happens."""
-MOVES = (Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS)
+PROGRESS_EVENTS = (Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS)
 LONGEST_INTERVAL = 60.0
-WORTH_TELLING = 0.5
+MIN_RECORDED_AGE = 0.5
 """Seconds that a sample may be late: one that hangs has made its last progress long before that is recorded."""
 
 
-def interval(least: float, calm: float) -> float:
+def record_interval(least: float, calm: float) -> float:
     """Seconds between two records of a training that goes well, for `calm` seconds by now: the log of a month is to be
     read in a second, and what came just before a failure is to be known well."""
     return min(LONGEST_INTERVAL, max(least, calm / 4))
@@ -104,7 +102,7 @@ class RunProgress:
         """Take in what was recorded. Fields may be missing or odd."""
         self._replay_stall(event)
         if event.kind is Kind.COMMITS:
-            for replicas, item in of_record(event):
+            for replicas, item in from_record(event):
                 for replica in replicas:
                     self.commits(replica, item)
         if event.replica is None:
@@ -112,13 +110,13 @@ class RunProgress:
         known, data = self.of(event.replica), event.data
         match event.kind:
             case Kind.RANKS_STARTED:
-                self.started(event.replica, whole(data, "attempt") or 0)
+                self.started(event.replica, get_int(data, "attempt") or 0)
             case Kind.PROGRESS:
-                self.progress(event.replica, data, happened(event))
+                self.progress(event.replica, data, occurred_at(event))
             case Kind.COMMIT:
-                self.commit(event.replica, data, happened(event))
+                self.commit(event.replica, data, occurred_at(event))
             case Kind.QUORUM:
-                known.quorum_id = whole(data, "quorum_id")
+                known.quorum_id = get_int(data, "quorum_id")
             case Kind.MEMBER if data.get("attempt") == known.attempt:
                 self.joined(event.replica, data)
             case Kind.SURVIVORS_TOLD if not data.get("may_return"):
@@ -129,7 +127,7 @@ class RunProgress:
             self.stalls[event.replica] = event
         elif event.kind is Kind.NOTE and "still" in event.data:
             self.stalls.pop(event.replica, None)
-        elif None in self.stalls and "age" not in self.stalls[None].data and event.kind in MOVES:
+        elif None in self.stalls and "age" not in self.stalls[None].data and event.kind in PROGRESS_EVENTS:
             del self.stalls[None]  # earlier releases recorded neither the start nor the end of a stall
 
     def optimizer_stepped(self, replica: int, index: int, count: int) -> bool:
@@ -146,7 +144,7 @@ class RunProgress:
     def stall_notes(self, state: RunState, now: float) -> tuple[str, ...]:
         """Returns one sentence for each current stall."""
         return tuple(
-            f"{'the run' if n is None else f'replica {n}'} is stalled: no progress for {now - happened(stall):.0f} s"
+            f"{'the run' if n is None else f'replica {n}'} is stalled: no progress for {now - occurred_at(stall):.0f} s"
             for n, stall in self.stalls.items()
             if state.ended is None and (n is None or any(r.id == n and r.state not in FINAL for r in state.replicas))
         )
@@ -175,13 +173,15 @@ class RunProgress:
         """A replica has made its Manager, with these time-outs."""
         known, told = self.of(replica), message.get("timeouts")
         known.member = message.get("id")
-        known.timeouts = {n: v for n in told if (v := number(told, n)) is not None} if isinstance(told, dict) else {}
+        known.timeouts = (
+            {n: v for n in told if (v := get_number(told, n)) is not None} if isinstance(told, dict) else {}
+        )
 
     def progress(self, replica: int, message: Mapping[str, Any], t: float = 0.0) -> None:
         """It has made progress at time `t`, where that is known."""
         known = self.of(replica)
         known.made_at = t
-        for name, read in (("step", whole), ("loss", measured), ("tokens", whole)):
+        for name, read in (("step", get_int), ("loss", get_float), ("tokens", get_int)):
             if (value := read(message, name)) is not None:
                 setattr(known, name, value)
         known.unrecorded = known.step is not None  # a program that reports no steps has nothing to sample
@@ -189,10 +189,10 @@ class RunProgress:
     def commit(self, replica: int, message: Mapping[str, Any], t: float = 0.0) -> None:
         """A commit at time `t`. It carries the progress that was made until then, under `train_step`."""
         known = self.of(replica)
-        attempt = whole(message, "attempt") or known.attempt
+        attempt = get_int(message, "attempt") or known.attempt
         known.votes[attempt] = known.votes.get(attempt, 0) + 1
         if message.get("committed") is True:
-            known.committed.add(whole(message, "step") or 0)
+            known.committed.add(get_int(message, "step") or 0)
         if attempt == known.attempt:
             self.progress(replica, {**message, "step": message.get("train_step")}, t)
 
@@ -215,99 +215,4 @@ class RunProgress:
         known.unrecorded, known.recorded_at = False, now
         late = now - known.made_at if known.made_at else 0.0
         told = {"attempt": known.attempt, "step": known.step, "loss": known.loss, "tokens": known.tokens}
-        return told | ({"age": round(late, 3)} if late >= WORTH_TELLING else {})
-
-
-Bins = dict[int, tuple[float, float, float]]
-"""Of each: how many steps, and the sums of their losses and of their seconds since the start."""
-
-
-class LossCurve:
-    """The mean loss of all replicas over time. Its bins become wider as the run goes on, so that they stay few."""
-
-    MOST = 4000
-
-    def __init__(self) -> None:
-        self.width, self.start = 0.05, 0.0
-        self.bins: Bins = {}
-
-    def see(self, event: Event) -> Event:
-        """Take in what an event tells of the loss; gives the event."""
-        if event.kind is Kind.COMMITS:
-            for replicas, told in of_record(event):
-                self._add((told.began + told.ended) / 2, told.loss, len(told) * len(replicas))
-        elif event.kind in (Kind.COMMIT, Kind.PROGRESS):
-            self._add(happened(event), measured(event.data, "loss"), 1)
-        return event
-
-    def _add(self, t: float, loss: float | None, count: int) -> None:
-        if loss is None or not math.isfinite(loss):
-            return
-        self.start = self.start or t
-        place = int((t - self.start) / self.width)
-        known = self.bins.get(place, (0.0, 0.0, 0.0))
-        self.bins[place] = known[0] + count, known[1] + count * loss, known[2] + count * (t - self.start)
-        while len(self.bins) > self.MOST:
-            self.width *= 2
-            self.bins = _merged(self.bins, lambda place: place // 2)
-
-    def points(self, start: float, end: float, most: int) -> list[tuple[float, float]]:
-        """Time and loss, at most so many."""
-        width = max((end - start) / max(1, most), 1e-9)
-        merged = _merged(self.bins, lambda place: int((self.start + (place + 0.5) * self.width - start) / width))
-        return [(self.start + t / count, loss / count) for _, (count, loss, t) in sorted(merged.items())]
-
-    @property
-    def steps(self) -> float:
-        """Of all replicas."""
-        return sum(count for count, _, _ in self.bins.values())
-
-
-def _merged(bins: Bins, place_of: Callable[[int], int]) -> Bins:
-    found: Bins = {}
-    for place, (count, loss, t) in bins.items():
-        known = found.get(place_of(place), (0.0, 0.0, 0.0))
-        found[place_of(place)] = known[0] + count, known[1] + loss, known[2] + t
-    return found
-
-
-SCHEMA = 1
-FACTS = ("session", "name", "job_id", "cluster", "head_host", "started", "min_replicas")
-
-
-def snapshot(
-    now: float, state: RunState, facts: Mapping[str, Any], training: RunProgress, reasons: Mapping[int, str]
-) -> dict[str, Any]:
-    """The object that is written; times are seconds since the epoch."""
-    return {
-        "schema": SCHEMA,
-        "t": now,
-        **{name: facts.get(name) for name in FACTS},
-        "spares": list(state.spares),
-        "lost_hosts": {host: {"t": about.t, "why": about.why} for host, about in state.lost.items()},
-        "unfit": dict(state.unfit),
-        "ended": state.ended,
-        "stop": state.stop,
-        "notes": list(divergence.notes(state)),
-        "stalls": list(training.stall_notes(state, now)),
-        "replicas": [_row(r, training, training.reason(state, r, reasons.get(r.id, ""))) for r in state.replicas],
-    }
-
-
-def _row(replica: Replica, training: RunProgress, reason: str) -> dict[str, Any]:
-    known = training.of(replica.id)
-    return {
-        "id": replica.id,
-        "state": str(replica.state),
-        "hosts": list(replica.hosts),
-        "step": known.step,
-        "attempt": replica.attempt,
-        "restarts": len(replica.restarts),
-        "committed": len(known.committed),
-        "loss": known.loss,
-        "tokens": known.tokens,
-        "phase": replica.phases.get(0),
-        "since": replica.since,
-        "quorum_id": known.quorum_id,
-        "reason": reason,
-    }
+        return told | ({"age": round(late, 3)} if late >= MIN_RECORDED_AGE else {})

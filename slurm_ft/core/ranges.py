@@ -18,7 +18,7 @@ def to_ranges(numbers: Iterable[int]) -> str:
 
 
 @lru_cache(256)
-def of_ranges(text: str) -> tuple[int, ...]:
+def from_ranges(text: str) -> tuple[int, ...]:
     """The numbers that `to_ranges` was given. Raises ValueError for what it did not write."""
     pairs = (part.partition("-") for part in text.split(","))
     return tuple(n for first, _, last in pairs for n in range(int(first), int(last or first) + 1))

@@ -16,10 +16,10 @@ from typing import Any
 from slurm_ft.core.known_errors import TRANSIENT
 from slurm_ft.core.spec import Budget
 
-LAST_PLACE = re.compile(r'^\s*File "([^"\n]+)", line (\d+)', re.MULTILINE)
+FRAME = re.compile(r'^\s*File "([^"\n]+)", line (\d+)', re.MULTILINE)
 EXCEPTION = re.compile(r"^([A-Za-z_][\w.]*)(?::|$)")
-KEPT = 500
-MORE_THAN_ELSEWHERE = 3
+MAX_HISTORY = 500
+OUTLIER_FACTOR = 3
 """How many times as many failures a worn-out host has as any other."""
 
 
@@ -30,12 +30,12 @@ class PastFailure:
     t: float
     replica: int
     host: str
-    sign: str
+    signature: str
     step: int | None
     cause: str = ""
 
 
-def sign(data: Mapping[str, Any], ran_long: bool = False) -> str:
+def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
     """What a failed rank's failure was and where (the exception's type and the line that raised it, else the signal or
     the exit code); '' for one that says nothing about the program."""
     if data.get("injected") or ran_long:
@@ -45,7 +45,7 @@ def sign(data: Mapping[str, Any], ran_long: bool = False) -> str:
     if data.get("oom"):
         return "it was killed for lack of memory"
     traceback = str(data.get("traceback", ""))
-    places = LAST_PLACE.findall(traceback)
+    places = FRAME.findall(traceback)
     if places:
         lines = [line for line in traceback.splitlines() if line.strip()]
         found = EXCEPTION.match(lines[-1])
@@ -57,7 +57,7 @@ def sign(data: Mapping[str, Any], ran_long: bool = False) -> str:
     return f"exit code {code}" if isinstance(code, int) else ""
 
 
-def repeated(marks: Sequence[PastFailure], replicas: Iterable[int], times: int) -> str:
+def crash_loop(marks: Sequence[PastFailure], replicas: Iterable[int], times: int) -> str:
     """Why it is no use to go on, or ''. `replicas` are those that still try; `times` is how often is too often.
 
     Only the newest failure is asked about: whatever came before it, it has not stopped the run then.
@@ -74,7 +74,7 @@ def repeated(marks: Sequence[PastFailure], replicas: Iterable[int], times: int) 
     return f"the same failure {where} {times} times in {len(hit)} of {len(trying)} replicas: {last.sign}"
 
 
-def worn_out(marks: Sequence[PastFailure], now: float, budget: Budget) -> frozenset[str]:
+def failing_hosts(marks: Sequence[PastFailure], now: float, budget: Budget) -> frozenset[str]:
     """The hosts on which more attempts have failed, of whatever replica, than their budget allows, and far more than on
     any other: then it is not the program."""
     recent = (mark for mark in marks if now - mark.t < budget.seconds and mark.cause not in TRANSIENT)
@@ -82,6 +82,6 @@ def worn_out(marks: Sequence[PastFailure], now: float, budget: Budget) -> frozen
     bad = set()
     for host, count in counts.items():
         elsewhere = max((other for name, other in counts.items() if name != host), default=0)
-        if count > budget.restarts and count >= MORE_THAN_ELSEWHERE * elsewhere:
+        if count > budget.restarts and count >= OUTLIER_FACTOR * elsewhere:
             bad.add(host)
     return frozenset(bad)

@@ -49,7 +49,7 @@ class Remedy:
     """`rung` is IN_PLACE, BY_STEP, SPARE or GIVE_UP. A `free` restart costs no budget, and a `trial` is a spare that is
     taken on suspicion. `cost` describes the state of the budget."""
 
-    rung: str
+    level: str
     cost: str = ""
     free: bool = False
     trial: bool = False

@@ -17,7 +17,7 @@ from typing import Any
 
 from slurm_ft.core.events import Event, Kind
 
-Spot = tuple[int, int]
+Responder = tuple[int, int]
 """A replica, and the index of a host or the number of a rank in it."""
 
 
@@ -40,10 +40,10 @@ class Save:
     due: float
     why: str
     attempts: Mapping[int, int]
-    hosts: frozenset[Spot] = frozenset()
-    ranks: frozenset[Spot] = frozenset()
-    signalled: frozenset[Spot] = frozenset()
-    answers: tuple[tuple[Spot, SaveAnswer], ...] = ()
+    hosts: frozenset[Responder] = frozenset()
+    ranks: frozenset[Responder] = frozenset()
+    signalled: frozenset[Responder] = frozenset()
+    answers: tuple[tuple[Responder, SaveAnswer], ...] = ()
     replicas: frozenset[int] = frozenset()
 
     def asked(self, replica: int, attempt: int) -> bool:
@@ -98,7 +98,7 @@ def observe(save: Save, event: Event) -> Save:
     return replace(save, ranks=save.ranks - {spot}, answers=(*save.answers, (spot, answer)))
 
 
-def waits_for(save: Save, running: Mapping[int, int], now: float, stopping: bool) -> frozenset[Spot]:
+def waits_for(save: Save, running: Mapping[int, int], now: float, stopping: bool) -> frozenset[Responder]:
     """Whom the save waits for now: nobody when its time is over. `running` are the attempts of the replicas
     whose ranks run; one that is gone is not waited for."""
     if now >= save.due:
@@ -116,7 +116,7 @@ def outcome(save: Save, collective: bool) -> Outcome:
         return Outcome(False, "no rank has answered in time" if save.ranks or save.hosts else "no rank can save")
     errors = [f"rank {r} of replica {n}: {answer.error}" for (n, r), answer in save.answers if answer.error]
     replicas = sorted(save.replicas)
-    whole = {r: steps for r in save.attempts if (steps := _whole(save, r, answers)) is not None}
+    whole = {r: steps for r in save.attempts if (steps := _saved_step(save, r, answers)) is not None}
     writers = [r for r in whole if any(a.wrote for (n, _), a in save.answers if n == r)]
     written = f"written by replica{'s' if len(writers) > 1 else ''} {', '.join(map(str, writers))}"
     if collective and writers:
@@ -131,7 +131,7 @@ def outcome(save: Save, collective: bool) -> Outcome:
     return Outcome(False, f"not all ranks of replica {left[0]} have saved" if left else "no replica has written")
 
 
-def _whole(save: Save, replica: int, answers: Mapping[Spot, SaveAnswer]) -> int | None:
+def _saved_step(save: Save, replica: int, answers: Mapping[Responder, SaveAnswer]) -> int | None:
     """The step that all ranks of a replica have saved, or None."""
     own = [answer for (number, _), answer in answers.items() if number == replica]
     missing = any(number == replica for number, _ in save.ranks | save.hosts)

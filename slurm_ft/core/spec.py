@@ -26,7 +26,7 @@ ON_DIVERGENCE = ("note", "heal", "stop")
 CONTAINER_RUNTIMES = ("apptainer", "podman", "pyxis", "oci")
 BIND = re.compile(r"/[^:,]*(:/[^:,]*(:(ro|rw))?)?")
 
-LEAST_HEAD_TIMEOUT = 3.0
+MIN_HEAD_TIMEOUT = 3.0
 """Seconds: three renewals of the lease (slurm_ft/lease.py), and more than a controller takes to start."""
 
 Problem = tuple[str, str]
@@ -34,7 +34,7 @@ Problem = tuple[str, str]
 T = TypeVar("T")
 
 
-def _found(*checks: tuple[object, str, str]) -> list[Problem]:
+def _failed_checks(*checks: tuple[object, str, str]) -> list[Problem]:
     """The problems of those checks (wrong, what, hint) that found something."""
     return [(what, hint) for wrong, what, hint in checks if wrong]
 
@@ -65,7 +65,7 @@ class HostSpec:
         except ValueError as error:
             no_cpus = str(error)
         wrong = next((word for word in self.srun_args if not word.startswith("-")), None)
-        return _found(
+        return _failed_checks(
             (no_cpus, f"--gpu-cpus: {no_cpus}", "give the CPUs of each GPU in their order, as `0-7,64-71 8-15`"),
             (wrong is not None, f"srun_args holds `{wrong}`", "write each option as one word, such as --gpu-bind=none"),
             (self.stage and self.stage[0] not in "/~$", f"--stage is `{self.stage}`", "a whole path, such as /tmp"),
@@ -96,7 +96,7 @@ class Budget:
 
     def problems(self, name: str) -> list[Problem]:
         option = {"in_place": "--restarts-in-place", "step": "--restarts-by-step"}.get(name, f"{name}.restarts")
-        return _found(
+        return _failed_checks(
             (self.restarts < 0, f"{option} is {self.restarts}", "a number of restarts, or 0 for none"),
             (self.seconds <= 0, f"{name}.seconds is {self.seconds}", "give a time in seconds above 0"),
         )
@@ -208,11 +208,11 @@ class Policy:
             "launch_timeout", "kill_grace", "stop_grace", "save_within", "agent_timeout", "finish_grace",
             "orphan_timeout",
         )  # fmt: skip
-        return found + self.lighthouse.problems() + _found(
+        return found + self.lighthouse.problems() + _failed_checks(
             *((not getattr(self, name) > 0, f"{name} is {getattr(self, name)}", "give a time in seconds above 0")
               for name in times),
-            (self.head_timeout < LEAST_HEAD_TIMEOUT, f"head_timeout is {self.head_timeout}",
-             f"{LEAST_HEAD_TIMEOUT:g} s at least: a controller that has crashed is started again in less"),
+            (self.head_timeout < MIN_HEAD_TIMEOUT, f"head_timeout is {self.head_timeout}",
+             f"{MIN_HEAD_TIMEOUT:g} s at least: a controller that has crashed is started again in less"),
             (self.launches_at_once < 1, f"launches_at_once is {self.launches_at_once}", "one at least"),
             (not self.hang_after >= 0, f"--hang-after is {self.hang_after}", "a time in seconds, or 0 to turn it off"),
             *((not 0 <= seconds < math.inf, f"--{name}-timeout is {seconds}", "a time in seconds, or 0 to turn it off")
@@ -233,7 +233,7 @@ class Policy:
 
 STANDBY = ("spares", "all", "off")
 """The hosts on which an agent stands by that has done the program's imports."""
-MOST_COPIES = 2
+MAX_COPIES = 2
 """Of what a keeper holds: its own, and a neighbour's."""
 
 
@@ -272,14 +272,14 @@ class ReplicaSpec:
         slurm = sorted(name for name in self.environment if name.startswith("SLURM_") and "_FT_" not in name)
         transport = self.environment.get(STATE_TRANSPORT, "auto")
         no_bind = next((bind for bind in self.binds if not BIND.fullmatch(bind)), None)
-        return _found(
+        return _failed_checks(
             (not self.command, "there is no command to run", "put it after `--`, as in `-- python train.py`"),
             (self.hosts < 1, f"--nodes-per-replica is {self.hosts}", "at least 1"),
             (self.ranks_per_host < 1, f"--ranks-per-node is {self.ranks_per_host}", "at least 1"),
             (self.save_signal not in ("", *SAVE_SIGNALS), f"--save-signal is `{self.save_signal}`",
              f"one of {', '.join(SAVE_SIGNALS)}"),
             (self.keeper not in KEEPER_MODES, f"--keeper is `{self.keeper}`", f"one of {', '.join(KEEPER_MODES)}"),
-            (not 1 <= self.copies <= MOST_COPIES, f"--copies is {self.copies}", "1, or 2 for another host's memory"),
+            (not 1 <= self.copies <= MAX_COPIES, f"--copies is {self.copies}", "1, or 2 for another host's memory"),
             (self.copies > 1 and "snapshot" not in KEEPER_MODES.get(self.keeper, ("snapshot",)),
              f"--copies is {self.copies} with --keeper {self.keeper}",
              "copies are made of snapshots: add --keeper snapshot, or both"),
@@ -318,14 +318,14 @@ class RunSpec:
     def validate(self) -> RunSpec:
         """This spec. Raises SpecError, which lists everything that is wrong with it."""
         least = self.policy.min_replicas
-        problems = self.replica.problems() + self.policy.problems() + self.host.problems() + _found(
+        problems = self.replica.problems() + self.policy.problems() + self.host.problems() + _failed_checks(
             (not re.fullmatch(r"[\w.=+-]{1,100}", self.name), f"the name `{self.name}` is not fit for a folder",
              "use letters, digits and . _ = + -"),
             (self.replicas < 1, f"--replicas is {self.replicas}", "at least 1"),
             (self.spares < 0, f"--spares is {self.spares}", "0 or more"),
             (not 1 <= least <= max(1, self.replicas), f"--min-replicas is {least} with {self.replicas} replicas",
              "between 1 and --replicas"),
-            (1 < self.replica.copies <= MOST_COPIES and self.hosts < self.replica.copies,
+            (1 < self.replica.copies <= MAX_COPIES and self.hosts < self.replica.copies,
              f"--copies is {self.replica.copies} with {self.hosts} host", "a copy needs another host: add --spares 1"),
             (self.cluster not in CLUSTERS, f"the cluster `{self.cluster}` is unknown", f"one of {', '.join(CLUSTERS)}"),
         )  # fmt: skip

@@ -5,19 +5,17 @@ Times are in seconds since the epoch.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from enum import StrEnum
 from typing import Any
 
 from slurm_ft.core import repeated_failures, saves
 from slurm_ft.core.checkpoints import Writes
-from slurm_ft.core.events import changed
+from slurm_ft.core.events import fast_replace
+from slurm_ft.core.reasons import Reason
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT
-
-STOP_WORDS = "a stop was asked for"
-"""Why a run stops, when somebody has made the stop file."""
 
 
 class State(StrEnum):
@@ -43,7 +41,7 @@ FINAL = frozenset({State.DONE, State.FAILED, State.STOPPED})
 RANKS_RUN = frozenset({State.RUNNING, State.TRAINING})
 STEP_EXISTS = frozenset(State) - FINAL - {State.PENDING, State.PARKED}
 
-LONG = 600.0
+ASSUME_PROGRESS_AFTER = 600.0
 """Seconds after which a program that reports nothing is taken to have got on."""
 
 CHECKPOINT, TRAIN = "checkpoint", "train"
@@ -73,8 +71,8 @@ class Failure:
     traceback: str = ""
     launch: bool = False
     hung: bool = False
-    unfit: bool = False
-    parted: bool = False
+    unhealthy: bool = False
+    diverged: bool = False
     cause: str = ""
 
 
@@ -140,6 +138,7 @@ class Replica:
     unanswered: int = 0
     launch_at: float = 0.0
     why: str = ""
+    reason_code: Reason = Reason.OTHER
     unreachable: Mapping[str, float] = field(default_factory=dict)
     untested: tuple[str, ...] = ()
     trials: Mapping[str, float] = field(default_factory=dict)
@@ -178,7 +177,7 @@ class LostHost:
 
 
 @dataclass(frozen=True)
-class SlowHost:
+class Straggler:
     """A host that is slower than its peers `since` then, and was it `until` it had caught up or was replaced. `what`
     says how much, and what it costs the others (slow.py)."""
 
@@ -187,12 +186,12 @@ class SlowHost:
     until: float | None = None
 
     @property
-    def words(self) -> str:
-        begun, ended = (time.strftime("%H:%M:%S", time.localtime(t)) for t in (self.since, self.until or 0.0))
+    def description(self) -> str:
+        begun, ended = (f"{datetime.fromtimestamp(t):%H:%M:%S}" for t in (self.since, self.until or 0.0))
         return f"since {begun} {self.what}" if self.until is None else f"from {begun} to {ended} {self.what}"
 
 
-Place = tuple[int, int]
+RankId = tuple[int, int]
 """A replica and a rank of it."""
 
 
@@ -206,7 +205,7 @@ class Divergence:
     """
 
     step: int
-    odd: tuple[Place, ...]
+    odd: tuple[RankId, ...]
     clear: bool
     within: bool
     equal_at: int | None = None
@@ -244,19 +243,20 @@ class RunState:
     started: float = 0.0
     stop: str = ""
     stop_code: int = EXIT_DONE
+    stop_reason: Reason = Reason.OTHER
     collective: bool = False
     first_done: float | None = None
     ended: int | None = None
     spares: tuple[str, ...] = ()
     lost: Mapping[str, LostHost] = field(default_factory=dict)
-    unfit: Mapping[str, str] = field(default_factory=dict)
+    unhealthy: Mapping[str, str] = field(default_factory=dict)
     save: saves.Save | None = None
     left: frozenset[int] = frozenset()
     marks: tuple[repeated_failures.PastFailure, ...] = ()
     broken_off: tuple[int, int] | None = None
     separate: bool = False
-    parted: Divergence | None = None
-    slow: Mapping[str, SlowHost] = field(default_factory=dict)
+    divergence: Divergence | None = None
+    slow: Mapping[str, Straggler] = field(default_factory=dict)
     writes: Writes = field(default_factory=Writes)
     trained: bool = False
     removed: frozenset[str] = frozenset()
@@ -273,7 +273,7 @@ class RunState:
             for host, lost in self.lost.items()
             if not lost.away and (lost.suspected_of is None or self.ended != EXIT_PERMANENT)
         )
-        return self.faulty.union(self.unfit, replaced)
+        return self.faulty.union(self.unhealthy, replaced)
 
     @property
     def good_spare(self) -> str:
@@ -297,4 +297,4 @@ class RunState:
         return replica.state in RANKS_RUN and bool(self.writes.active({replica.id: replica.attempt}))
 
     def with_replica(self, replica: Replica) -> RunState:
-        return changed(self, replicas=(*self.replicas[: replica.id], replica, *self.replicas[replica.id + 1 :]))
+        return fast_replace(self, replicas=(*self.replicas[: replica.id], replica, *self.replicas[replica.id + 1 :]))

@@ -22,7 +22,7 @@ HANG_AFTER = 300.0
 """Stands for `hang_after` where that is turned off."""
 
 
-MOST_JOIN = 0.8
+MAX_JOIN_FRACTION = 0.8
 """The part of `quorum_timeout` that a quorum waits at most for who is late: those that wait for it must not die."""
 
 QUORUM_RETRIES = 600
@@ -30,27 +30,27 @@ QUORUM_RETRIES = 600
 between two tries, at least 0.1 s, and gives up at quorum_timeout whatever the number."""
 
 
-HOSTS_A_SECOND, RAREST = 100, 10.0
-TOGETHER = 0.5
+HEARTBEATS_PER_SECOND, MAX_HEARTBEAT_INTERVAL = 100, 10.0
+HEARTBEAT_SLOT = 0.5
 """Seconds between two moments at which signs of life come."""
-EARLY = 0.1
+EARLY_TOLERANCE = 0.1
 """A host that wakes so many seconds too early says that it lives all the same."""
 
 
-def life_interval(hosts: int) -> float:
+def heartbeat_interval(hosts: int) -> float:
     """Seconds between two signs of life of each agent. In a large run they are rarer, so that the controller hears of
     HOSTS_A_SECOND at most; failures are told at once in any case. Who judges silence allows for this."""
-    return min(RAREST, max(1.0, ceil(hosts / HOSTS_A_SECOND / TOGETHER) * TOGETHER))
+    return min(MAX_HEARTBEAT_INTERVAL, max(1.0, ceil(hosts / HEARTBEATS_PER_SECOND / HEARTBEAT_SLOT) * HEARTBEAT_SLOT))
 
 
-def until_sign(now: float, every: float, place: int) -> float:
+def until_heartbeat(now: float, every: float, place: int) -> float:
     """Seconds until the next sign of life of the host at this place of the run, by the clock that all hosts share. Many
     hosts speak at the same moment, so the controller wakes up a few times a second and not for each of them."""
-    left = every - (now - TOGETHER * place) % every
-    return left if left > EARLY else left + every
+    left = every - (now - HEARTBEAT_SLOT * place) % every
+    return left if left > EARLY_TOLERANCE else left + every
 
 
-class Rung(NamedTuple):
+class Timeout(NamedTuple):
     """One time-out in seconds; `setting` is where it is set."""
 
     name: str
@@ -62,9 +62,9 @@ class Rung(NamedTuple):
 def torchft_defaults(policy: Policy) -> dict[str, int]:
     """Arguments of torchft's Manager and process group for who does not set them, in whole seconds."""
     hang = policy.hang_after or HANG_AFTER
-    group = _between(5, hang / 5, 60)
+    group = _clamp(5, hang / 5, 60)
     return {
-        "connect_timeout": _between(2, hang / 30, 10),
+        "connect_timeout": _clamp(2, hang / 30, 10),
         "process_group": group,
         "timeout": group + max(2, group // 2),
         "quorum_timeout": round(_quorum_timeout(policy) + _longest_pause(policy)),
@@ -86,34 +86,34 @@ def quorum_retries(policy: Policy) -> int:
     return round(QUORUM_RETRIES * (1 + _longest_pause(policy) / _quorum_timeout(policy)))
 
 
-def _between(least: int, value: float, most: int) -> int:
+def _clamp(least: int, value: float, most: int) -> int:
     return max(least, min(round(value), most))
 
 
-def ladder(policy: Policy, own: Mapping[str, float] | None = None, in_a_job: bool = True) -> list[Rung]:
+def hierarchy(policy: Policy, own: Mapping[str, float] | None = None, in_a_job: bool = True) -> list[Timeout]:
     """The time-outs in their order. `own` holds values in seconds that a program has set itself, by the names of
     `torchft_defaults`. On one machine the last rung is left out: there agents without a controller end sooner,
     since no Slurm would clean up after them."""
     torchft = {**torchft_defaults(policy), **(own or {})}
     server = policy.lighthouse
     rungs = [
-        Rung("heartbeat", server.heartbeat_timeout_ms / 1000, "lighthouse.heartbeat_timeout_ms",
+        Timeout("heartbeat", server.heartbeat_timeout_ms / 1000, "lighthouse.heartbeat_timeout_ms",
              "a dead replica no longer counts at the Lighthouse"),
-        Rung("join", server.join_timeout_ms / 1000, "lighthouse.join_timeout_ms",
+        Timeout("join", server.join_timeout_ms / 1000, "lighthouse.join_timeout_ms",
              "a quorum waits so long for a replica that is late, or longer by the run's pace"),
-        Rung("connect", torchft["connect_timeout"], "connect_timeout", "a connection is given up"),
-        Rung("process group", torchft["process_group"], "the process group's timeout",
+        Timeout("connect", torchft["connect_timeout"], "connect_timeout", "a connection is given up"),
+        Timeout("process group", torchft["process_group"], "the process group's timeout",
              "a collective with a peer that hangs is given up"),
-        Rung("vote", torchft["timeout"], "timeout", "ranks of a replica wait for each other, and for a peer's state"),
-        Rung("hang", policy.hang_after, "--hang-after", "a replica that stands still is ended; 0: never"),
-        Rung("quorum", torchft["quorum_timeout"], "quorum_timeout", "a rank that gets no quorum ends"),
-        Rung("step", policy.orphan_timeout, "orphan_timeout", "an agent without a controller ends its ranks"),
+        Timeout("vote", torchft["timeout"], "timeout", "ranks of a replica wait for each other, and for a peer's state"),
+        Timeout("hang", policy.hang_after, "--hang-after", "a replica that stands still is ended; 0: never"),
+        Timeout("quorum", torchft["quorum_timeout"], "quorum_timeout", "a rank that gets no quorum ends"),
+        Timeout("step", policy.orphan_timeout, "orphan_timeout", "an agent without a controller ends its ranks"),
     ]  # fmt: skip
     with_step = in_a_job and not _longest_pause(policy)  # a pause has a controller, so it may outlast that rung
     return [rung for rung in rungs if rung.seconds > 0 and (with_step or rung.name != "step")]
 
 
-def troubles(rungs: list[Rung]) -> list[str]:
+def order_warnings(rungs: list[Timeout]) -> list[str]:
     """A sentence for each pair of neighbours that is in the wrong order."""
     pairs = itertools.pairwise(rungs)
     return [

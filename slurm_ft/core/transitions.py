@@ -15,17 +15,17 @@ from dataclasses import replace
 from functools import reduce
 
 from slurm_ft.core import known_errors, phases, repeated_failures, saves
-from slurm_ft.core.commits import of_record
-from slurm_ft.core.events import Event, Kind, changed, happened
+from slurm_ft.core.commits import from_record
+from slurm_ft.core.events import Event, Kind, fast_replace, get_reason, occurred_at
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import (
+    ASSUME_PROGRESS_AFTER,
     BY_STEP,
     FINAL,
     FREE,
     IN_PLACE,
-    LONG,
     RANKS_RUN,
     SPARE,
-    STOP_WORDS,
     TRAIN,
     Divergence,
     Failure,
@@ -33,8 +33,8 @@ from slurm_ft.core.state import (
     Outage,
     Replica,
     RunState,
-    SlowHost,
     State,
+    Straggler,
 )
 from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN
 
@@ -45,10 +45,10 @@ NODE_FAILURE = re.compile(r"Node failure on ([\w.-]+)")
 AGENT_DIED = re.compile(r"srun: error: ([\w.-]+): task \d+: ")
 """srun's words for the host on which an agent has died, and with it the step."""
 
-UNANSWERED_FIRST = 2.0
-UNANSWERED_MOST = 30.0
+LAUNCH_BACKOFF = 2.0
+MAX_LAUNCH_BACKOFF = 30.0
 """Seconds until a launch is tried again for which Slurm gave no answer: the first time, and at most."""
-REFUSALS = 12
+MAX_REFUSALS = 12
 """After so many tries in a row that Slurm's refusal is believed."""
 
 
@@ -111,7 +111,7 @@ def _failure(e: Event, launch: bool = False) -> Failure:
         traceback=str(data.get("traceback", "")),
         launch=launch,
         hung=data.get("hung") is True,
-        parted=data.get("parted") is True,
+        diverged=data.get("parted") is True,
         cause=known_errors.classify(data) if e.kind is Kind.RANK_FAILED else "",
     )
 
@@ -132,18 +132,18 @@ def _failed(state: State) -> Handler:
     def handler(r: Replica, e: Event) -> Replica:
         failed = _with_failure(r, _failure(e, launch=r.state is State.LAUNCHING)).to(state, e.t)
         if r.state is State.RUNNING and _ran_long(r, e) and not e.data.get("hung"):
-            return replace(failed, ever_joined=True, progressed=r.since + LONG, streak=1)
+            return replace(failed, ever_joined=True, progressed=r.since + ASSUME_PROGRESS_AFTER, streak=1)
         return failed
 
     return handler
 
 
 def _ran_long(r: Replica, e: Event) -> bool:
-    return r.state in RANKS_RUN and e.t - r.since > LONG
+    return r.state in RANKS_RUN and e.t - r.since > ASSUME_PROGRESS_AFTER
 
 
 def _unreachable(r: Replica, e: Event) -> Replica:
-    return replace(r, unreachable={str(e.data.get("host", "")): happened(e), **r.unreachable})
+    return replace(r, unreachable={str(e.data.get("host", "")): occurred_at(e), **r.unreachable})
 
 
 def _reconnected(r: Replica, e: Event) -> Replica:
@@ -164,12 +164,12 @@ def _one_more_lost(r: Replica, e: Event) -> Replica:
     return r if known else replace(r, suspects=(*r.suspects, host))
 
 
-def _host_unfit(r: Replica, e: Event) -> Replica:
+def _host_unhealthy(r: Replica, e: Event) -> Replica:
     """A host failed its check before ranks were started there: nothing is tried again on it."""
     host = str(e.data.get("host", r.hosts[0]))
     if r.state is State.LAUNCHING:
         failure = _failure(e, launch=True)
-        r = _with_failure(r, replace(failure, what=f"{host} failed its check: {failure.what}", unfit=True))
+        r = _with_failure(r, replace(failure, what=f"{host} failed its check: {failure.what}", unhealthy=True))
     return r.to(State.LOST, e.t, suspects=(host,))
 
 
@@ -199,7 +199,7 @@ def _step_ending(r: Replica, e: Event) -> Replica:
         r = _with_failure(r, Failure(t=e.t, what=why, attempt=r.attempt))
     if r.state is State.LAUNCHING and then is State.PENDING:  # it never came up: that is a failure too
         r = _with_failure(r, Failure(t=e.t, what=why, launch=True))
-    return r.to(then if r.pid is None else State.ENDING, e.t, then=then, why=why)
+    return r.to(then if r.pid is None else State.ENDING, e.t, then=then, why=why, reason_code=get_reason(e.data))
 
 
 def _delayed(r: Replica, e: Event) -> Replica:
@@ -237,11 +237,11 @@ def _launch_failed(r: Replica, e: Event) -> Replica:
     """The step left before its agents had reported. When Slurm was away it was not started at all: that is no
     failure of the replica and no repair, and the launch is tried again later, and later each time."""
     # A Slurm that has just come back does not know all of its steps yet, and refuses some.
-    just_back = 0 < r.unanswered < REFUSALS and e.data.get("code") == EXIT_LAUNCH
+    just_back = 0 < r.unanswered < MAX_REFUSALS and e.data.get("code") == EXIT_LAUNCH
     if not e.data.get("unanswered") and not just_back:
         return _step_gone(r, e)
     restarts = r.restarts[:-1] if r.restarts[-1:] in (((r.since, BY_STEP),), ((r.since, FREE),)) else r.restarts
-    wait = min(UNANSWERED_FIRST * 2.0 ** min(r.unanswered, 10), UNANSWERED_MOST)
+    wait = min(LAUNCH_BACKOFF * 2.0 ** min(r.unanswered, 10), MAX_LAUNCH_BACKOFF)
     later = replace(r, restarts=restarts, unanswered=r.unanswered + 1, launch_at=e.t + wait)
     return later.to(State.PENDING, e.t, pid=None, agents={})
 
@@ -293,14 +293,14 @@ TRANSITIONS: dict[State, dict[Kind, Handler]] = {
     State.LAUNCHING: {
         **_WITH_A_STEP,
         Kind.AGENT_JOINED: _agent_joined,
-        Kind.HOST_UNFIT: _host_unfit,
+        Kind.HOST_UNFIT: _host_unhealthy,
         Kind.STEP_EXITED: _launch_failed,
     },
     State.READY: {Kind.RANKS_STARTED: _ranks_started, Kind.DELAYED: _delayed, **_WITH_A_STEP},
     State.RUNNING: {Kind.PROGRESSED: _progressed, **_RANKS_RUN},
     State.TRAINING: _RANKS_RUN,
     State.BROKEN: {Kind.CLEARING: _clearing, Kind.AGENT_CLEARED: _cleared_already, **_AFTER_FAILURE},
-    State.CLEARING: {Kind.AGENT_CLEARED: _agent_cleared, Kind.HOST_UNFIT: _host_unfit, **_AFTER_FAILURE},
+    State.CLEARING: {Kind.AGENT_CLEARED: _agent_cleared, Kind.HOST_UNFIT: _host_unhealthy, **_AFTER_FAILURE},
     State.LOST: {Kind.STEP_EXITED: _step_gone_after_failure, Kind.AGENT_LOST: _one_more_lost, **_END},
     State.FINISHED: {Kind.STEP_EXITED: _step_ended, **_END},
     State.ENDING: {Kind.STEP_EXITED: _step_ended, Kind.STEP_ENDING: _step_ending, Kind.AGENT_LOST: _one_more_lost},
@@ -309,10 +309,10 @@ TRANSITIONS: dict[State, dict[Kind, Handler]] = {
     State.STOPPED: {},
 }
 
-_OF_AN_ATTEMPT = frozenset(
+_ATTEMPT_EVENTS = frozenset(
     {Kind.PROGRESSED, Kind.RANK_FAILED, Kind.RANK_DONE, Kind.AGENT_CLEARED, Kind.COMMIT, Kind.PHASE}
 )
-_OF_A_STEP = frozenset(
+_JOB_STEP_EVENTS = frozenset(
     {
         Kind.AGENT_JOINED,
         Kind.AGENT_LOST,
@@ -324,11 +324,11 @@ _OF_A_STEP = frozenset(
 )
 
 
-def is_late(r: Replica, e: Event) -> bool:
+def is_stale(r: Replica, e: Event) -> bool:
     """Is this news of an attempt or a step that is over?"""
-    if e.kind in _OF_AN_ATTEMPT and e.data.get("attempt", r.attempt) != r.attempt:
+    if e.kind in _ATTEMPT_EVENTS and e.data.get("attempt", r.attempt) != r.attempt:
         return True
-    return e.kind in _OF_A_STEP and e.data.get("step", r.step) != r.step
+    return e.kind in _JOB_STEP_EVENTS and e.data.get("step", r.step) != r.step
 
 
 def fold(events: Iterable[Event]) -> RunState:
@@ -338,14 +338,14 @@ def fold(events: Iterable[Event]) -> RunState:
 
 def observe(state: RunState, event: Event) -> RunState:
     """The state after this event. Never raises for an event that the log can hold."""
-    if event.kind in OF_THE_RUN:
-        return OF_THE_RUN[event.kind](state, event)
+    if event.kind in RUN_HANDLERS:
+        return RUN_HANDLERS[event.kind](state, event)
     if event.kind in (Kind.HOST_UNFIT, Kind.HOST_FIT):
-        state = _of_a_host(state, event)
+        state = _update_health(state, event)
     if event.replica is None or not 0 <= event.replica < len(state.replicas):
         return state
     replica = state.replicas[event.replica]
-    return state if is_late(replica, event) else _of_a_replica(state, replica, event)
+    return state if is_stale(replica, event) else _apply_to_replica(state, replica, event)
 
 
 def _run_started(_: RunState, event: Event) -> RunState:
@@ -370,15 +370,15 @@ def _run_started(_: RunState, event: Event) -> RunState:
 def _stop_requested(state: RunState, event: Event) -> RunState:
     """The first one counts; but who asks for a stop means it, also while the run ends for its time limit to come
     back."""
-    why, code = str(event.data["why"]), int(event.data["code"])
+    why, code, reason = str(event.data["why"]), int(event.data["code"]), get_reason(event.data)
     if state.giving_up and state.save and "within" in event.data:  # a time limit does not wait for a long save
         due = min(state.save.due, event.t + float(event.data["within"]))
         state = replace(state, save=replace(state.save, due=due), giving_up=False)
-    if state.stop and not (state.stop_code == EXIT_TRY_AGAIN and why == STOP_WORDS):
+    if state.stop and not (state.stop_code == EXIT_TRY_AGAIN and reason is Reason.USER_STOP):
         return state
     if state.save and not state.stop and "within" in event.data:  # an open request gets the deadline of the stop
         state = replace(state, save=replace(state.save, due=event.t + float(event.data["within"])))
-    return replace(state, stop=why, stop_code=code, giving_up=bool(event.data.get("giving_up")))
+    return replace(state, stop=why, stop_code=code, stop_reason=reason, giving_up=bool(event.data.get("giving_up")))
 
 
 def _checkpoint(state: RunState, event: Event) -> RunState:
@@ -386,7 +386,7 @@ def _checkpoint(state: RunState, event: Event) -> RunState:
     return replace(state, writes=state.writes.observe(event), broken_off=broken_off)
 
 
-def _save_goes_on(state: RunState, event: Event) -> RunState:
+def _save_response(state: RunState, event: Event) -> RunState:
     return replace(state, save=saves.observe(state.save, event)) if state.save else state
 
 
@@ -411,17 +411,17 @@ def _weights(state: RunState, event: Event) -> RunState:
     data = event.data
     odd = tuple((int(replica), int(rank)) for replica, rank in data.get("odd", ()))
     if not odd:
-        return replace(state, parted=None)
+        return replace(state, divergence=None)
     clear, within = bool(data["clear"]), bool(data["within"])
-    return replace(state, parted=Divergence(int(data["step"]), odd, clear, within, data["equal_at"], data["what"]))
+    return replace(state, divergence=Divergence(int(data["step"]), odd, clear, within, data["equal_at"], data["what"]))
 
 
 def _host_slow(state: RunState, event: Event) -> RunState:
-    about = SlowHost(float(event.data.get("since", event.t)), str(event.data.get("what", "")))
+    about = Straggler(float(event.data.get("since", event.t)), str(event.data.get("what", "")))
     return replace(state, slow={**state.slow, str(event.data.get("host", "")): about})
 
 
-def _no_more_slow(state: RunState, host: str, t: float) -> RunState:
+def _end_straggler(state: RunState, host: str, t: float) -> RunState:
     known = state.slow.get(host)
     if known is None or known.until is not None:
         return state
@@ -430,18 +430,18 @@ def _no_more_slow(state: RunState, host: str, t: float) -> RunState:
 
 def _commits(state: RunState, event: Event) -> RunState:
     replicas = list(state.replicas)
-    for numbers, told in of_record(event):
+    for numbers, told in from_record(event):
         for number in numbers:
             if told.committed and number < len(replicas):
-                replicas[number] = _came_to(replicas[number], told.last, told.train and told.train[1])
+                replicas[number] = _with_commit(replicas[number], told.last, told.train and told.train[1])
     return replace(state, replicas=tuple(replicas))
 
 
 def _phases(state: RunState, event: Event) -> RunState:
-    return _say(state, phases.of_record(event))
+    return _set_phases(state, phases.from_record(event))
 
 
-OF_THE_RUN: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
+RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.RUN_STARTED: _run_started,
     Kind.STOP_REQUESTED: _stop_requested,
     Kind.RUN_ENDED: lambda state, event: replace(state, ended=int(event.data["code"])),
@@ -451,8 +451,8 @@ OF_THE_RUN: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.SEPARATE: lambda state, _: replace(state, separate=True),
     Kind.WEIGHTS: _weights,
     Kind.SAVE_REQUESTED: lambda state, event: replace(state, save=saves.requested(event)),
-    Kind.SAVE_ASKED: _save_goes_on,
-    Kind.SAVED: _save_goes_on,
+    Kind.SAVE_ASKED: _save_response,
+    Kind.SAVED: _save_response,
     Kind.SAVE_ENDED: lambda state, _: replace(state, save=None),
     Kind.CHECKPOINT_STARTED: _checkpoint,
     Kind.CHECKPOINT_ENDED: _checkpoint,
@@ -460,31 +460,33 @@ OF_THE_RUN: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.HOST_REMOVED: _host_removed,
     Kind.QUORUM_LOWERED: lambda state, _: replace(state, quorum_lowered=True),
     Kind.HOST_SLOW: _host_slow,
-    Kind.HOST_STEADY: lambda state, event: _no_more_slow(state, str(event.data.get("host", "")), event.t),
+    Kind.HOST_STEADY: lambda state, event: _end_straggler(state, str(event.data.get("host", "")), event.t),
 }
 
 
-def _of_a_host(state: RunState, event: Event) -> RunState:
+def _update_health(state: RunState, event: Event) -> RunState:
     host = str(event.data.get("host", ""))
-    others = {name: what for name, what in state.unfit.items() if name != host}
+    others = {name: what for name, what in state.unhealthy.items() if name != host}
     if event.kind is Kind.HOST_UNFIT:
         others[host] = str(event.data.get("what", ""))
-    return replace(state, unfit=others)
+    return replace(state, unhealthy=others)
 
 
-def _of_a_replica(state: RunState, replica: Replica, event: Event) -> RunState:
+def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunState:
     if event.kind is Kind.RANKS_STARTED and "meet" in event.data:
         return state.with_replica(ranks_taken_over(replica, event))
     if event.kind is Kind.PROGRESS:
-        return state.with_replica(_got_to(replica, event.data.get("step")))
+        return state.with_replica(_with_training_step(replica, event.data.get("step")))
     if event.kind is Kind.COMMIT:
-        return _committed(state, _got_to(replica, event.data.get("train_step")), event)
+        return _committed(state, _with_training_step(replica, event.data.get("train_step")), event)
     if event.kind is Kind.PHASE:
-        return _say(state, [(replica.id, int(event.data.get("rank", 0)), str(event.data.get("phase", "")))])
+        return _set_phases(state, [(replica.id, int(event.data.get("rank", 0)), str(event.data.get("phase", "")))])
     if event.kind is Kind.AGENT_JOINED:  # it has passed its check
-        state = _of_a_host(state, event)
+        state = _update_health(state, event)
     if event.kind is Kind.RANK_DONE:
-        state = _say(state, [(replica.id, rank, "") for rank in _silenced(replica, int(event.data["rank"]))])
+        state = _set_phases(
+            state, [(replica.id, rank, "") for rank in _ranks_leaving_phase(replica, int(event.data["rank"]))]
+        )
         replica = state.replicas[replica.id]
     handler = TRANSITIONS[replica.state].get(event.kind)
     if handler is None:
@@ -494,12 +496,12 @@ def _of_a_replica(state: RunState, replica: Replica, event: Event) -> RunState:
         state = replace(state, trained=True)
     after = _track_outage(replica, after, event, state.trained)
     state = _after_failure(state.with_replica(after), replica, after, event)
-    return _after_news(state, replica, after, event)
+    return _propagate_to_run(state, replica, after, event)
 
 
-def _got_to(replica: Replica, step: object) -> Replica:
+def _with_training_step(replica: Replica, step: object) -> Replica:
     furthest = _furthest(replica, step)
-    return replica if furthest == replica.furthest else changed(replica, furthest=furthest)
+    return replica if furthest == replica.furthest else fast_replace(replica, furthest=furthest)
 
 
 def _furthest(replica: Replica, step: object) -> int | None:
@@ -511,18 +513,18 @@ def _furthest(replica: Replica, step: object) -> int | None:
 def _committed(state: RunState, replica: Replica, event: Event) -> RunState:
     step = event.data.get("step")
     if event.data.get("committed") and isinstance(step, int):
-        replica = _came_to(replica, step, None)
+        replica = _with_commit(replica, step, None)
     return state.with_replica(replica)
 
 
-def _came_to(replica: Replica, step: int, train_step: int | None) -> Replica:
+def _with_commit(replica: Replica, step: int, train_step: int | None) -> Replica:
     """The replica once it has committed this step."""
     further = replica.committed is not None and step > replica.committed  # so it does not write any more
     phases = dict.fromkeys(replica.phases, TRAIN) if further and replica.writing else replica.phases
-    return changed(replica, committed=step, furthest=_furthest(replica, train_step), phases=phases)
+    return fast_replace(replica, committed=step, furthest=_furthest(replica, train_step), phases=phases)
 
 
-def _silenced(replica: Replica, rank: int) -> set[int]:
+def _ranks_leaving_phase(replica: Replica, rank: int) -> set[int]:
     """The ranks whose phase is over when this one has ended well. The first one of a host speaks for all there, until
     the last has ended."""
     first = rank - rank % replica.ranks_per_host
@@ -530,13 +532,13 @@ def _silenced(replica: Replica, rank: int) -> set[int]:
     return {rank} - {first} if others else {rank, first}
 
 
-def _say(state: RunState, said: Iterable[tuple[int, int, str]]) -> RunState:
+def _set_phases(state: RunState, said: Iterable[tuple[int, int, str]]) -> RunState:
     """Each replica, one of its ranks, and what that does; '' when it has ended well."""
     replicas, written = list(state.replicas), False
     for number, rank, phase in said:
         if number < len(replicas) and replicas[number].state in RANKS_RUN | {State.ENDING}:
             before = replicas[number]
-            replicas[number] = after = changed(before, phases={**before.phases, rank: phase})
+            replicas[number] = after = fast_replace(before, phases={**before.phases, rank: phase})
             written = written or (before.writing and not after.writing)
     return replace(state, replicas=tuple(replicas), broken_off=None if written else state.broken_off)
 
@@ -548,8 +550,8 @@ def _after_failure(state: RunState, before: Replica, after: Replica, event: Even
     if (failed or stopped) and before.writing and before.committed is not None:
         state = replace(state, broken_off=(before.id, before.committed))
     if failed and after.failure:
-        mark = _mark(before, event, after.failure.cause)
-        state = _clear_suspicion(replace(state, marks=(*state.marks, mark)[-repeated_failures.KEPT :]), mark)
+        mark = _failure_record(before, event, after.failure.cause)
+        state = _clear_suspicion(replace(state, marks=(*state.marks, mark)[-repeated_failures.MAX_HISTORY :]), mark)
         if mark.cause == known_errors.GPU and mark.host:
             state = replace(state, faulty=state.faulty | {mark.host})
     return state
@@ -566,7 +568,7 @@ def _track_outage(before: Replica, after: Replica, event: Event, trained: bool) 
     transient = failure and (failure.launch or failure.cause in known_errors.TRANSIENT)
     if node_lost or (transient and (trained or outage)):
         if outage is None:
-            outage = Outage(happened(event), event.t, step=step)
+            outage = Outage(occurred_at(event), event.t, step=step)
         else:
             outage = Outage(outage.first, event.t, outage.failures + bool(failure), step or outage.step)
     return replace(after, outage=outage)
@@ -592,15 +594,15 @@ def _clear_suspicion(state: RunState, mark: repeated_failures.PastFailure) -> Ru
     return state
 
 
-def _mark(before: Replica, event: Event, cause: str) -> repeated_failures.PastFailure:
+def _failure_record(before: Replica, event: Event, cause: str) -> repeated_failures.PastFailure:
     """The mark of a failure that this event is."""
     step, host = event.data.get("train_step"), str(event.data.get("host", ""))
     ran_long = step is None and _ran_long(before, event)
-    sign = repeated_failures.sign(event.data, ran_long) if event.kind is Kind.RANK_FAILED else ""
+    sign = repeated_failures.signature(event.data, ran_long) if event.kind is Kind.RANK_FAILED else ""
     return repeated_failures.PastFailure(event.t, before.id, host, sign, step if isinstance(step, int) else None, cause)
 
 
-def _after_news(state: RunState, before: Replica, after: Replica, event: Event) -> RunState:
+def _propagate_to_run(state: RunState, before: Replica, after: Replica, event: Event) -> RunState:
     """What became of a replica can be news of its hosts, and of the end of the run."""
     match event.kind:
         case Kind.RANK_DONE if state.stop and state.save and state.save.asked(after.id, after.attempt):
@@ -621,7 +623,7 @@ def _spare_taken(state: RunState, before: Replica, event: Event) -> RunState:
     state = replace(state, spares=tuple(host for host in state.spares if host != spare))
     if bad == spare or before.state is State.PARKED:  # listed since it was parked, unless it has returned
         return state
-    state = _no_more_slow(state, bad, event.t)
+    state = _end_straggler(state, bad, event.t)
     mark = next((m for m in reversed(state.marks) if m.replica == before.id), None) if event.data.get("trial") else None
     # An outage may end just as the spare starts, so a storage or network error proves nothing against the host.
     away = bad in before.suspects or (mark is not None and mark.cause in known_errors.TRANSIENT)

@@ -107,13 +107,13 @@ def decide(now: float, loss: Loss, repairs: Iterable[Repair], policy: Policy, sp
         outage=None if since is None else now - since,
     )
     remedy, delay = restart_policy.choose(now, situation, policy), _delay(now, loss, past, policy)
-    if remedy.rung == IN_PLACE:
+    if remedy.level == IN_PLACE:
         return Decision(Action.RESTART, delay, f"restart in place, {remedy.cost}")
-    if remedy.rung == BY_STEP:
+    if remedy.level == BY_STEP:
         why = f"start the host's step again, {remedy.cost}"
         return Decision(Action.RESTART_HOST, delay, why, since if remedy.free else None)
-    why = "the host fell silent" if remedy.rung == SPARE and loss.silent else "all restarts are used up"
-    if remedy.rung == SPARE:
+    why = "the host fell silent" if remedy.level == SPARE and loss.silent else "all restarts are used up"
+    if remedy.level == SPARE:
         return Decision(Action.REPLACE, 0.0, f"{why}, and there is a spare", trial=remedy.trial)
     return Decision(Action.PROPAGATE, 0.0, f"{why}, and {'a spare did not help' if spares else 'there is no spare'}")
 

@@ -27,8 +27,8 @@ from socketserver import TCPServer
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-from slurm_ft.core.events import written
 from slurm_ft.errors import UsageError
+from slurm_ft.event_log import log_size
 from slurm_ft.observe import page
 from slurm_ft.observe.ledger import read
 from slurm_ft.paths import RunPaths
@@ -71,7 +71,7 @@ class Board:
             there = self._there()
             if there != self._made_of and time.monotonic() >= self._next:
                 began = time.monotonic()
-                self._ledger.read_on(self._log)
+                self._ledger.catch_up(self._log)
                 self.values = page.compute(self._paths, self._ledger, self._log.damaged, time.time())
                 self.content = page.content(self.values, self.version + 1)
                 self._made_of, self.version = there, self.version + 1
@@ -85,7 +85,7 @@ class Board:
         except OSError:
             state = 0
         over = self._ledger.state.ended is not None
-        return written(self._paths.events), state, over or time.time() // (2 * ALIVE_SECONDS)
+        return log_size(self._paths.events), state, over or time.time() // (2 * ALIVE_SECONDS)
 
 
 class Dashboard(ThreadingHTTPServer):

@@ -6,13 +6,13 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from slurm_ft.core.commits import Commits, of_record
-from slurm_ft.core.divergence import separate_words
+from slurm_ft.core.commits import Commits, from_record
+from slurm_ft.core.divergence import describe_separate
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import (
     EXIT_LAUNCH,
 )
-from slurm_ft.faults import FAULTS, Target
+from slurm_ft.faults.kinds import FAULTS, Target
 from slurm_ft.observe.text import clean, exit_meaning, hostlist, pad, plural, short
 
 PROGRESS_SECONDS = 10.0
@@ -57,7 +57,7 @@ class EventFormatter:
         if kind is Kind.COMMIT:
             return self._commit(event)
         if kind is Kind.COMMITS:
-            failed = (_not_committed(replicas, told) for replicas, told in of_record(event) if not told.committed)
+            failed = (_not_committed(replicas, told) for replicas, told in from_record(event) if not told.committed)
             return "; ".join(failed)
         if kind is Kind.QUORUM:
             return self._quorum_words(data)
@@ -244,7 +244,7 @@ _WORDS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.CHECKPOINT_ENDED: _checkpoint_ended,
     Kind.INJECTED: _injected,
     Kind.KEEPER: _keeper,
-    Kind.SEPARATE: lambda data: separate_words(_count(data, "replicas"), _count(data, "hosts")),
+    Kind.SEPARATE: lambda data: describe_separate(_count(data, "replicas"), _count(data, "hosts")),
     Kind.WEIGHTS: lambda data: str(data.get("what", "")),
     Kind.NOTE: lambda data: str(data.get("text", "")),
     Kind.RUN_ENDED: _run_ended,

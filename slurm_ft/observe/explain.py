@@ -95,7 +95,7 @@ def _repair(now: float, r: Replica, policy: Policy, state: RunState) -> str:
         count = used(now, r.restarts, rung, budget, r.progressed)
         if count < budget.restarts:
             return f"{words} ({count} of {budget.restarts} used in the last {budget.seconds:g} s)"
-    spared = r.ever_joined and any(host not in state.unfit for host in state.spares)
+    spared = r.ever_joined and any(host not in state.unhealthy for host in state.spares)
     return f"{'a spare takes the place of its host' if spared else 'it is given up'}: all restarts are used up"
 
 
@@ -145,19 +145,19 @@ def policy_lines(policy: Policy) -> list[str]:
     ]
 
 
-def timeout_rungs(policy: Policy, ledger: Ledger) -> tuple[list[timeouts.Rung], list[str]]:
+def timeout_rungs(policy: Policy, ledger: Ledger) -> tuple[list[timeouts.Timeout], list[str]]:
     """The time-outs in the order in which they must come, and a sentence for each that breaks it.
 
     Where the replicas' programs have told their own values (they all run the same), those stand.
     """
     own = next((known.timeouts for known in ledger.training.replicas.values() if known.timeouts), None)
-    rungs = timeouts.ladder(policy, own, in_a_job=ledger.run_info.get("cluster") != "local")
-    return rungs, timeouts.troubles(rungs)
+    rungs = timeouts.hierarchy(policy, own, in_a_job=ledger.run_info.get("cluster") != "local")
+    return rungs, timeouts.order_warnings(rungs)
 
 
 def timeout_lines(policy: Policy, ledger: Ledger) -> list[str]:
     rungs, troubles = timeout_rungs(policy, ledger)
-    shown = [f"  {rung.name:<15} {rung.seconds:g} s: {rung.words} ({rung.setting})" for rung in rungs]
+    shown = [f"  {rung.name:<15} {rung.seconds:g} s: {rung.description} ({rung.setting})" for rung in rungs]
     return ["time-outs, each shorter than the next:", *shown, *(f"warning: {trouble}" for trouble in troubles)]
 
 

@@ -10,9 +10,10 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
-from slurm_ft.core.commits import Commits, Group, mean, of_event, of_record
-from slurm_ft.core.events import Event, Kind, happened, measured, read, whole
+from slurm_ft.core.commits import Commits, Group, from_event, from_record, mean
+from slurm_ft.core.events import Event, Kind, get_float, get_int, occurred_at
 from slurm_ft.errors import UsageError
+from slurm_ft.event_log import read
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Attempt, Ledger, SessionLedger
 from slurm_ft.paths import RunPaths
@@ -46,21 +47,21 @@ class Run:
             if event.kind is Kind.RUN_STARTED:
                 self.votes.append([])
             elif event.kind is Kind.COMMITS and self.votes:
-                self.votes[-1] += of_record(event)
+                self.votes[-1] += from_record(event)
             elif isinstance(event.replica, int) and self.votes:
                 self._of_a_replica(event.replica, event)
             yield event
 
     def _of_a_replica(self, replica: int, event: Event) -> None:
-        data, step, loss = event.data, whole(event.data, "step"), measured(event.data, "loss")
-        attempt, quorum = whole(data, "attempt") or 1, whole(data, "quorum_id")
+        data, step, loss = event.data, get_int(event.data, "step"), get_float(event.data, "loss")
+        attempt, quorum = get_int(data, "attempt") or 1, get_int(data, "quorum_id")
         if event.kind is Kind.COMMIT and step is not None:
             self._commit(replica, event, step, None if replica in self._healed else loss)
             self._healed.discard(replica)
         elif event.kind is Kind.PROGRESS and step is not None and loss is not None:
             self.samples[replica].append((event.t, step, loss, 1))
         elif event.kind is Kind.QUORUM and quorum is not None:
-            self.quorums.append((happened(event), quorum))
+            self.quorums.append((occurred_at(event), quorum))
         elif event.kind is Kind.MEMBER:
             self.members[str(data.get("id"))] = replica
         elif event.kind is Kind.PHASE and data.get("phase") == "healed":
@@ -68,7 +69,7 @@ class Run:
             self.donors |= {(replica, attempt): str(data["donor"])} if data.get("donor") else {}
 
     def _commit(self, replica: int, event: Event, step: int, loss: float | None) -> None:
-        told = replace(of_event(event), loss=loss)  # or that of another state
+        told = replace(from_event(event), loss=loss)  # or that of another state
         self.votes[-1].append(((replica,), told))
 
 

@@ -36,7 +36,7 @@ from itertools import accumulate, pairwise, zip_longest
 from operator import attrgetter
 from typing import NamedTuple
 
-from slurm_ft.core.commits import WAITS, Commits
+from slurm_ft.core.commits import WAIT_FACTOR, Commits
 from slurm_ft.observe.incidents import Vote
 from slurm_ft.observe.ledger import Attempt, Ledger, SessionLedger
 
@@ -309,4 +309,4 @@ def _usual(pieces: Mapping[Piece, int]) -> float | None:
 def _excess(piece: Piece, usual: float | None) -> float:
     if usual is None or not piece.units:
         return 0.0
-    return max(piece.waited, piece.seconds - WAITS * usual * piece.units, 0.0)
+    return max(piece.waited, piece.seconds - WAIT_FACTOR * usual * piece.units, 0.0)

@@ -9,8 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from slurm_ft.core.commits import Commits
-from slurm_ft.core.events import Event, Kind, number
+from slurm_ft.core.events import Event, Kind, get_number
 from slurm_ft.core.progress import LONGEST_INTERVAL
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, SPARE, Replica, RunState, State
 from slurm_ft.core.transitions import NODE_FAILURE
 from slurm_ft.observe.event_text import describe_source
@@ -163,7 +164,7 @@ class IncidentTracker:
 
     def _follow_head(self, event: Event, t: float, commit: Commits | None) -> None:
         """The incident of a head that was lost: it begins when its successor's controller says so."""
-        data, silence = event.data, number(event.data, "silence")
+        data, silence = event.data, get_number(event.data, "silence")
         if event.kind is Kind.HEAD_STARTED and silence:
             self._close(HEAD, "failed again", "")
             host = str(data.get("before", ""))
@@ -172,7 +173,7 @@ class IncidentTracker:
             )
             incident.rung = f"to {data.get('host', '?')}"
             incident.mark("detected", t)
-            incident.mark("head", t + (number(data, "up") or 0.0))
+            incident.mark("head", t + (get_number(data, "up") or 0.0))
             incident.mark("controller", event.t)
             self._open_now(incident)
         open_one = self._open.get(HEAD)
@@ -190,7 +191,7 @@ class IncidentTracker:
     def _weights(self, event: Event, after: RunState) -> None:
         """Weights that differ stay an incident until they are equal again. Where the odd replica is restarted for it,
         that is the incident."""
-        parted = after.parted
+        parted = after.divergence
         known = self._open.get(WEIGHTS)
         if parted is None:
             if known is not None:
@@ -302,7 +303,7 @@ def _how_it_ended(replica: Replica) -> tuple[str, str]:
         return "given up", replica.why
     if replica.state is State.DONE:
         return "healed", ""
-    return ("finished" if "peers" in replica.why else "stopped"), replica.why
+    return ("finished" if replica.reason_code is Reason.PEERS_FINISHED else "stopped"), replica.why
 
 
 def _cause(event: Event, launch: bool) -> str:

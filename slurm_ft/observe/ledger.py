@@ -15,11 +15,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from slurm_ft.core.checkpoints import Index
-from slurm_ft.core.commits import join_commits, join_records, of_event, of_record
-from slurm_ft.core.events import Event, Follower, Kind, by_snapshot, happened, number, whole
-from slurm_ft.core.progress import LossCurve, RunProgress
+from slurm_ft.core.commits import from_event, from_record, join_commits, join_records
+from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
+from slurm_ft.core.loss_curve import LossCurve
+from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.core.transitions import observe
+from slurm_ft.event_log import Follower, fold_cached
 from slurm_ft.observe.incidents import IncidentTracker, Vote
 from slurm_ft.paths import RunPaths
 
@@ -30,7 +32,7 @@ class Attempt:
     when it failed or ended."""
 
     replica: int
-    number: int
+    get_number: int
     started: float
     rung: str = ""
     first: float | None = None
@@ -87,13 +89,13 @@ class Ledger:
         self.checkpoints = Index()
         self.take(events)
 
-    def read_on(self, log: Follower) -> None:
+    def catch_up(self, log: Follower) -> None:
         """Take in what the log has more by now."""
         self.take(log.stream())
 
     def take(self, events: Iterable[Event]) -> None:
         """Take in these events, in order."""
-        for event in join_records(join_commits(map(self.loss.see, events))):  # joined, a calm week has one mean
+        for event in join_records(join_commits(map(self.loss.observe, events))):  # joined, a calm week has one mean
             self.add(event)
 
     def begun_before(self, t: float) -> list[tuple[int, int]]:
@@ -142,12 +144,12 @@ class Ledger:
             votes = self._note_replica(session, before, event)
         elif event.kind is Kind.NOTE:
             self.training.replay(event)
-        self.incidents.add(before, event, self.state, happened(event), votes)
+        self.incidents.add(before, event, self.state, occurred_at(event), votes)
 
     def _commits(self, session: SessionLedger, event: Event) -> list[Vote]:
         """What replicas did while all went well."""
         self.training.replay(event)
-        votes = [Vote(replicas, told) for replicas, told in of_record(event)]
+        votes = [Vote(replicas, told) for replicas, told in from_record(event)]
         for vote in votes:
             began, ended, tokens = vote.commits.began, vote.commits.ended, vote.commits.tokens or 0
             for replica in vote.replicas:
@@ -162,17 +164,17 @@ class Ledger:
         assert event.replica is not None
         data, kind = event.data, event.kind
         self.training.replay(event)
-        self.tokens[event.replica] = max(whole(data, "tokens") or 0, self.tokens.get(event.replica, 0))
+        self.tokens[event.replica] = max(get_int(data, "tokens") or 0, self.tokens.get(event.replica, 0))
         attempt = self._attempt(session, event)
         if kind is Kind.PROGRESSED and attempt:
-            attempt.saw_progress(happened(event))
+            attempt.saw_progress(occurred_at(event))
             before_it = session.attempts.get((event.replica, attempt.number - 1))
             if before_it is not None:
-                before_it.kept_until = number(data, "saved")
+                before_it.kept_until = get_number(data, "saved")
         elif kind is Kind.PROGRESS and attempt:
-            attempt.saw_progress(happened(event))
-            if (step := whole(data, "step")) is not None:
-                attempt.samples.append((happened(event), step))
+            attempt.saw_progress(occurred_at(event))
+            if (step := get_int(data, "step")) is not None:
+                attempt.samples.append((occurred_at(event), step))
         elif kind is Kind.COMMIT:
             return [self._commit(attempt, event)]
         self._end_attempt(session, before, event)
@@ -181,7 +183,7 @@ class Ledger:
     def _attempt(self, session: SessionLedger, event: Event) -> Attempt | None:
         """The attempt that an event speaks of; `ranks_started` begins it."""
         assert event.replica is not None
-        which = whole(event.data, "attempt")
+        which = get_int(event.data, "attempt")
         if which is None:
             return None
         key = (event.replica, which)
@@ -192,7 +194,7 @@ class Ledger:
 
     def _commit(self, attempt: Attempt | None, event: Event) -> Vote:
         assert event.replica is not None
-        told = of_event(event)
+        told = from_event(event)
         vote = Vote((event.replica,), told, event.data.get("again") is True)
         if attempt is not None:
             attempt.saw_progress(told.began)
@@ -206,13 +208,13 @@ class Ledger:
         if was.state in RANKS_RUN and now.state not in RANKS_RUN:
             attempt = session.attempts.get((was.id, was.attempt))
             if attempt is not None and attempt.end is None:
-                attempt.end = happened(event)
+                attempt.end = occurred_at(event)
                 attempt.ended_well = now.state is State.FINISHED
 
 
 def read(paths: RunPaths) -> tuple[Ledger, Follower]:
     """The ledger of a run so far, and what reads on."""
-    return by_snapshot(Ledger(), paths.events, paths.ledger)
+    return fold_cached(Ledger(), paths.events, paths.ledger)
 
 
 def ledger_of(paths: RunPaths) -> Ledger:

@@ -9,8 +9,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TextIO
 
-from slurm_ft.core.events import Event, Follower, Kind, before, whole
+from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.spec import Policy
+from slurm_ft.event_log import Follower, read_before
 from slurm_ft.observe import text
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger, read
@@ -79,7 +80,7 @@ class View:
     def catch_up(self, history: int) -> Follower:
         """Tell the last so many of the events that are there already; gives what reads on."""
         self._ledger, source = read(self._paths)
-        recent = before(self._paths.events, source.position)
+        recent = read_before(self._paths.events, source.position)
         if recent and self._ledger.sessions:
             self._narrator.go_on(self._ledger.sessions[-1].started, self._ledger.begun_before(recent[0].t))
         lines = self._lines(recent)
@@ -95,7 +96,7 @@ class View:
     def _lines(self, events: Sequence[Event]) -> list[str]:
         for event in events:
             if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
-                self.ended = whole(event.data, "code")
+                self.ended = get_int(event.data, "code")
         return [line for event in events if (line := self._narrator.line(event)) is not None]
 
     def _tell(self, lines: list[str], news: bool) -> None:

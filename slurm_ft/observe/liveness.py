@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Callable
 
-from slurm_ft import lease
+from slurm_ft import event_log, lease
 from slurm_ft.core import events
 from slurm_ft.lease import Claim
 from slurm_ft.observe.status import STALE_SECONDS, Snapshot
@@ -104,11 +104,11 @@ class ExitWatch:
     """Follows a run's events, from the byte `since` on. `code` is the exit code once the newest session has ended."""
 
     def __init__(self, paths: RunPaths, since: int = 0) -> None:
-        self._events = events.Follower(paths.events, since)
+        self._events = event_log.Follower(paths.events, since)
         self.code: int | None = None
 
     def news(self) -> list[events.Event]:
-        news = self._events.news()
+        news = self._events.poll()
         for event in news:
             if event.kind in (events.Kind.RUN_STARTED, events.Kind.RUN_ENDED):
                 self.code = event.data.get("code")

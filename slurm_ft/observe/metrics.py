@@ -16,7 +16,7 @@ from itertools import accumulate
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from slurm_ft.core.events import number
+from slurm_ft.core.events import get_number
 from slurm_ft.core.state import BY_STEP, IN_PLACE, RANKS_RUN, SPARE, State
 from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.files import read_json
@@ -84,7 +84,7 @@ class RunMetrics:
     def read(self, now: float) -> dict[str, list[Sample]]:
         """The samples of each metric for which there are any."""
         with self._one_at_a_time:
-            self._ledger.read_on(self._log)
+            self._ledger.catch_up(self._log)
             found: dict[str, list[Sample]] = {}
             for metric, sample in self._samples(now):
                 labels = {"run": self._paths.root.name, **sample.labels}
@@ -110,8 +110,8 @@ class RunMetrics:
         yield from _plain(_of_goodput(self._ledger))
         if self._ledger.sessions:
             hosts = self._ledger.state
-            yield from _plain([Sample("slurm_ft_spares", {}, len(set(hosts.spares) - hosts.unfit.keys()))])
-        if snapshot.ended is None and (ends := number(state, "ends")):
+            yield from _plain([Sample("slurm_ft_spares", {}, len(set(hosts.spares) - hosts.unhealthy.keys()))])
+        if snapshot.ended is None and (ends := get_number(state, "ends")):
             yield from _plain([Sample("slurm_ft_time_limit_timestamp_seconds", {}, ends)])
 
     def _snapshot(self, now: float, state: Snapshot) -> Snapshot:

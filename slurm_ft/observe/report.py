@@ -98,10 +98,10 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         failures=tuple((r.id, r.first_failure) for r in failed if r.first_failure is not None),
         end_reason=ledger.end_reason,
         advice=tuple(advise(incidents, goodput, snapshot))[:MOST_ADVICE],
-        unfit=ledger.state.unfit,
+        unfit=ledger.state.unhealthy,
         checkpoints=ledger.checkpoints.results(),
         resumes=tuple((each.job_id, tuple(each.resume_notes)) for each in ledger.sessions if each.resume_notes),
-        slow_before=tuple(host.words for host in ledger.state.slow.values() if host.until is not None),
+        slow_before=tuple(host.description for host in ledger.state.slow.values() if host.until is not None),
     )
 
 

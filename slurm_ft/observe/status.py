@@ -18,7 +18,7 @@ from typing import Any
 
 from slurm_ft.core import divergence
 from slurm_ft.core.decide import decide, explain
-from slurm_ft.core.events import measured, number, whole
+from slurm_ft.core.events import get_float, get_int, get_number
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, State
 from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT, RunFolderError, UsageError
@@ -122,18 +122,18 @@ class Snapshot:
 def from_state(value: Mapping[str, Any]) -> Snapshot:
     """The snapshot in a `state.json`."""
     return Snapshot(
-        t=number(value, "t"),
+        t=get_number(value, "t"),
         name=_text(value, "name"),
         job_id=_text(value, "job_id"),
         cluster=_text(value, "cluster"),
         host=_text(value, "head_host") or _text(value, "host"),
-        started=number(value, "started"),
-        ended=whole(value, "ended"),
+        started=get_number(value, "started"),
+        ended=get_int(value, "ended"),
         stop=_text(value, "stop"),
         note=_text(value, "note"),
         notes=tuple(map(str, _list(value, "notes"))),
         stalls=tuple(map(str, _list(value, "stalls"))),
-        weights_equal_at=whole(value, "weights_equal_at"),
+        weights_equal_at=get_int(value, "weights_equal_at"),
         replicas=tuple(_row(i, item) for i, item in enumerate(_list(value, "replicas"))),
     )
 
@@ -151,21 +151,21 @@ def _list(value: Mapping[str, Any], name: str) -> list[Any]:
 def _row(position: int, value: Any) -> ReplicaRow:
     if not isinstance(value, Mapping):
         return ReplicaRow(position)
-    identity = whole(value, "id")
+    identity = get_int(value, "id")
     return ReplicaRow(
         id=position if identity is None else identity,
         state=_text(value, "state") or "?",
         hosts=tuple(map(str, _list(value, "hosts"))),
-        step=whole(value, "step"),
-        attempt=whole(value, "attempt"),
-        restarts=whole(value, "restarts"),
-        committed=whole(value, "committed"),
-        loss=measured(value, "loss"),
-        tokens=whole(value, "tokens"),
+        step=get_int(value, "step"),
+        attempt=get_int(value, "attempt"),
+        restarts=get_int(value, "restarts"),
+        committed=get_int(value, "committed"),
+        loss=get_float(value, "loss"),
+        tokens=get_int(value, "tokens"),
         phase=_text(value, "phase"),
-        since=number(value, "since"),
+        since=get_number(value, "since"),
         reason=_text(value, "reason"),
-        quorum_id=whole(value, "quorum_id"),
+        quorum_id=get_int(value, "quorum_id"),
     )
 
 

@@ -10,9 +10,9 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from slurm_ft.core import events
-from slurm_ft.core.commits import of_record
-from slurm_ft.core.events import Event, Kind, happened, number, whole
+from slurm_ft import event_log
+from slurm_ft.core.commits import from_record
+from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
 from slurm_ft.errors import RunFolderError
 from slurm_ft.files import read_json
 from slurm_ft.observe import explain, ledger, liveness, runs, status
@@ -73,13 +73,13 @@ def _told(event: Event) -> Iterator[tuple[tuple[int, ...], float, int | None, fl
     """Replicas, time, training step, loss and tokens."""
     data = event.data
     if event.kind is Kind.COMMITS:
-        for replicas, told in of_record(event):
+        for replicas, told in from_record(event):
             first, last = told.train or (None, None)
             yield replicas, told.began, first, None, None
             yield replicas, told.ended, last, told.loss, told.tokens
     elif event.kind in (Kind.COMMIT, Kind.PROGRESS) and event.replica is not None:
-        step = whole(data, "train_step" if event.kind is Kind.COMMIT else "step")
-        yield (event.replica,), happened(event), step, number(data, "loss"), whole(data, "tokens")
+        step = get_int(data, "train_step" if event.kind is Kind.COMMIT else "step")
+        yield (event.replica,), occurred_at(event), step, get_number(data, "loss"), get_int(data, "tokens")
 
 
 def rate(points: Mapping[int, float]) -> float | None:
@@ -112,7 +112,7 @@ class Watch:
         self.paths, self._now = paths, now
         self._policy, _ = runs.policy_of(paths)
         self._trend = Trend()
-        self._log: events.Follower | None = None
+        self._log: event_log.Follower | None = None
         self._asked, self._ends, self._queue = -math.inf, math.inf, ""
         self._lock = threading.Lock()
 
@@ -140,8 +140,8 @@ class Watch:
     def _read_on(self) -> None:
         if self._log is None:
             self._ledger, self._log = ledger.read(self.paths)
-            self._trend.take(events.before(self.paths.events, self._log.position))
-        news = self._log.news()
+            self._trend.take(event_log.read_before(self.paths.events, self._log.position))
+        news = self._log.poll()
         self._ledger.take(news)
         self._trend.take(news)
 

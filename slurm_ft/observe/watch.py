@@ -22,7 +22,7 @@ class RunWatch:
 
     def poll(self) -> list[Event]:
         """Take in what is new, and give it."""
-        news = self._follower.news()
+        news = self._follower.poll()
         self.ledger.take(news)
         return news
 

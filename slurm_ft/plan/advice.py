@@ -7,41 +7,35 @@ lost hosts for the spares. What failures and their repairs cost is simulated (si
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import NamedTuple
 
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import UsageError
-from slurm_ft.observe import figures
 from slurm_ft.observe.text import elapsed, plural
 from slurm_ft.plan.rates import Rates
 from slurm_ft.plan.simulate import Cause, Outcome, Recovery, Setting, Simulation
 
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-
-
-MOST_REPLICAS = 4096
+MAX_REPLICAS = 4096
 """With more the controller has not been measured (docs/performance.md)."""
-OF_MEMORY = 0.5
+STATE_MEMORY_FRACTION = 0.5
 """The part of the GPUs' memory that the state may take; activations and buffers need the rest."""
-WEIGHTS = 1 / 3
+WEIGHTS_FRACTION = 1 / 3
 """The part of the state that replicas average: weights, beside the two moments of AdamW."""
-OF_TIME = 0.02
+SYNC_TIME_FRACTION = 0.02
 """The part of the time that synchronising may take."""
-MAY_MISS = 0.1
+MISSING_FRACTION = 0.1
 """The part of the replicas that may be missing, where nothing else is asked for."""
-RUNS, FEWEST_RUNS, FAILURES = 20, 3, 6000
+RUNS, MIN_RUNS, FAILURES = 20, 3, 6000
 """Simulated runs, unless that means more failures."""
-MOST_FAILURES = 20_000
+MAX_FAILURES = 20_000
 """Of one run: some minutes."""
 
 
 @dataclass(frozen=True)
-class Wish:
+class PlanInputs:
     """What is known of the allocation and the training; None is to be chosen. Bytes, bytes a second of each host, and
     seconds. Without `state` nothing is said of what depends on it."""
 
@@ -71,7 +65,7 @@ class Choice(NamedTuple):
 
 @dataclass(frozen=True)
 class Plan:
-    wish: Wish
+    wish: PlanInputs
     setting: Setting
     choices: Mapping[str, Choice]
     outcomes: tuple[Outcome, ...]
@@ -109,13 +103,13 @@ class Plan:
         return " ".join(["slurm-ft submit", *(f"--{name} {value}" for name, value in options.items()), "-- "])
 
 
-def plan(wish: Wish) -> Plan:
+def plan(wish: PlanInputs) -> Plan:
     """Raises UsageError for what cannot be."""
     nodes, why_nodes = _nodes(wish)
     spares, least, why_spares = _spares(wish, nodes)
     replicas = (wish.hosts - spares) // nodes
     bandwidth, state = nodes * wish.network, wish.state or 0.0
-    syncing = 2 * WEIGHTS * state / bandwidth if replicas > 1 else 0.0
+    syncing = 2 * WEIGHTS_FRACTION * state / bandwidth if replicas > 1 else 0.0
     sync, why_sync = _sync(wish, syncing)
     setting = Setting(
         replicas=replicas,
@@ -139,21 +133,21 @@ def plan(wish: Wish) -> Plan:
     choices = {
         "hosts a replica": Choice(str(nodes), why_nodes),
         "spares": Choice(str(spares), why_spares),
-        "least replicas": Choice(str(least), _why_least(wish, replicas, least)),
+        "least replicas": Choice(str(least), _why_min_replicas(wish, replicas, least)),
         "synchronise": Choice("every step" if sync == 1 else f"every {sync} steps", why_sync),
     }
     if wish.state is not None:
-        choices["save"] = Choice(f"every {plural(steps, 'step')}", f"or {span(every)}: {why_save}")
+        choices["save"] = Choice(f"every {plural(steps, 'step')}", f"or {format_duration(every)}: {why_save}")
     return Plan(wish, setting, choices, simulate(setting))
 
 
 def simulate(setting: Setting, most: int = RUNS) -> tuple[Outcome, ...]:
     expected = setting.hosts * setting.seconds * sum(setting.rates.values())
-    runs = max(min(most, FEWEST_RUNS), min(most, int(FAILURES / max(1.0, expected))))
+    runs = max(min(most, MIN_RUNS), min(most, int(FAILURES / max(1.0, expected))))
     return tuple(Simulation(setting, seed).run() for seed in range(runs))
 
 
-def span(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """A time for people who plan: `40 s`, `12 min`, `5.8 h`, `9 days`."""
     for unit, name, most in ((1.0, "s", 120.0), (60.0, "min", 7200.0), (3600.0, "h", 2 * 86_400.0)):
         if seconds < most:
@@ -165,13 +159,13 @@ def span(seconds: float) -> str:
 # --- the numbers -----------------------------------------------------------------------------------------------
 
 
-def _nodes(wish: Wish) -> tuple[int, str]:
+def _nodes(wish: PlanInputs) -> tuple[int, str]:
     """The fewest hosts that can hold a replica: a failure takes all of them out."""
-    room = wish.gpus * wish.memory * OF_MEMORY
+    room = wish.gpus * wish.memory * STATE_MEMORY_FRACTION
     needed = math.ceil((wish.state or 0.0) / room)
     if needed > wish.hosts:
         raise UsageError(
-            f"a state of {size(wish.state or 0.0)} needs {needed} hosts, as half of their GPUs' memory is for"
+            f"a state of {format_size(wish.state or 0.0)} needs {needed} hosts, as half of their GPUs' memory is for"
             f" activations, and there are {wish.hosts}",
             "give more --hosts, or the right --gpu-memory",
         )
@@ -180,29 +174,32 @@ def _nodes(wish: Wish) -> tuple[int, str]:
             most = f"there are {wish.hosts}" if wish.nodes > wish.hosts else f"the state needs {needed}"
             raise UsageError(f"a replica cannot have {plural(wish.nodes, 'host')}: {most}")
         return wish.nodes, "as given"
-    fewest = math.ceil(wish.hosts / MOST_REPLICAS)
+    fewest = math.ceil(wish.hosts / MAX_REPLICAS)
     if fewest > needed:
-        return fewest, f"more than {MOST_REPLICAS} replicas have never been tried"
-    return max(1, needed), f"the fewest that have {size(wish.state or 0.0)} in half of their GPUs' memory"
+        return fewest, f"more than {MAX_REPLICAS} replicas have never been tried"
+    return max(1, needed), f"the fewest that have {format_size(wish.state or 0.0)} in half of their GPUs' memory"
 
 
-def _sync(wish: Wish, seconds: float) -> tuple[int, str]:
+def _sync(wish: PlanInputs, seconds: float) -> tuple[int, str]:
     if wish.sync_steps is not None:
         return wish.sync_steps, "as given"
     if not seconds:
         return 1, "there is nobody to synchronise with"
-    steps = max(1, math.ceil(seconds / (OF_TIME * wish.step)))
-    return steps, f"it takes {span(seconds)}, and may take {OF_TIME:.0%} of the time; rarer loses more work"
+    steps = max(1, math.ceil(seconds / (SYNC_TIME_FRACTION * wish.step)))
+    return (
+        steps,
+        f"it takes {format_duration(seconds)}, and may take {SYNC_TIME_FRACTION:.0%} of the time; rarer loses more work",
+    )
 
 
-def lost_for_good(rates: Rates) -> float:
+def node_loss_rate(rates: Rates) -> float:
     """How often a host has to be replaced, in a second."""
     return rates.of.get(Cause.HOST, 0.0) + rates.of.get(Cause.GPU, 0.0)
 
 
-def _spares(wish: Wish, nodes: int) -> tuple[int, int, str]:
+def _spares(wish: PlanInputs, nodes: int) -> tuple[int, int, str]:
     """Spares and the least number of replicas with which most of the allocation's time is trained."""
-    rate, fits = wish.hosts * lost_for_good(wish.rates), wish.hosts // nodes
+    rate, fits = wish.hosts * node_loss_rate(wish.rates), wish.hosts // nodes
     if wish.min_replicas is not None and wish.min_replicas > fits:
         words = f"{wish.hosts} hosts are {plural(fits, 'replica')} of {nodes}"
         raise UsageError(f"{words}: there cannot be {wish.min_replicas} at least")
@@ -215,20 +212,20 @@ def _spares(wish: Wish, nodes: int) -> tuple[int, int, str]:
         fewest = max(1, wish.min_replicas or 1, fits - math.ceil(most / nodes))
         counts = sorted({round(fits - part * (fits - fewest) / 60) for part in range(61)}, reverse=True)
     chances = [_poisson(rate * wish.seconds * (part + 0.5) / 12) for part in range(12)]
-    best = max(counts, key=lambda replicas: _trained(wish, nodes, replicas, chances))
-    spares, least = wish.hosts - best * nodes, _least(wish, best)
+    best = max(counts, key=lambda replicas: _training_fraction(wish, nodes, replicas, chances))
+    spares, least = wish.hosts - best * nodes, _min_replicas(wish, best)
     if spares == 0 and least == best and rate > 0:
         raise UsageError(
             f"without a spare, and with all of {plural(best, 'replica')} needed, the first host that is lost ends the"
-            f" run: after {span(1 / rate)} on average",
+            f" run: after {format_duration(1 / rate)} on average",
             "give it --spares, or a smaller --min-replicas",
         )
     return spares, least, _why_spares(wish, nodes, spares, rate * wish.seconds)
 
 
-def _why_spares(wish: Wish, nodes: int, spares: int, lost: float) -> str:
+def _why_spares(wish: PlanInputs, nodes: int, spares: int, lost: float) -> str:
     words = f"about {lost:.0f} hosts" if lost >= 10 else f"about {lost:.1f} hosts" if lost >= 0.05 else "hardly a host"
-    words += f" will be lost in {span(wish.seconds)}"
+    words += f" will be lost in {format_duration(wish.seconds)}"
     if wish.spares is not None:
         left = "" if spares == wish.spares else f", and {spares - wish.spares} that make up no replica"
         return f"{wish.spares} as given{left}; {words}"
@@ -237,13 +234,13 @@ def _why_spares(wish: Wish, nodes: int, spares: int, lost: float) -> str:
     return f"{words}: {'more than may be missing' if spares else 'until then a spare would do nothing'}"
 
 
-def _least(wish: Wish, replicas: int) -> int:
+def _min_replicas(wish: PlanInputs, replicas: int) -> int:
     if wish.min_replicas is not None:
         return wish.min_replicas
-    return max(1, min(replicas - 1, math.floor((1 - MAY_MISS) * replicas)))
+    return max(1, min(replicas - 1, math.floor((1 - MISSING_FRACTION) * replicas)))
 
 
-def _why_least(wish: Wish, replicas: int, least: int) -> str:
+def _why_min_replicas(wish: PlanInputs, replicas: int, least: int) -> str:
     smaller = f"the batch may be {1 - least / replicas:.0%} smaller" if least < replicas else "all are needed"
     missing = "as given" if wish.min_replicas is not None else smaller
     return f"{missing}; with fewer the run ends"
@@ -256,9 +253,9 @@ def _poisson(mean: float) -> list[tuple[int, float]]:
     return [(n, math.exp(n * math.log(mean) - mean - math.lgamma(n + 1)) if mean else float(n == 0)) for n in numbers]
 
 
-def _trained(wish: Wish, nodes: int, replicas: int, chances: list[list[tuple[int, float]]]) -> float:
+def _training_fraction(wish: PlanInputs, nodes: int, replicas: int, chances: list[list[tuple[int, float]]]) -> float:
     """The part of all hosts that train, on average over the time, with so many replicas and the rest as spares."""
-    spares, most = wish.hosts - replicas * nodes, replicas - _least(wish, replicas)
+    spares, most = wish.hosts - replicas * nodes, replicas - _min_replicas(wish, replicas)
 
     def left(lost: int) -> int:
         missing = max(0, lost - spares)
@@ -274,123 +271,36 @@ def _save_every(setting: Setting) -> tuple[float, str]:
     if not rate:
         return setting.seconds, "peers keep the state, and nothing is known to end them all"
     what = "a failure" if alone else "the end of all"
-    words = f"it takes {span(setting.saving)}, and {what} comes every {span(1 / rate)}"
+    words = f"it takes {format_duration(setting.saving)}, and {what} comes every {format_duration(1 / rate)}"
     return min(setting.seconds, max(setting.step, math.sqrt(2 * setting.saving / rate))), words
 
 
 def _check(setting: Setting) -> None:
     """The run must last for an interval, and a replica for that and for a save."""
     rate = setting.nodes * sum(setting.rates.values())
-    fails = f"a replica of {plural(setting.nodes, 'host')} fails every {span(1 / rate)}" if rate else ""
+    fails = f"a replica of {plural(setting.nodes, 'host')} fails every {format_duration(1 / rate)}" if rate else ""
     often = setting.hosts * sum(setting.rates.values())
-    if often * setting.seconds > MOST_FAILURES:
-        words = f"a failure every {span(1 / often)} for {span(setting.seconds)} is too much to be simulated"
+    if often * setting.seconds > MAX_FAILURES:
+        words = f"a failure every {format_duration(1 / often)} for {format_duration(setting.seconds)} is too much to be simulated"
         raise UsageError(words, "give a shorter --time")
     if setting.interval >= setting.seconds:
-        words = f"they do so every {span(setting.interval)}, and the run lasts {span(setting.seconds)}"
+        words = f"they do so every {format_duration(setting.interval)}, and the run lasts {format_duration(setting.seconds)}"
         raise UsageError(f"replicas would never synchronise: {words}", "give a longer --time, or fewer --sync-steps")
     if setting.saving * rate >= 1:
         raise UsageError(
-            f"the state cannot be saved: that takes {span(setting.saving)}, and {fails}",
+            f"the state cannot be saved: that takes {format_duration(setting.saving)}, and {fails}",
             "it must be written faster (--save-rate)",
         )
     if setting.interval * rate >= 1:
         raise UsageError(
-            f"replicas would hardly get on: they synchronise every {span(setting.interval)}, and {fails}",
+            f"replicas would hardly get on: they synchronise every {format_duration(setting.interval)}, and {fails}",
             "they must synchronise more often (--sync-steps)",
         )
 
 
-def size(number: float) -> str:
+def format_size(number: float) -> str:
     for unit in ("B", "kB", "MB", "GB", "TB"):
         if number < 1000:
             return f"{number:.3g} {unit}"
         number /= 1000
     return f"{number:.3g} PB"
-
-
-# --- showing it ------------------------------------------------------------------------------------------------
-
-
-def lines(found: Plan) -> Iterator[str]:
-    """The plan for people."""
-    setting, (middle, low, high) = found.setting, found.goodput
-    often = span(1 / (setting.hosts * sum(setting.rates.values())))
-    yield (
-        f"{plural(setting.hosts, 'host')} for {span(setting.seconds)}: {plural(setting.replicas, 'replica')} of"
-        f" {plural(setting.nodes, 'host')}"
-    )
-    yield f"a failure every {often} (rates: {found.wish.rates.source})"
-    yield ""
-    spread = f"{100 * low:.1f} to {100 * high:.1f} % in {len(found.outcomes)} simulated runs"
-    rows = {**found.choices, "goodput": Choice(f"{100 * middle:.1f} %", spread)}
-    width = max(len(choice.value) for choice in rows.values())
-    for name, choice in rows.items():
-        yield f"  {name:<15}  {choice.value:<{width}}  {choice.why}"
-    if found.ended:
-        why = "too few replicas were left, or they failed again and again"
-        yield f"  {found.ended} of {len(found.outcomes)} runs ended early: {why}"
-    yield ""
-    yield f"{found.submit}python train.py"
-
-
-def to_json(found: Plan) -> dict[str, Any]:
-    setting, (middle, low, high) = found.setting, found.goodput
-    names = ("hosts", "replicas", "spares", "min_replicas", "seconds", "step", "sync_steps")
-    return {
-        "schema": 1,
-        **{name: getattr(setting, name) for name in names},
-        "nodes_per_replica": setting.nodes,
-        "save_every": None if found.wish.state is None else round(setting.save_every, 1),
-        "goodput": {"median": round(middle, 5), "low": round(low, 5), "high": round(high, 5)},
-        "runs": len(found.outcomes),
-        "ended_early": found.ended,
-        "failures": median(outcome.failures for outcome in found.outcomes),
-        "reasons": {name: choice.why for name, choice in found.choices.items()},
-        "rates": {"source": found.wish.rates.source, "per_host_day": _a_day(found.wish.rates)},
-        "submit": found.submit.removesuffix(" -- "),
-    }
-
-
-def _a_day(rates: Rates) -> dict[str, float]:
-    return {str(cause): float(f"{86_400 * rate:.4g}") for cause, rate in rates.of.items()}
-
-
-# --- drawing it ----------------------------------------------------------------------------------------------------
-
-
-HEIGHT = 2.0
-"""Inches."""
-EACH = 5
-"""Simulated runs of each number of spares."""
-
-
-def draw(found: Plan, file: Path) -> None:
-    """Draw what its number of spares is worth beside others, as the part of the allocation's time that is trained.
-
-    Raises UsageError.
-    """
-    figures.save_figure(file, HEIGHT, lambda axes: _fill(axes, found))
-
-
-def _fill(axes: Axes, found: Plan) -> None:
-    points = list(trained(found))
-    places, middle = [spares for spares, _ in points], [median(shares) for _, shares in points]
-    spread = [[m - min(shares) for m, (_, shares) in zip(middle, points, strict=True)],
-              [max(shares) - m for m, (_, shares) in zip(middle, points, strict=True)]]  # fmt: skip
-    axes.errorbar(places, middle, spread, color="0.5", marker="o", markersize=3, elinewidth=0.6)
-    chosen = places.index(found.setting.spares)
-    axes.plot(places[chosen], middle[chosen], "o", color="black", markersize=6)
-    axes.set(xlabel="spares", ylabel="trained, % of the allocation")
-
-
-def trained(found: Plan) -> Iterator[tuple[int, list[float]]]:
-    """Numbers of spares, each with the percents of the allocation's time that simulated runs trained."""
-    setting, nodes = found.setting, found.setting.nodes
-    apart = max(1, setting.spares // 3 // nodes, setting.replicas // 40) * nodes
-    for spares in sorted({setting.spares + steps * apart for steps in range(-3, 4)}):
-        replicas = (setting.hosts - spares) // nodes
-        if spares >= 0 and replicas >= setting.min_replicas:
-            other = replace(setting, spares=spares, replicas=replicas)
-            part = 100 * replicas * nodes / setting.hosts
-            yield spares, [part * outcome.goodput for outcome in simulate(other, EACH)]

@@ -23,7 +23,7 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.plan.simulate import Cause, Recovery
 
 DAY = 86_400.0
-OF_HOSTS = ("agent lost", "host lost", "head lost")
+NODE_LOSS_CAUSES = ("agent lost", "host lost", "head lost")
 """The causes of incidents that mean a lost host."""
 
 
@@ -60,7 +60,7 @@ def read_table(file: Path | None = None) -> Rates:
 
 
 @dataclass(frozen=True)
-class Seen:
+class RunStats:
     """What a run tells of itself. `sync_steps` are the training steps from one commit to the next."""
 
     spec: RunSpec
@@ -70,7 +70,7 @@ class Seen:
     sync_steps: int
 
 
-def of_run(paths: RunPaths) -> Seen:
+def from_run(paths: RunPaths) -> RunStats:
     """Raises UsageError for a run of which too little is known to plan another one."""
     ledger, spec = ledger_of(paths), RunSpec.from_json(read_json(paths.spec))
     incidents = [one for one in ledger.incidents.all if one.replica >= 0]
@@ -81,9 +81,9 @@ def of_run(paths: RunPaths) -> Seen:
     counts = Counter(map(_cause, incidents))
     source = f"{plural(len(incidents), 'failure')} of run {paths.root.name}"
     rates = Rates({cause: n / seconds for cause, n in counts.items()}, source)
-    step, sync_steps = _pace(ledger, paths)
-    recovery = replace(recovery_of(incidents), peers=_peers_lost(ledger, len(incidents), step * sync_steps))
-    return Seen(spec, rates, recovery, step, sync_steps)
+    step, sync_steps = _step_time(ledger, paths)
+    recovery = replace(measure_recovery(incidents), peers=_peers_lost(ledger, len(incidents), step * sync_steps))
+    return RunStats(spec, rates, recovery, step, sync_steps)
 
 
 def _peers_lost(ledger: Ledger, failures: int, interval: float) -> float | None:
@@ -93,14 +93,14 @@ def _peers_lost(ledger: Ledger, failures: int, interval: float) -> float | None:
 
 
 def _cause(incident: Incident) -> Cause:
-    if incident.cause in OF_HOSTS:
+    if incident.cause in NODE_LOSS_CAUSES:
         return Cause.HOST
     if incident.cause == "hang":
         return Cause.HANG
     return Cause.GPU if incident.rung == SPARE else Cause.PROCESS
 
 
-def recovery_of(incidents: Iterable[Incident]) -> Recovery:
+def measure_recovery(incidents: Iterable[Incident]) -> Recovery:
     """The median times of these repairs; what none of them shows is as measured elsewhere."""
     seen: dict[str, list[float]] = {}
     for one in incidents:
@@ -116,9 +116,9 @@ def recovery_of(incidents: Iterable[Incident]) -> Recovery:
     return replace(Recovery(), **{name: median(values) for name, values in seen.items()})
 
 
-def _pace(ledger: Ledger, paths: RunPaths) -> tuple[float, int]:
+def _step_time(ledger: Ledger, paths: RunPaths) -> tuple[float, int]:
     """Seconds of a training step, and steps from one commit to the next."""
-    paces = [pace for session in ledger.sessions for pace in _paces(session)]
+    paces = [pace for session in ledger.sessions for pace in _commit_intervals(session)]
     if not paces:
         hint = "leave out --from, and say how long a step takes with --step"
         raise UsageError(f"run {paths.root.name} has not committed enough to show its pace", hint)
@@ -126,7 +126,7 @@ def _pace(ledger: Ledger, paths: RunPaths) -> tuple[float, int]:
     return interval / max(1, round(steps)), max(1, round(steps))
 
 
-def _paces(session: SessionLedger) -> Iterable[tuple[float, float]]:
+def _commit_intervals(session: SessionLedger) -> Iterable[tuple[float, float]]:
     """For each attempt the seconds and the training steps of a commit."""
     for attempt in session.attempts.values():
         told = sorted((vote.commits for vote in attempt.votes if vote.commits.committed), key=lambda one: one.first)

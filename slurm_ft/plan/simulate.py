@@ -31,7 +31,7 @@ SIMULATED = 32
 """Replicas at most, and spares: many more than are needed at the same time."""
 HOSTS = 2
 """Hosts of a replica at most, which fail as often as all of them: a repair is the same with two and with many."""
-CHANGES_MUCH = frozenset({Kind.PARKED, Kind.STEP_ENDING, Kind.STEP_EXITED, Kind.STOP_REQUESTED, Kind.RUN_ENDED})
+TERMINAL_EVENTS = frozenset({Kind.PARKED, Kind.STEP_ENDING, Kind.STEP_EXITED, Kind.STOP_REQUESTED, Kind.RUN_ENDED})
 """After these a replica may be gone for good, or the run over."""
 TICK = 0.001
 """Seconds by which the clock is surely beyond the time that was waited for."""
@@ -207,7 +207,7 @@ class Simulation:
             self._supervisor.act()
 
     def _recorded(self, event: Event) -> None:
-        self._much_changed = self._much_changed or event.kind in CHANGES_MUCH
+        self._much_changed = self._much_changed or event.kind in TERMINAL_EVENTS
         if event.kind is Kind.DELAYED:
             self._after(event.data["until"] - self.now + TICK, lambda: self._supervisor.act())
 

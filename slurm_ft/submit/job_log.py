@@ -24,7 +24,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import BinaryIO, cast
 
-from slurm_ft.core.events import READ_EVERY, written
+from slurm_ft.event_log import SNAPSHOT_INTERVAL, log_size
 from slurm_ft.observe import live, logs
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.paths import RunPaths
@@ -43,13 +43,13 @@ def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False) ->
     raw = io.FileIO(os.dup(sys.stderr.fileno()), "w")
     out = io.TextIOWrapper(cast(BinaryIO, raw), errors="replace", write_through=True)
     over = threading.Event()
-    begins = [written(paths.events)]
+    begins = [log_size(paths.events)]
 
     def pause(seconds: float) -> None:
         over.wait(max(seconds, POLL_INTERVAL))
 
     def events() -> None:
-        since = begins.pop() if begins else written(paths.events)
+        since = begins.pop() if begins else log_size(paths.events)
         live.follow(paths, out, False, over.is_set, wait=pause, since=since, verbose=verbose)
 
     work = [events]
@@ -58,7 +58,7 @@ def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False) ->
         work.append(lambda: logs.follow(paths, target, cast(BinaryIO, raw), over.is_set, lines=0, wait=pause))
 
     def read_ahead() -> None:
-        while not over.wait(READ_EVERY):
+        while not over.wait(SNAPSHOT_INTERVAL):
             ledger_of(paths)
 
     work.append(read_ahead)

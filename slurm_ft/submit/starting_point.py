@@ -11,8 +11,8 @@ import click
 
 from slurm_ft.controller.loop import History
 from slurm_ft.controller.resume import Resume, check_same_training, recorded_checkpoints
-from slurm_ft.core.events import by_snapshot, written
 from slurm_ft.core.spec import RunSpec
+from slurm_ft.event_log import fold_cached, log_size
 from slurm_ft.observe import runs
 from slurm_ft.paths import RunPaths
 
@@ -24,9 +24,9 @@ def announce(spec: RunSpec, runs_folder: Path, run_dir: str | None) -> None:
     """Print what a submission resumes and changes. Raises RunFolderError for the folder of an unrelated training."""
     if not run_dir:
         warn_if_name_reused(runs_folder, spec.name)
-    elif written((paths := RunPaths(run_dir)).events):
+    elif log_size((paths := RunPaths(run_dir)).events):
         check_same_training(paths, spec)
-        history, _ = by_snapshot(History(), paths.events, paths.history)
+        history, _ = fold_cached(History(), paths.events, paths.history)
         for note in Resume(paths, spec, history).notes:
             click.echo(note, err=True)
 

@@ -94,15 +94,15 @@ class Channel:
                 if function is not None:  # in a thread of its own: the next order does not wait for it
                     threading.Thread(target=function, args=(command,), name="slurm-ft order", daemon=True).start()
                 else:
-                    _faults().carry_out(command)
+                    _faults().execute(command)
 
 
 def _faults() -> Any:
-    """slurm_ft.faults.inject, by its path: the program's Python may have no slurm-ft."""
-    name = "slurm_ft.faults.inject"
+    """slurm_ft.faults.in_rank, by its path: the program's Python may have no slurm-ft."""
+    name = "slurm_ft.faults.in_rank"
     if name not in sys.modules:
         package = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-        spec = importlib.util.spec_from_file_location(name, os.path.join(package, "faults", "inject.py"))
+        spec = importlib.util.spec_from_file_location(name, os.path.join(package, "faults", "in_rank.py"))
         assert spec is not None and spec.loader is not None
         module = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(module)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.core import events
+from slurm_ft import event_log
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.testing.devcluster import DevCluster
 from tests.centre.conftest import ROOT, ModuleSystem, environment_modules, lmod
@@ -43,7 +43,7 @@ def test_install_load_copy_submit_lose_a_host_and_read_what_happened(
     run = tmp_path / "runs" / f"any_script-{job}"
 
     def found(kind: Kind, replica: int) -> list[Event]:
-        return [e for e in events.read(run / "events.jsonl") if (e.kind, e.replica) == (kind, replica)]
+        return [e for e in event_log.read(run / "events.jsonl") if (e.kind, e.replica) == (kind, replica)]
 
     wait_until(lambda: found(Kind.PROGRESSED, 0) and found(Kind.PROGRESSED, 1), 60, "both replicas train")
     dead = found(Kind.AGENT_JOINED, 1)[-1].data["host"]

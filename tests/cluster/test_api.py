@@ -10,8 +10,9 @@ import pytest
 
 import slurm_ft
 from slurm_ft import ReplicaSpec, RunSpec
-from slurm_ft.core.events import Kind, read
+from slurm_ft.core.events import Kind
 from slurm_ft.errors import UsageError
+from slurm_ft.event_log import read
 from slurm_ft.testing.devcluster import DevCluster
 
 STEPS = str(Path(__file__).with_name("programs") / "steps.py")

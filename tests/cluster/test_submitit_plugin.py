@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 import submitit
 
-from slurm_ft.core.events import Kind, read
+from slurm_ft.core.events import Kind
+from slurm_ft.event_log import read
 from slurm_ft.testing.devcluster import DevCluster
 from tests.waiting import wait_until
 

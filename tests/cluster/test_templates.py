@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from slurm_ft import event_log
 from slurm_ft.cli.setup import names, text
-from slurm_ft.core import events
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.testing.devcluster import DevCluster
 from tests.waiting import wait_until
@@ -84,7 +84,7 @@ def test_the_next_link_of_a_chain_goes_on_in_the_same_run_folder_when_time_is_up
     log = folder.place / "runs" / "chain" / "events.jsonl"
 
     def seen(kind: Kind) -> list[Event]:
-        return [event for event in events.read(log) if event.kind is kind] if log.exists() else []
+        return [event for event in event_log.read(log) if event.kind is kind] if log.exists() else []
 
     wait_until(lambda: seen(Kind.PROGRESSED), 30, "the first link trains")
     folder.call("scancel", "--signal=USR2", "--batch", seen(Kind.RUN_STARTED)[0].data["job_id"])

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.core import events
-from slurm_ft.core.commits import read_each
+from slurm_ft import event_log
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.event_log import read_expanded
 from slurm_ft.testing.devcluster import DevCluster
 from tests.waiting import T, wait_until
 
@@ -43,7 +43,7 @@ class Job:
             self.process = subprocess.Popen(argv, env=self.environ, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
 
     def events(self, kind: Kind, replica: int | None = None) -> list[Event]:
-        found = (event for event in read_each(self.run / "events.jsonl") if event.kind is kind)
+        found = (event for event in read_expanded(self.run / "events.jsonl") if event.kind is kind)
         return [event for event in found if replica is None or event.replica == replica]
 
     def exited(self) -> bool:
@@ -291,6 +291,6 @@ def test_run_in_a_script_of_the_users_own_takes_one_replica_per_node(devcluster:
         ["sbatch", "--wait", "--output=/dev/null", str(script)],
         env=devcluster.environ, check=True, timeout=90, capture_output=True,
     )  # fmt: skip
-    ended = [event for event in events.read(tmp_path / "run" / "events.jsonl") if event.kind is Kind.RUN_ENDED]
+    ended = [event for event in event_log.read(tmp_path / "run" / "events.jsonl") if event.kind is Kind.RUN_ENDED]
     assert ended[-1].data["code"] == 0
     assert "3 of 3 replicas" in ended[-1].data["why"]

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.core.commits import read_each
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.event_log import read_expanded
 from slurm_ft.testing.images import CHECKOUT, IMAGE
 from slurm_ft.testing.kubecluster import KubeCluster
 from tests.waiting import wait_until
@@ -44,7 +44,7 @@ class Job:
 
     def events(self, kind: Kind, replica: int | None = None) -> list[Event]:
         log = self.folder / "events.jsonl"
-        found = [event for event in read_each(log) if event.kind is kind] if log.exists() else []
+        found = [event for event in read_expanded(log) if event.kind is kind] if log.exists() else []
         return [event for event in found if replica is None or event.replica == replica]
 
     def until(self, kind: Kind, replica: int | None, true: Callable[[Event], object] = bool) -> Event:

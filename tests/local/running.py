@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.controller.head import open_run
-from slurm_ft.core.commits import read_each
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from slurm_ft.event_log import read_expanded
 from slurm_ft.launch import local
 from slurm_ft.paths import RunPaths
 from slurm_ft.processes import die_with_parent
@@ -138,7 +138,7 @@ class Run:
     # --- what there is -------------------------------------------------------------------------------------
 
     def events(self, kind: Kind, replica: int | None = None) -> list[Event]:
-        found = [event for event in read_each(self.paths.events) if event.kind is kind]
+        found = [event for event in read_expanded(self.paths.events) if event.kind is kind]
         return found if replica is None else [event for event in found if event.replica == replica]
 
     def exited(self) -> bool:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.core import events
+from slurm_ft import event_log
 from slurm_ft.core.events import Event, Kind
 from tests.waiting import wait_until
 
@@ -60,7 +60,7 @@ class Script:
         os.replace(self.folder / "new", self.folder / "left")  # squeue may look at any moment
 
     def events(self, kind: Kind) -> list[Event]:
-        return [event for event in events.read(self.folder / "runs/job-7/events.jsonl") if event.kind is kind]
+        return [event for event in event_log.read(self.folder / "runs/job-7/events.jsonl") if event.kind is kind]
 
     def end(self) -> tuple[int, str]:
         """The exit code of the script, and its log."""

@@ -6,8 +6,9 @@ import os
 import signal
 from pathlib import Path
 
-from slurm_ft.core.events import Event, Kind, read
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy
+from slurm_ft.event_log import read
 from tests.local.running import PYTHON, a_run
 
 

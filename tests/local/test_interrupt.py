@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.core import events
+from slurm_ft import event_log
 from slurm_ft.core.events import Kind
 from tests.waiting import wait_until
 
@@ -44,12 +44,12 @@ def argv(tmp_path: Path) -> Iterator[list[str]]:
 
 
 def ended(folder: Path) -> int | None:
-    codes = [e.data["code"] for e in events.read(folder / "run" / "events.jsonl") if e.kind is Kind.RUN_ENDED]
+    codes = [e.data["code"] for e in event_log.read(folder / "run" / "events.jsonl") if e.kind is Kind.RUN_ENDED]
     return codes[-1] if codes else None
 
 
 def trains(folder: Path) -> bool:
-    return any(event.kind is Kind.PROGRESSED for event in events.read(folder / "run" / "events.jsonl"))
+    return any(event.kind is Kind.PROGRESSED for event in event_log.read(folder / "run" / "events.jsonl"))
 
 
 def can_be_interrupted() -> None:

@@ -179,7 +179,7 @@ STORIES = {
         history="up 0; up 1; stop 143; exit 1; exit 0",
         effects="launch 0.1; launch 1.1; start 0.1; start 1.1; end 0.1 grace 30; end 1.1 grace 30",
         ends=143,
-        because="a stop was asked for",
+        because="the user requested a stop",
     ),
     "the time limit is near: the run may be requeued": Story(
         history="up 0; stop 75 'the time limit is near'; stop 143 'it got SIGTERM'; exit 0",

@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.core.commits import read_each
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.event_log import read_expanded
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 
@@ -25,7 +25,7 @@ def start(folder: Path, *titan: str) -> subprocess.Popen[bytes]:
 
 
 def events(folder: Path, kind: Kind) -> list[Event]:
-    return [event for event in read_each(folder / "events.jsonl") if event.kind is kind]
+    return [event for event in read_expanded(folder / "events.jsonl") if event.kind is kind]
 
 
 def until(true: Any, process: subprocess.Popen[bytes], seconds: float = 90.0) -> Any:

@@ -14,7 +14,7 @@ import pytest
 import torch
 from torchft.local_sgd import DiLoCo, LocalSGD
 
-from slurm_ft.core.divergence import Look, same
+from slurm_ft.core.divergence import Fingerprint, same_weights
 from slurm_ft.train import weights
 from slurm_ft.train.weights import Watch
 
@@ -42,8 +42,8 @@ class Rank:
         self.optimizer.step()
 
     @property
-    def looks(self) -> list[Look]:
-        return [Look.of(fields) for kind, fields in self.said if kind == "weights"]
+    def looks(self) -> list[Fingerprint]:
+        return [Fingerprint.of(fields) for kind, fields in self.said if kind == "weights"]
 
 
 @pytest.fixture(autouse=True)
@@ -80,7 +80,7 @@ def test_equal_weights_give_equal_numbers_and_others_do_not(each_step: None) -> 
         for rank, own in ((one, 1), (other, seed)):
             rank.vote(step)
             rank.learn(own)
-    assert [same(a, b) for a, b in zip(one.looks, other.looks, strict=True)] == [True, True, True, False]
+    assert [same_weights(a, b) for a, b in zip(one.looks, other.looks, strict=True)] == [True, True, True, False]
 
 
 @pytest.mark.parametrize(("dtype", "rate"), [(torch.float32, 1e-6), (torch.bfloat16, 1e-5)])
@@ -90,10 +90,12 @@ def test_one_small_update_differs_but_summation_order_does_not(dtype, rate):
 
     def look(tensors):
         norm, *sums = weights.numbers(torch, tensors, weights.signs(torch, "cpu")).tolist()
-        return Look(1, True, norm, tuple(sums))
+        return Fingerprint(1, True, norm, tuple(sums))
 
-    assert same(look(tensors), look(reversed(tensors)))
-    assert not same(look(tensors), look([tensor + rate * torch.randn_like(tensor).sign() for tensor in tensors]))
+    assert same_weights(look(tensors), look(reversed(tensors)))
+    assert not same_weights(
+        look(tensors), look([tensor + rate * torch.randn_like(tensor).sign() for tensor in tensors])
+    )
 
 
 def test_buffers_and_the_programs_random_numbers_are_left_alone(each_step: None) -> None:
@@ -103,7 +105,7 @@ def test_buffers_and_the_programs_random_numbers_are_left_alone(each_step: None)
     for rank in (one, other):
         rank.vote(0)
         rank.learn()
-    assert same(one.looks[0], other.looks[0])
+    assert same_weights(one.looks[0], other.looks[0])
     assert torch.equal(state, torch.get_rng_state())
 
 
@@ -114,7 +116,7 @@ def test_a_single_corrupted_weight_shows(each_step: None) -> None:
     for rank in (one, other):
         rank.vote(0)
         rank.learn()
-    assert not same(one.looks[0], other.looks[0])
+    assert not same_weights(one.looks[0], other.looks[0])
 
 
 @pytest.mark.parametrize("kind", [torch.float32, torch.bfloat16, torch.float64])
@@ -207,11 +209,11 @@ class Shared:
 def test_what_is_learnt_between_two_synchronisations_is_no_part_of_it(each_step: None, way: str) -> None:
     """Two replicas learn from other data each, and are equal whenever they tell their weights."""
     box, meet = [torch.zeros(())] * 2, threading.Barrier(2)
-    looks: list[list[Look]] = [[], []]
+    looks: list[list[Fingerprint]] = [[], []]
     ends: list[torch.Tensor] = [torch.zeros(())] * 2
 
     def replica(number: int) -> None:
-        watch = Watch(lambda kind, **said: looks[number].append(Look.of(said)) if kind == "weights" else None)
+        watch = Watch(lambda kind, **said: looks[number].append(Fingerprint.of(said)) if kind == "weights" else None)
         watch._torch = torch
         model = models[number]
         inner = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -237,5 +239,5 @@ def test_what_is_learnt_between_two_synchronisations_is_no_part_of_it(each_step:
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(replica, range(2)))
     assert len(looks[0]) >= 4
-    assert all(same(a, b) for a, b in zip(*looks, strict=True))
+    assert all(same_weights(a, b) for a, b in zip(*looks, strict=True))
     assert not torch.allclose(*ends)

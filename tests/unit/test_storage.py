@@ -11,7 +11,8 @@ import pytest
 
 from slurm_ft import storage
 from slurm_ft.controller import requests, requeue
-from slurm_ft.core.events import Event, EventLog, Kind, read
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.event_log import EventLog, read
 from slurm_ft.paths import RunPaths
 from slurm_ft.train import last_save
 

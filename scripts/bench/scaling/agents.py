@@ -19,7 +19,7 @@ import zmq
 from slurm_ft.agent.news import Outbox
 from slurm_ft.agent.observed import Observed
 from slurm_ft.channel import PROTOCOL, Message, agent_keys, agent_socket
-from slurm_ft.core.timeouts import until_sign
+from slurm_ft.core.timeouts import until_heartbeat
 from slurm_ft.paths import RunPaths
 from slurm_ft.processes import raise_open_file_limit
 from slurm_ft.train.weights import SUMS
@@ -84,7 +84,7 @@ class Agent:
         let_in = self._welcomes.poll(0) and self._welcomes.recv_multipart()
         if time.monotonic() < self.due and not let_in:
             return
-        self.due = time.monotonic() + until_sign(time.time(), self._every, self._replica)
+        self.due = time.monotonic() + until_heartbeat(time.time(), self._every, self._replica)
         self._tell_pace()
         self._observed.flush()
         self._outbox.flush()
@@ -139,7 +139,7 @@ class Agent:
                 self._outbox.acknowledged(int(message.get("got", 0)))
             case "start" if message["attempt"] > self.attempt:
                 self.attempt, self.trains, self._every = message["attempt"], True, message["every"]
-                self.due = time.monotonic() + until_sign(time.time(), self._every, self._replica)
+                self.due = time.monotonic() + until_heartbeat(time.time(), self._every, self._replica)
                 self._observed = Observed(self.attempt, self._tell, self._outbox.join, self._every)
                 at = {"m": time.monotonic()}
                 name = f"replica_{self._replica}:{'0' * 36}"

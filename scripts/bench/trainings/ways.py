@@ -24,8 +24,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from slurm_ft import event_log
 from slurm_ft.controller.staging import KEPT
-from slurm_ft.core import events
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse
 from slurm_ft.testing import images
@@ -174,7 +174,7 @@ class OwnRun(Run):
         super().end()
 
     def events(self, kind: Kind, replica: int) -> list[Event]:
-        found = events.read(self.folder / "run" / "events.jsonl")
+        found = event_log.read(self.folder / "run" / "events.jsonl")
         return [event for event in found if event.kind is kind and event.replica == replica]
 
     def kill(self, replica: int) -> None:

@@ -122,7 +122,7 @@ def test_a_commit_without_any_progress_covers_one_step() -> None:
 
 
 def test_later_commits_wait_to_be_told_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "TOLD_ONE_BY_ONE", 2)
+    monkeypatch.setattr(module, "UNBATCHED_COMMITS", 2)
     sent: Messages = []
     outbox = Outbox(sent.append)
     observed = Observed(3, outbox.tell, outbox.join)
@@ -142,7 +142,7 @@ def test_later_commits_wait_to_be_told_as_one(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_an_error_that_no_vote_tells_of_is_told_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "TOLD_ONE_BY_ONE", 0)
+    monkeypatch.setattr(module, "UNBATCHED_COMMITS", 0)
     sent: Messages = []
     outbox = Outbox(sent.append)
     observed = Observed(3, outbox.tell, outbox.join)
@@ -173,7 +173,7 @@ def test_a_host_tells_the_progress_of_one_rank_whose_loss_may_be_anothers() -> N
 
 
 def test_what_commits_tell_is_not_told_as_progress_but_for_the_last_word(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "TOLD_ONE_BY_ONE", 0)
+    monkeypatch.setattr(module, "UNBATCHED_COMMITS", 0)
     sent: Messages = []
     observed = Observed(3, sent.append, lambda *_: None)
     for step, last in ((1, False), (2, True)):
@@ -185,7 +185,7 @@ def test_what_commits_tell_is_not_told_as_progress_but_for_the_last_word(monkeyp
 
 
 def test_progress_since_the_last_commit_is_told_when_no_more_commits_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "TOLD_ONE_BY_ONE", 0)
+    monkeypatch.setattr(module, "UNBATCHED_COMMITS", 0)
     sent: Messages = []
     observed = Observed(3, sent.append, lambda *_: None)
     observed.packet(0, packet("commit", step=1, committed=True, quorum_id=7))
@@ -198,7 +198,7 @@ def test_progress_since_the_last_commit_is_told_when_no_more_commits_come(monkey
 
 
 def test_progress_without_commits_waits_for_signs_of_life_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "TOLD_ONE_BY_ONE", 2)
+    monkeypatch.setattr(module, "UNBATCHED_COMMITS", 2)
     observed = Observed(3, lambda _: None, lambda *_: None)
     settled = []
     for step in range(4):
@@ -214,7 +214,7 @@ LOOK = {"size": 9, "whole": False, "eps": 1e-7, "norm": 1.0, "sums": [0.5]}
 
 def test_a_host_tells_of_its_ranks_weights_as_one_and_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
     """Signs of life leave every 10 s, and a step takes 2 s: one of three signs is a period of 15 steps."""
-    monkeypatch.setattr(module, "TOLD_ONE_BY_ONE", 2)
+    monkeypatch.setattr(module, "UNBATCHED_COMMITS", 2)
     clock = [100.0]
     monkeypatch.setattr(module.time, "monotonic", lambda: clock[0])
     sent: Messages = []

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from slurm_ft import event_log
 from slurm_ft import lease as leases
 from slurm_ft.agent import failover
 from slurm_ft.agent.failover import HeadFailover
-from slurm_ft.core import events
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.lease import Claim, Lease
@@ -41,7 +41,7 @@ def test_a_run_that_nobody_looks_after_is_given_up_once(paths: RunPaths) -> None
     asyncio.run(story())
     claim = leases.newest(paths.lease)
     assert claim is not None and (claim.epoch, claim.ended) == (5, 75)
-    assert [event.kind for event in events.read(paths.events)] == [Kind.HEAD_STARTED, Kind.RUN_ENDED]
+    assert [event.kind for event in event_log.read(paths.events)] == [Kind.HEAD_STARTED, Kind.RUN_ENDED]
 
 
 def test_a_run_whose_lease_is_renewed_is_left_alone_by_an_agent_that_was_cut_off(paths: RunPaths) -> None:
@@ -59,7 +59,7 @@ def test_a_run_whose_lease_is_renewed_is_left_alone_by_an_agent_that_was_cut_off
     asyncio.run(story())
     claim = leases.newest(paths.lease)
     assert claim is not None and (claim.epoch, claim.ended) == (4, None)
-    assert list(events.read(paths.events)) == []
+    assert list(event_log.read(paths.events)) == []
 
 
 def test_a_run_that_has_ended_is_not_ended_again(paths: RunPaths) -> None:

@@ -15,10 +15,10 @@ from slurm_ft.controller import controller as controllers
 from slurm_ft.controller.agents import Peer
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.loop import History
-from slurm_ft.core.commits import read_each
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
+from slurm_ft.event_log import read_expanded
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.paths import RunPaths
 
@@ -150,7 +150,7 @@ def test_commits_that_are_told_again_are_written_once(tmp_path: Path, known: int
     controller._hear(b"agent", {"type": "commits", "n": 1, **told})
     controller.supervisor.take(Kind.NOTE, text="all that waits is written before this")
     controller._log.close()
-    found = [event.data["step"] for event in read_each(controller._paths.events) if event.kind is Kind.COMMIT]
+    found = [event.data["step"] for event in read_expanded(controller._paths.events) if event.kind is Kind.COMMIT]
     assert found == list(recorded)
 
 
@@ -161,7 +161,9 @@ def test_a_controller_of_another_version_says_so(tmp_path: Path, version: str, t
     history.take(Event(1.0, Kind.RUN_STARTED, None, about))
     controller = made(tmp_path, Wire())
     assert controller._recover(history) and controller._log.settle(30)
-    notes = [event.data["text"] for event in read_each(tmp_path / "run" / "events.jsonl") if event.kind is Kind.NOTE]
+    notes = [
+        event.data["text"] for event in read_expanded(tmp_path / "run" / "events.jsonl") if event.kind is Kind.NOTE
+    ]
     assert notes == [f"slurm-ft {__version__} looks after this run, which began with 0.0.1"][:told]
 
 

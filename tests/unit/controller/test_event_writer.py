@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.controller.event_writer import STALLED_AFTER, EventWriter
-from slurm_ft.core.events import Event, EventLog, Kind, read
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.event_log import EventLog, read
 from slurm_ft.io_thread import IOThread
 from tests.waiting import wait_until
 
@@ -48,7 +49,7 @@ class Disk:
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
     disk = Disk()
-    monkeypatch.setattr("slurm_ft.core.events.os.write", disk.write)
+    monkeypatch.setattr("slurm_ft.event_log.os.write", disk.write)
     yield disk
     disk.gate.set()
 

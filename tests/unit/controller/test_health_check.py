@@ -91,7 +91,7 @@ class Watch:
 
     def look(self, host: str) -> dict[str, str]:
         asyncio.run(self.watch.look(host))
-        return dict(self.state.unfit)
+        return dict(self.state.unhealthy)
 
 
 def test_a_spare_is_recorded_when_it_changes_and_not_each_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,10 +13,11 @@ import pytest
 from slurm_ft.controller import controller as controllers
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.loop import History
-from slurm_ft.core.events import Event, EventLog, Follower, Kind, by_snapshot
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import State
 from slurm_ft.core.transitions import fold
+from slurm_ft.event_log import EventLog, Follower, fold_cached
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.lease import Claim, Lease, LeaseHolder, read, take
 from slurm_ft.paths import RunPaths
@@ -47,7 +48,7 @@ def test_it_is_the_last_sessions_but_for_the_saves(paths: RunPaths) -> None:
     for event in (*session("first", 1, 3), *(last := session("second", 2, 4))):
         log.append(event)
     log.close()
-    history, _ = by_snapshot(History(), paths.events, paths.history)
+    history, _ = fold_cached(History(), paths.events, paths.history)
     assert history.state == fold(last) and history.state.replicas[0].state is State.RUNNING
     assert history.started is not None and history.started.data["session"] == "second"
     assert history.epoch == 2 and [event.data["id"] for event in history.saves] == ["first", "second"]
@@ -56,7 +57,7 @@ def test_it_is_the_last_sessions_but_for_the_saves(paths: RunPaths) -> None:
 
 
 def test_a_run_without_a_log_has_no_history(paths: RunPaths) -> None:
-    history, _ = by_snapshot(History(), paths.events, paths.history)
+    history, _ = fold_cached(History(), paths.events, paths.history)
     assert (history.started, history.epoch, history.state.replicas) == (None, 0, ())
 
 
@@ -65,13 +66,13 @@ def test_what_a_deposed_controller_still_wrote_counts_until_our_first_event_and_
     for event in session("only", 1, 3):
         log.append(event)
     history = History()
-    history.read_on(follower)
+    history.catch_up(follower)
     late = {"attempt": 3, "rank": 0, "committed": True}
     log.append(Event(2.0, Kind.COMMIT, 0, {**late, "step": 6}, 1))
     log.append(Event(2.0, Kind.HEAD_STARTED, None, {"host": "b"}, 2))
     log.append(Event(2.0, Kind.COMMIT, 0, {**late, "step": 7}, 1))
     log.close()
-    history.read_on(follower)
+    history.catch_up(follower)
     assert (history.state.replicas[0].committed, history.epoch) == (6, 2)
 
 
@@ -90,7 +91,7 @@ def test_the_lease_is_renewed_while_a_long_log_is_read(paths: RunPaths, monkeypa
             seen.append(read(paths.lease, 1).beat)
         raise Enough
 
-    monkeypatch.setattr(controllers, "History", lambda: SimpleNamespace(read_on=slow))
+    monkeypatch.setattr(controllers, "History", lambda: SimpleNamespace(catch_up=slow))
     spec = RunSpec("r", ReplicaSpec(("true",)), 1)
 
     async def story() -> None:

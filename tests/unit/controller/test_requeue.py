@@ -10,10 +10,11 @@ import pytest
 
 from slurm_ft.controller import requeue
 from slurm_ft.controller.requeue import RequeuePlan, SessionEnding, begun_again, goes_on_in
-from slurm_ft.core.events import Event, EventLog, Kind
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import STOP_WORDS
 from slurm_ft.errors import LaunchError
+from slurm_ft.event_log import EventLog
 from slurm_ft.files import write_json
 from slurm_ft.launch.base import Session
 from slurm_ft.paths import RunPaths
@@ -44,11 +45,11 @@ def job(state: str = "RUNNING", requeue: bool = True) -> JobView:
         (SessionEnding(93), ("13",), job(), True, RequeuePlan(cancel=("13",))),
         (SessionEnding(1), ("13",), job(), True, RequeuePlan()),
         (SessionEnding(97), ("13",), job(), True, RequeuePlan()),
-        (SessionEnding(143, STOP_WORDS), ("13",), job(), True, RequeuePlan(cancel=("13",))),
-        (SessionEnding(143, "it got SIGTERM"), ("13",), job("CANCELLED by 1000"), True, RequeuePlan(cancel=("13",))),
-        (SessionEnding(143, "it got SIGTERM"), ("13",), job("PREEMPTED"), True, RequeuePlan()),
-        (SessionEnding(143, "it got SIGTERM"), ("13",), None, True, RequeuePlan()),
-        (SessionEnding(143, "it got SIGTERM"), ("13",), job("COMPLETING,CANCELLED"), True, RequeuePlan(cancel=("13",))),
+        (SessionEnding(143, Reason.USER_STOP), ("13",), job(), True, RequeuePlan(cancel=("13",))),
+        (SessionEnding(143), ("13",), job("CANCELLED by 1000"), True, RequeuePlan(cancel=("13",))),
+        (SessionEnding(143), ("13",), job("PREEMPTED"), True, RequeuePlan()),
+        (SessionEnding(143), ("13",), None, True, RequeuePlan()),
+        (SessionEnding(143), ("13",), job("COMPLETING,CANCELLED"), True, RequeuePlan(cancel=("13",))),
         (SessionEnding(75), ("13",), job("COMPLETING,CANCELLED"), True, RequeuePlan(cancel=("13",))),
         (SessionEnding(75), (), job("COMPLETING,CANCELLED"), True, RequeuePlan()),
     ],
@@ -72,7 +73,9 @@ def test_sessions_without_progress_are_counted_from_the_last() -> None:
     start, moved = event(Kind.RUN_STARTED), event(Kind.PROGRESSED)
     assert requeue.ending([start, moved, start, start], 75).idle == 2
     assert requeue.ending([start, start, moved], 75).idle == 0
-    assert requeue.ending([start, event(Kind.STOP_REQUESTED, why="x"), start], 75).why == ""
+    assert (
+        requeue.ending([start, event(Kind.STOP_REQUESTED, reason_code="user_stop"), start], 75).reason is Reason.OTHER
+    )
 
 
 @pytest.mark.parametrize(
@@ -115,8 +118,8 @@ def test_a_session_of_a_program_that_reports_nothing_has_got_on_when_it_ran_for_
 def test_a_stop_that_somebody_asks_for_counts_although_the_time_limit_was_near() -> None:
     near = event(Kind.STOP_REQUESTED, why="the time limit or a preemption is near")
     assert requeue.ending(
-        [event(Kind.RUN_STARTED), near, event(Kind.STOP_REQUESTED, why=STOP_WORDS)], 143
-    ) == SessionEnding(143, STOP_WORDS, 1)
+        [event(Kind.RUN_STARTED), near, event(Kind.STOP_REQUESTED, reason_code="user_stop")], 143
+    ) == SessionEnding(143, Reason.USER_STOP, 1)
 
 
 class Client:
@@ -282,16 +285,16 @@ def test_links_that_slurm_gave_no_answer_about_are_cancelled_again_and_then_name
 @pytest.mark.parametrize(
     ("why", "surroundings", "over"),
     [
-        (STOP_WORDS, {"SLURM_FT_CHAIN": "2"}, True),
-        ("it got SIGTERM", {"SLURM_FT_CHAIN": "2"}, False),  # a preemption
-        (STOP_WORDS, {"SLURM_FT_CHAIN": "1"}, False),
-        (STOP_WORDS, {"SLURM_RESTART_COUNT": "1"}, False),  # somebody put it back
+        ("user_stop", {"SLURM_FT_CHAIN": "2"}, True),
+        ("other", {"SLURM_FT_CHAIN": "2"}, False),  # a preemption
+        ("user_stop", {"SLURM_FT_CHAIN": "1"}, False),
+        ("user_stop", {"SLURM_RESTART_COUNT": "1"}, False),  # somebody put it back
     ],
 )
 def test_a_link_that_could_not_be_cancelled_does_not_undo_a_stop(
     paths: RunPaths, why: str, surroundings: dict[str, str], over: bool
 ) -> None:
-    stop = event(Kind.STOP_REQUESTED, why=why)
+    stop = event(Kind.STOP_REQUESTED, reason_code=why)
     logged(paths, event(Kind.RUN_STARTED), stop, event(Kind.RUN_ENDED, code=143))
     assert bool(requeue.is_over(paths, surroundings)) is over
 

@@ -28,7 +28,7 @@ class Training:
         self.events[0] = replace(self.events[0], data={**self.events[0].data, "session": "s"})
         self.now = self.events[-1].t
         clock = SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.now)
-        for module in ("controller.controller", "core.hangs", "core.events", "agent.observed"):
+        for module in ("controller.controller", "event_log", "agent.observed"):
             monkeypatch.setattr(f"slurm_ft.{module}.time", clock)
         log = SimpleNamespace(append=self.events.append, settle=lambda seconds: True)
         monkeypatch.setattr("slurm_ft.controller.controller.EventWriter", lambda _: log)

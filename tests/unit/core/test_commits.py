@@ -12,17 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from slurm_ft.controller.loop import OF_ONE_ALONE
-from slurm_ft.core.commits import (
-    Commits,
-    OpenCommits,
-    each,
-    join_commits,
-    join_records,
-    of_record,
-    to_record,
-)
+from slurm_ft.core.commits import Commits, OpenCommits, expand, from_record, join_commits, join_records, to_record
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.ranges import of_ranges, to_ranges
+from slurm_ft.core.ranges import from_ranges, to_ranges
 from slurm_ft.observe import report
 from slurm_ft.observe.ledger import Ledger
 from tests.histories import History, failed_run, healed_run
@@ -70,7 +62,7 @@ def test_a_cut_leaves_all_there_is(first: int, count: int, at: int) -> None:
 @given(st.sets(st.integers(0, 300)))
 def test_replicas_are_written_as_ranges(numbers: set[int]) -> None:
     if numbers:
-        assert of_ranges(to_ranges(sorted(numbers))) == tuple(sorted(numbers))
+        assert from_ranges(to_ranges(sorted(numbers))) == tuple(sorted(numbers))
 
 
 def told(seed: int) -> Iterator[tuple[int, int, Commits]]:
@@ -108,7 +100,7 @@ def test_the_log_holds_each_commit_once_whenever_it_is_written(seed: int) -> Non
     log.append(Event(0.0, Kind.COMMITS, None, to_record(open_.take())))
     assert not open_
     for events in (log, list(join_records(log))):
-        found = [(event.replica, event.data["step"], event.data["committed"]) for event in each(events)]
+        found = [(event.replica, event.data["step"], event.data["committed"]) for event in expand(events)]
         assert sorted(found) == sorted(expected)
 
 
@@ -126,7 +118,7 @@ def test_commits_that_were_told_one_by_one_are_read_as_few_and_each_is_there(see
     short = list(join_commits(log))
     assert len(short) < len(log) / 8
     told = [
-        sorted((e.replica, e.data["step"], e.data["committed"]) for e in each(events) if e.kind is Kind.COMMIT)
+        sorted((e.replica, e.data["step"], e.data["committed"]) for e in expand(events) if e.kind is Kind.COMMIT)
         for events in (log, short)
     ]
     assert told[0] == told[1]
@@ -139,14 +131,14 @@ def test_what_all_members_have_told_is_written_together() -> None:
         open_.add(replica, 5 + replica, replace(one(0, 0.0), last=last, ended=float(last), train=None))
     ((replicas, commits),) = open_.take_common()
     assert (replicas, commits.first, commits.last, commits.ended) == ((0, 1, 2), 0, 9, 9.0)
-    assert [open_.first_news(replica) for replica in range(3)] == [None, 6, 7]
+    assert [open_.first_message(replica) for replica in range(3)] == [None, 6, 7]
     assert {replicas: (c.first, c.last) for replicas, c in open_.take()} == {(1,): (10, 10), (2,): (10, 12)}
 
 
 def test_a_damaged_group_costs_what_it_told() -> None:
     good = to_record([((0, 1), one(5, 5.0))])["groups"][0]
     groups = [good, {**good, "replicas": "x-3"}, {**good, "steps": [1]}, {**good, "t": None}, 7, None]
-    assert [replicas for replicas, _ in of_record(Event(0.0, Kind.COMMITS, None, {"groups": groups}))] == [(0, 1)]
+    assert [replicas for replicas, _ in from_record(Event(0.0, Kind.COMMITS, None, {"groups": groups}))] == [(0, 1)]
 
 
 def test_a_lost_loss_is_seen() -> None:

@@ -21,12 +21,12 @@ from slurm_ft.core.decide import (
     decide,
     due,
     explain,
-    is_calm,
+    is_steady,
 )
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.restart_policy import used
 from slurm_ft.core.spec import Budget, Policy
-from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, STOP_WORDS, Failure, Replica, RunState, State
+from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, Failure, Replica, RunState, State
 from slurm_ft.core.transitions import TRANSITIONS, fold, observe
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 
@@ -182,15 +182,15 @@ def test_only_the_first_stop_counts() -> None:
 
 def test_a_stop_that_somebody_asks_for_while_the_time_limit_ends_the_run_is_a_stop() -> None:
     state = RunState((in_state(S.TRAINING),))
-    for why, code in (("the time limit is near", 75), (STOP_WORDS, 143), ("it got SIGTERM", 143)):
-        state = observe(state, Event(1.0, K.STOP_REQUESTED, None, {"why": why, "code": code}))
-    assert (state.stop, state.stop_code) == (STOP_WORDS, 143)
+    for why, reason, code in (("time limit", "other", 75), ("stop", "user_stop", 143), ("SIGTERM", "other", 143)):
+        state = observe(state, Event(1.0, K.STOP_REQUESTED, None, {"why": why, "reason_code": reason, "code": code}))
+    assert (state.stop, state.stop_code) == ("stop", 143)
 
 
 def test_a_host_whose_agent_reports_has_passed_its_check() -> None:
-    state = RunState((in_state(S.LAUNCHING),), unfit={"a": "no GPU", "b": "no GPU"})
+    state = RunState((in_state(S.LAUNCHING),), unhealthy={"a": "no GPU", "b": "no GPU"})
     joined = {"step": state.replicas[0].step, "index": 0, "host": "a", "port": 1, "address": ""}
-    assert observe(state, Event(1.0, K.AGENT_JOINED, 0, joined)).unfit == {"b": "no GPU"}
+    assert observe(state, Event(1.0, K.AGENT_JOINED, 0, joined)).unhealthy == {"b": "no GPU"}
 
 
 def test_a_new_session_begins_with_new_replicas() -> None:
@@ -550,7 +550,7 @@ def test_no_log_whatever_makes_observe_or_decide_raise_and_final_states_are_fina
     for event in log:
         before, state = state, observe(state, event)
         actions, _ = decide(t, state, POLICY)
-        assert not is_calm(state) or actions == decide(2 * t + 1.0, state, POLICY)[0], "time alone changes nothing"
+        assert not is_steady(state) or actions == decide(2 * t + 1.0, state, POLICY)[0], "time alone changes nothing"
         if event.kind is K.RUN_STARTED:
             continue
         for old, new in zip(before.replicas, state.replicas, strict=True):

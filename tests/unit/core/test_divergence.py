@@ -14,10 +14,11 @@ import pytest
 from slurm_ft.controller.agents import Peer
 from slurm_ft.controller.controller import Controller
 from slurm_ft.core import divergence
-from slurm_ft.core.divergence import WAIT, Comparison, Look, compare
-from slurm_ft.core.events import Kind, read
+from slurm_ft.core.divergence import WAIT, Comparison, Fingerprint, compare
+from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
-from slurm_ft.core.state import Divergence, Place, Replica, RunState, State
+from slurm_ft.core.state import Divergence, RankId, Replica, RunState, State
+from slurm_ft.event_log import read
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.observe import report, runs, status
 from slurm_ft.observe.event_text import EventFormatter
@@ -26,11 +27,11 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.train.weights import MAX_OVERHEAD, SamplingSchedule, sampling_interval
 from tests.histories import History, write_run
 
-A, B, C = (Look(100, True, 10.0, (x, -x)) for x in (1.0, 1.5, -4.0))
+A, B, C = (Fingerprint(100, True, 10.0, (x, -x)) for x in (1.0, 1.5, -4.0))
 NAN = replace(A, norm=math.nan, sums=(math.nan, math.nan))
 
 
-def among(*looks: Look, ranks: int = 1, whole: bool = True) -> Mapping[Place, Look]:
+def among(*looks: Fingerprint, ranks: int = 1, whole: bool = True) -> Mapping[RankId, Fingerprint]:
     """These looks, of one replica after the other."""
     return {divmod(i, ranks): replace(look, whole=whole) for i, look in enumerate(looks)}
 
@@ -53,7 +54,9 @@ def among(*looks: Look, ranks: int = 1, whole: bool = True) -> Mapping[Place, Lo
         "two replicas, shard for shard",
     ],
 )  # fmt: skip
-def test_who_differs_is_named(looks: Mapping[Place, Look], odd: list[Place], clear: bool, within: bool) -> None:
+def test_who_differs_is_named(
+    looks: Mapping[RankId, Fingerprint], odd: list[RankId], clear: bool, within: bool
+) -> None:
     assert compare(7, looks) == Divergence(7, tuple(odd), clear, within)
 
 
@@ -74,11 +77,11 @@ def test_who_differs_is_named(looks: Mapping[Place, Look], odd: list[Place], cle
         "another part of the model", "nothing but zeros",
     ],
 )  # fmt: skip
-def test_what_may_differ_is_no_alarm(looks: Mapping[Place, Look]) -> None:
+def test_what_may_differ_is_no_alarm(looks: Mapping[RankId, Fingerprint]) -> None:
     assert compare(7, looks) is None
 
 
-def told(step: int, look: Look, quorum: int = 1) -> dict[str, object]:
+def told(step: int, look: Fingerprint, quorum: int = 1) -> dict[str, object]:
     return {"quorum_id": quorum, "step": step, "ranks": {"0": vars(look)}}
 
 
@@ -140,9 +143,11 @@ def test_an_odd_one_that_is_away_is_equal_when_it_has_told_so() -> None:
     ("state", "odd"),
     [(State.CLEARING, ((2, 0),)), (State.PENDING, ((2, 0),)), (State.PARKED, ()), (State.FAILED, ())],
 )
-def test_who_trains_no_more_differs_from_nobody(state: State, odd: tuple[Place, ...]) -> None:
+def test_who_trains_no_more_differs_from_nobody(state: State, odd: tuple[RankId, ...]) -> None:
     replicas = (Replica(0, ("a",), 1), Replica(1, ("b",), 1), replace(Replica(2, ("c",), 1), state=state))
-    found = divergence.still_parted(RunState(replicas, parted=Divergence(4, ((2, 0),), clear=True, within=False)))
+    found = divergence.active_divergence(
+        RunState(replicas, divergence=Divergence(4, ((2, 0),), clear=True, within=False))
+    )
     assert found and found.odd == odd
 
 
@@ -314,9 +319,9 @@ def test_what_follows_when_weights_have_parted(tmp_path: Path, wanted: str, valu
     for replica, value in enumerate(values):
         look(made, replica, value)
     state = made.supervisor.state
-    assert state.parted is not None and state.parted.what == made._snapshot()["notes"][0]
+    assert state.divergence is not None and state.divergence.what == made._snapshot()["notes"][0]
     assert (state.replicas[-1].state is State.BROKEN) is (then == "heal")
-    assert (state.stop, state.stop_code) == ((state.parted.what, 93) if then == "stop" else ("", 0))
+    assert (state.stop, state.stop_code) == ((state.divergence.what, 93) if then == "stop" else ("", 0))
     made._log.close()
     events = list(read(made._paths.events))
     assert [event.data["then"] for event in events if event.kind is Kind.WEIGHTS] == [then]
@@ -380,7 +385,7 @@ def test_an_odd_replica_that_is_started_again_is_one_incident() -> None:
 )
 def test_the_words_name_who_differs_and_where(found: Divergence, words: str) -> None:
     state = RunState((Replica(0, ("a",), 2), Replica(1, ("b",), 2), Replica(2, ("c", "d"), 1)))
-    what = divergence.words(state, found)
+    what = divergence.describe(state, found)
     assert what.startswith(words)
     assert ("had the same at step 4" in what) is (found.equal_at == 4)
 

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slurm_ft.core.events import Clock, Event, EventLog, Follower, Kind, newest, read
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.event_log import Clock, EventLog, Follower, last_timestamp, read
 
 COMMIT = Event(100.25, Kind.COMMIT, 1, {"step": 3, "committed": True})
 NOTE = Event(101.0, Kind.NOTE, None, {"text": "what\nnow \u2028 ü"})
@@ -59,7 +60,7 @@ def test_a_line_that_is_no_event_is_passed_over(line: str) -> None:
 
 def test_a_missing_log_is_an_empty_one(tmp_path: Path) -> None:
     assert list(read(tmp_path / "none.jsonl")) == []
-    assert Follower(tmp_path / "none.jsonl").news() == []
+    assert Follower(tmp_path / "none.jsonl").poll() == []
 
 
 def test_a_log_is_read_back_in_order(tmp_path: Path) -> None:
@@ -101,7 +102,8 @@ def test_what_a_broken_descriptor_refuses_is_kept_and_written_later_in_order(tmp
 LIMITED = """
 import sys
 from pathlib import Path
-from slurm_ft.core.events import Event, EventLog, Kind
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.event_log import EventLog
 import resource
 log = EventLog(Path(sys.argv[1]))
 assert any([log.append(Event(1.0, Kind.NOTE, None, {"number": number})) for number in range(40)])
@@ -126,9 +128,9 @@ def test_a_follower_gives_each_event_once_and_waits_for_the_end_of_a_line(tmp_pa
     for piece in itertools.batched(text, 7) if hasattr(itertools, "batched") else zip(*[iter(text)], strict=True):
         with path.open("ab") as file:
             file.write(bytes(piece))
-        found += follower.news()
+        found += follower.poll()
     assert found == [COMMIT, NOTE, COMMIT]
-    assert follower.news() == []
+    assert follower.poll() == []
 
 
 def test_a_clock_does_not_follow_the_wall_clock_backwards(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,10 +142,10 @@ def test_a_clock_does_not_follow_the_wall_clock_backwards(monkeypatch: pytest.Mo
 
 def test_a_clock_goes_on_from_the_newest_event_that_was_written(tmp_path: Path) -> None:
     log, clock = tmp_path / "events.jsonl", Clock()
-    assert newest(log) == 0.0
+    assert last_timestamp(log) == 0.0
     ahead = clock() + 3600.0
     logged(log, COMMIT, Event(ahead, Kind.NOTE), NOTE)
-    clock.not_before(newest(log))
+    clock.not_before(last_timestamp(log))
     assert clock() >= ahead
     clock.not_before(0.0)
     assert clock() >= ahead
@@ -156,5 +158,5 @@ def test_a_follower_from_now_passes_over_what_is_there(tmp_path: Path) -> None:
     follower = Follower.from_now(file)
     log.append(Event(2.0, Kind.SAVE_ENDED, None, {"id": "new"}))
     log.close()
-    assert [event.data["id"] for event in follower.news()] == ["new"]
-    assert Follower.from_now(tmp_path / "none").news() == []
+    assert [event.data["id"] for event in follower.poll()] == ["new"]
+    assert Follower.from_now(tmp_path / "none").poll() == []

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+from slurm_ft import event_log
 from slurm_ft.controller.loop import History
-from slurm_ft.core import events
-from slurm_ft.core.events import Event, Follower, Kind
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.event_log import Follower
 from slurm_ft.observe import ledger, report
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.paths import RunPaths
@@ -19,7 +20,7 @@ from tests.histories import failed_run, healed_run, write_run
 
 @pytest.fixture
 def paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunPaths:
-    monkeypatch.setattr(events, "WORTH", 1)
+    monkeypatch.setattr(event_log, "SNAPSHOT_MIN_BYTES", 1)
     return write_run(tmp_path / "run", healed_run())
 
 
@@ -36,7 +37,7 @@ def reads_from(monkeypatch: pytest.MonkeyPatch) -> list[int]:
             super().__init__(path, position, *more)
             begins.append(position)
 
-    monkeypatch.setattr(events, "Follower", Noted)
+    monkeypatch.setattr(event_log, "Follower", Noted)
     return begins
 
 
@@ -44,7 +45,7 @@ def reads_from(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_a_log_that_is_read_in_pieces_tells_the_same(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr(events, "WORTH", 1)
+    monkeypatch.setattr(event_log, "SNAPSHOT_MIN_BYTES", 1)
     dice, paths, begins = random.Random(seed), write_run(tmp_path / "run", []), reads_from(monkeypatch)
     lines = "".join(event.to_line() for event in (*healed_run(), *failed_run()))
     while lines:
@@ -60,10 +61,10 @@ def test_a_log_that_is_read_in_pieces_tells_the_same(
 def test_a_controller_that_follows_knows_what_the_last_one_did_and_which_epoch_counts(paths: RunPaths) -> None:
     with paths.events.open("a") as log:
         log.write(Event(0.0, Kind.HEAD_STARTED, None, {"host": "b"}, 3).to_line())
-    first, _ = events.by_snapshot(History(), paths.events, paths.history)
+    first, _ = event_log.fold_cached(History(), paths.events, paths.history)
     with paths.events.open("a") as log:
         log.write(Event(0.0, Kind.STOP_REQUESTED, None, {"why": "deposed", "code": 1}, 2).to_line())
-    second, follower = events.by_snapshot(History(), paths.events, paths.history)
+    second, follower = event_log.fold_cached(History(), paths.events, paths.history)
     assert (second.state, second.epoch, follower.epoch) == (first.state, 3, 3)
     assert second.deliveries.last((0, 1, 0)) == first.deliveries.last((0, 1, 0))
 
@@ -98,7 +99,7 @@ def test_what_is_wrong_with_a_snapshot_costs_time_alone(
     ledger.ledger_of(paths)
     harm(paths)
     begins = reads_from(monkeypatch)
-    assert told(ledger.ledger_of(paths)) == told(Ledger(Follower(paths.events).news()))
+    assert told(ledger.ledger_of(paths)) == told(Ledger(Follower(paths.events).poll()))
     ledger.ledger_of(paths)
     assert begins[0] == 0 and begins[1] > 0, "it was read from its beginning, and kept again"
 
@@ -117,6 +118,6 @@ def test_a_folder_that_cannot_be_written_is_read_all_the_same(paths: RunPaths, m
     def refuse(*_: object) -> None:
         raise PermissionError
 
-    monkeypatch.setattr(events, "write_atomic", refuse)
+    monkeypatch.setattr(event_log, "write_atomic", refuse)
     assert told(ledger.ledger_of(paths)) == told(Ledger(healed_run()))
     assert not paths.ledger.exists()

@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
-from slurm_ft.core.hangs import ALONE, FACTOR, HangWatch, Pace, hanging, patience, stuck_at_start
+from slurm_ft.core.hangs import FACTOR, GRACE_FACTOR, HangDetector, StepTimes, hang_timeout, hanging, stuck_at_start
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import Replica, RunState, State
 
 
-def pace(*moves: float) -> Pace:
+def pace(*moves: float) -> StepTimes:
     """A replica that has moved at these times."""
-    result = Pace(moves[0])
+    result = StepTimes(moves[0])
     for t in moves[1:]:
         result.moved(t)
     return result
@@ -35,7 +35,7 @@ def test_it_does_not_hang_before_its_patience_is_over() -> None:
 
 def test_slow_steps_have_more_patience_than_the_setting_says() -> None:
     slow = pace(0.0, 100.0, 200.0, 300.0)
-    assert patience(slow, [], 30.0) == 100.0 * FACTOR
+    assert hang_timeout(slow, [], 30.0) == 100.0 * FACTOR
 
 
 def test_when_all_stand_still_nobody_hangs() -> None:
@@ -146,18 +146,17 @@ def run(*states: State) -> RunState:
 
 def found(*states: State, min_replicas: int, still: float, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Those that hang when all that train have stood still for so many seconds."""
-    monkeypatch.setattr("slurm_ft.core.hangs.time.monotonic", lambda: 0.0)
-    watch = HangWatch(HANG_AFTER, min_replicas)
+    watch = HangDetector(HANG_AFTER, min_replicas)
     state = run(*states)
     for replica in state.replicas:
         if replica.state is State.TRAINING:
-            watch.moved(replica.id)
+            watch.moved(replica.id, 0.0)
     return [number for number, _, _ in watch.find(state, RunProgress(), still, still)]
 
 
 @pytest.mark.parametrize("others", [State.PARKED, State.RUNNING, State.LAUNCHING, State.DONE])
 def test_the_only_one_that_trains_is_found_in_the_end(monkeypatch: pytest.MonkeyPatch, others: State) -> None:
-    late = ALONE * HANG_AFTER + 1
+    late = GRACE_FACTOR * HANG_AFTER + 1
     assert found(State.TRAINING, others, min_replicas=1, still=late, monkeypatch=monkeypatch) == [0]
     assert found(State.TRAINING, others, min_replicas=1, still=late - 2, monkeypatch=monkeypatch) == []
 
@@ -167,21 +166,21 @@ def test_one_that_needs_a_peer_waits_for_it_as_long_as_it_takes(monkeypatch: pyt
 
 
 def test_0_turns_it_off() -> None:
-    watch = HangWatch(0.0, min_replicas=1)
-    watch._paces = {0: Pace(0.0)}
+    watch = HangDetector(0.0, min_replicas=1)
+    watch._paces = {0: StepTimes(0.0)}
     assert list(watch.find(run(State.TRAINING, State.RUNNING), RunProgress(), 1e6, 1e6)) == []
 
 
 def test_the_watch_names_one_that_stands_still_beside_a_peer_that_moves() -> None:
-    watch, state = HangWatch(HANG_AFTER, min_replicas=1), run(State.TRAINING, State.TRAINING)
+    watch, state = HangDetector(HANG_AFTER, min_replicas=1), run(State.TRAINING, State.TRAINING)
     watch._paces = {0: pace(*(t / 10 for t in range(250))), 1: pace(0.0, 0.1, 0.2, 0.3)}
     ((number, seconds, _),) = watch.find(state, RunProgress(), 25.0, 25.0)
     assert (number, round(seconds, 1)) == (1, 24.7)
 
 
 def test_one_for_which_the_others_wait_hangs_as_soon_as_if_they_moved() -> None:
-    watch, state = HangWatch(HANG_AFTER, min_replicas=1), run(State.TRAINING, State.TRAINING, State.RUNNING)
-    watch._paces = {0: Pace(0.0), 1: Pace(0.1)}
+    watch, state = HangDetector(HANG_AFTER, min_replicas=1), run(State.TRAINING, State.TRAINING, State.RUNNING)
+    watch._paces = {0: StepTimes(0.0), 1: StepTimes(0.1)}
     for pace in watch._paces.values():
         pace.moved(1.0)
         pace.moved(1.1)
@@ -201,10 +200,10 @@ def test_one_for_which_the_others_wait_hangs_as_soon_as_if_they_moved() -> None:
 
 
 def test_a_replica_waits_for_a_quorum_when_all_its_ranks_do() -> None:
-    watch = HangWatch(HANG_AFTER, min_replicas=1)
+    watch = HangDetector(HANG_AFTER, min_replicas=1)
     one, other = (Replica(id=n, hosts=("a", "b"), ranks_per_host=2, state=State.TRAINING) for n in (0, 1))
     for replica in (0, 1):
-        watch._paces[replica] = Pace(0.0)
+        watch._paces[replica] = StepTimes(0.0)
         watch._paces[replica].moved(1.0)
         watch._paces[replica].moved(1.1)
         watch.waits(replica, 0, 2)
@@ -216,11 +215,11 @@ def test_a_replica_waits_for_a_quorum_when_all_its_ranks_do() -> None:
 
 def test_no_run_stands_still_for_ever() -> None:
     """One rank hangs while all others, just started again, have joined and wait for it; or all wait for each other."""
-    late = ALONE * HANG_AFTER + 1
+    late = GRACE_FACTOR * HANG_AFTER + 1
     for others in (State.RUNNING, State.TRAINING):
-        watch = HangWatch(HANG_AFTER, min_replicas=2)
+        watch = HangDetector(HANG_AFTER, min_replicas=2)
         state = run(State.TRAINING, others, others)
-        watch._paces = {r.id: Pace(float(r.id)) for r in state.replicas if r.state is State.TRAINING}
+        watch._paces = {r.id: StepTimes(float(r.id)) for r in state.replicas if r.state is State.TRAINING}
         training = RunProgress()
         assert list(watch.find(state, training, late - 2, late - 2)) == []
         ((number, seconds, _),) = watch.find(state, training, late + 2, late + 2)
@@ -230,8 +229,8 @@ def test_no_run_stands_still_for_ever() -> None:
 
 
 def test_one_that_had_to_wait_for_a_host_is_not_blamed_when_its_peer_is_back() -> None:
-    watch, late = HangWatch(HANG_AFTER, min_replicas=2), ALONE * HANG_AFTER + 1
-    watch._paces = {0: Pace(0.0)}
+    watch, late = HangDetector(HANG_AFTER, min_replicas=2), GRACE_FACTOR * HANG_AFTER + 1
+    watch._paces = {0: StepTimes(0.0)}
     assert list(watch.find(run(State.TRAINING, State.PARKED), RunProgress(), 1e5, 1e5)) == []
     both = run(State.TRAINING, State.RUNNING)
     assert list(watch.find(both, RunProgress(), 1e5 + 1, 1e5 + 1)) == []
@@ -241,7 +240,7 @@ def test_one_that_had_to_wait_for_a_host_is_not_blamed_when_its_peer_is_back() -
 
 def test_a_rank_whose_siblings_have_long_ended_well_is_not_waited_for_for_ever() -> None:
     """Also in a program that reports nothing."""
-    watch, late = HangWatch(HANG_AFTER, 1), ALONE * HANG_AFTER + 1
+    watch, late = HangDetector(HANG_AFTER, 1), GRACE_FACTOR * HANG_AFTER + 1
     replica = Replica(id=0, hosts=("h0",), ranks_per_host=3, state=State.RUNNING)
     one, two = (RunState(replicas=(replace(replica, done_ranks=frozenset(done)),)) for done in ({0}, {0, 2}))
     assert list(watch.find(RunState(replicas=(replica,)), RunProgress(), 0.0, 0.0)) == []

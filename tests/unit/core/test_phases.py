@@ -9,7 +9,7 @@ import pytest
 from slurm_ft.controller.agents import Peer
 from slurm_ft.controller.controller import Controller
 from slurm_ft.core import phases
-from slurm_ft.core.commits import Commits, each
+from slurm_ft.core.commits import Commits, expand
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
@@ -45,7 +45,7 @@ def test_all_that_begin_a_checkpoint_are_one_record_which_is_read_as_one_of_each
     assert all(replica.writing for replica in fold(events).replicas)
     say(world, "train")
     assert not any(replica.writing for replica in fold(events).replicas)
-    told = [(e.replica, e.data["phase"], e.data["attempt"]) for e in each(events) if e.kind is Kind.PHASE]
+    told = [(e.replica, e.data["phase"], e.data["attempt"]) for e in expand(events) if e.kind is Kind.PHASE]
     assert told == [(replica, phase, 1) for phase in ("checkpoint", "train") for replica in range(REPLICAS)]
 
 
@@ -54,7 +54,7 @@ def test_a_rank_that_has_written_at_once_has_written_all_the_same() -> None:
     for phase in ("checkpoint", "train"):
         world.supervisor.say(1, 0, phase)
     world.fail(1)
-    said = [found for event in events if event.kind is Kind.PHASES for found in phases.of_record(event)]
+    said = [found for event in events if event.kind is Kind.PHASES for found in phases.from_record(event)]
     assert said == [(1, 0, "checkpoint"), (1, 0, "train")], "and both are recorded before the next event"
 
 
@@ -62,7 +62,7 @@ def test_a_rank_that_has_written_at_once_has_written_all_the_same() -> None:
 def test_a_damaged_group_is_left_out(group: object) -> None:
     good = {"replicas": "0,2", "rank": 1, "phase": "train"}
     event = Event(1.0, Kind.PHASES, None, {"groups": [group, good]})
-    assert list(phases.of_record(event)) == [(0, 1, "train"), (2, 1, "train")]
+    assert list(phases.from_record(event)) == [(0, 1, "train"), (2, 1, "train")]
 
 
 def test_a_host_writes_until_its_last_rank_has_ended() -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.progress import LossCurve, RunProgress
+from slurm_ft.core.loss_curve import LossCurve
+from slurm_ft.core.progress import RunProgress
 
 T0 = 1_700_000_000.0
 
@@ -73,7 +74,7 @@ def test_a_new_attempt_keeps_what_was_reached_and_forgets_who_it_was_in_quorums(
 def test_the_loss_is_kept_in_few_bins_however_long_a_run_goes_on() -> None:
     curve = LossCurve()
     for step in range(0, 3_000_000, 100):
-        curve.see(Event(T0 + step, Kind.PROGRESS, 0, {"loss": 5.0 - step / 1e6}))
+        curve.observe(Event(T0 + step, Kind.PROGRESS, 0, {"loss": 5.0 - step / 1e6}))
     assert len(curve.bins) <= curve.MOST
     points = curve.points(T0, T0 + 3e6, 100)
     assert len(points) <= 101

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.core.repeated_failures import PastFailure, repeated, sign, worn_out
+from slurm_ft.core.repeated_failures import PastFailure, crash_loop, failing_hosts, signature
 from slurm_ft.core.spec import Budget, Policy
 from tests.world import World
 
@@ -31,7 +31,7 @@ FloatingPointError: loss is NaN at step 1290
     ],
 )
 def test_the_sign_of_a_failure_is_its_kind_and_its_place_not_its_words(data: dict[str, Any], expected: str) -> None:
-    assert sign(data) == expected
+    assert signature(data) == expected
 
 
 def marks(*items: tuple[int, str, int | None]) -> list[PastFailure]:
@@ -59,17 +59,17 @@ A, B = "A at x:1", "B at x:2"
 def test_only_the_same_failure_at_the_same_step_in_most_replicas_is_no_use(
     found: list[PastFailure], replicas: list[int], again: bool
 ) -> None:
-    assert bool(repeated(found, replicas, 3)) is again
-    assert not repeated(found, replicas, 0)
+    assert bool(crash_loop(found, replicas, 3)) is again
+    assert not crash_loop(found, replicas, 0)
 
 
 def test_a_host_is_worn_out_when_far_more_fails_there_than_elsewhere() -> None:
     here = [PastFailure(float(n), n % 2, "bad", A, n) for n in range(5)]
-    assert worn_out(here, 10.0, Budget(4, 100.0)) == {"bad"}
-    assert worn_out(here, 10.0, Budget(5, 100.0)) == frozenset()
-    assert worn_out(here, 200.0, Budget(4, 100.0)) == frozenset()
+    assert failing_hosts(here, 10.0, Budget(4, 100.0)) == {"bad"}
+    assert failing_hosts(here, 10.0, Budget(5, 100.0)) == frozenset()
+    assert failing_hosts(here, 200.0, Budget(4, 100.0)) == frozenset()
     elsewhere = [PastFailure(float(n), 2, "other", A, n) for n in range(3)]
-    assert worn_out([*here, *elsewhere], 10.0, Budget(4, 100.0)) == frozenset()
+    assert failing_hosts([*here, *elsewhere], 10.0, Budget(4, 100.0)) == frozenset()
 
 
 def crash(world: World, replica: int, step: int | None = 1290) -> None:

@@ -16,9 +16,9 @@ import pytest
 from slurm_ft.agent.observed import Observed
 from slurm_ft.core.decide import EndStep, LaunchStep, TakeSpare, decide
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.slow import NETWORK, WORK, Links, Memory, Paces, Slower, SlowWatch
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Replica, RunState, State
+from slurm_ft.core.stragglers import NETWORK, WORK, Links, SampleWindow, Slowdown, StragglerDetector, Utilization
 from slurm_ft.core.transitions import fold, observe
 from slurm_ft.observe import report, status
 from slurm_ft.observe.ledger import Ledger
@@ -36,9 +36,9 @@ def noisy(share: float, seed: int, noise: float = 0.15) -> Shares:
     return lambda _: max(0.0, min(1.0, share + numbers.uniform(-noise, noise)))
 
 
-def judged(*hosts: Shares, seconds: int = SECONDS, every: int = 1) -> dict[int, Slower | None]:
+def judged(*hosts: Shares, seconds: int = SECONDS, every: int = 1) -> dict[int, Slowdown | None]:
     """What is found when these hosts have told their shares for so long."""
-    memory = Memory[int](SPAN)
+    memory = SampleWindow[int](SPAN)
     for t in range(0, seconds, every):
         for host, share in enumerate(hosts):
             memory.add(host, t + host / 10, share(t))
@@ -95,13 +95,13 @@ def run(hosts: int = 1, seconds: int = SECONDS, **paces: Callable[[int], dict[st
         events.append((kind, replica, about))
         state = observe(state, Event(clock[0], kind, replica, about))
 
-    watch = SlowWatch(SPAN, lambda: clock[0], lambda: state, take)
+    watch = StragglerDetector(SPAN, lambda: state, take)
     for t in range(seconds):
         clock[0] = float(t)
         for r in replicas:
             for index, host in enumerate(r.hosts):
-                watch.heard(r.id, index, host, paces[host](t))
-        watch.look()
+                watch.add(r.id, index, host, paces[host](t), float(t))
+        watch.check(float(t))
     return {about["host"]: (kind, replica, about.get("what", "")) for kind, replica, about in events}
 
 
@@ -132,13 +132,13 @@ def test_within_a_replica_the_host_is_named_that_never_waits() -> None:
 def test_what_three_real_replicas_have_told() -> None:
     """On a busy machine: node2 has a tenth of a processor until node4 takes its place, then node3 a network of 1 Mbit a
     second."""
-    paces, found, hosts = Paces(4.0), dict[str, str](), dict[int, str]()
+    paces, found, hosts = Utilization(4.0), dict[str, str](), dict[int, str]()
     for line in (Path(__file__).parents[2] / "recorded" / "paces.jsonl").read_text().splitlines():
         told = json.loads(line)
         if hosts.get(told["replica"]) != told["host"]:
             hosts[told["replica"]] = told["host"]
             paces.started(Replica(told["replica"], (told["host"],)))
-        paces.heard(told["replica"], 0, told["host"], told["pace"], told["t"])
+        paces.add(told["replica"], 0, told["host"], told["pace"], told["t"])
         replicas = [Replica(number, (host,)) for number, host in hosts.items()]
         found |= {name: what for name, _, what, slower in paces.find(replicas, told["t"]) if slower}
     assert found == {"node2": WORK, "node3": NETWORK}

@@ -18,24 +18,24 @@ NAMES = ["heartbeat", "join", "connect", "process group", "vote", "hang", "quoru
 
 
 def test_the_default_policy_is_in_order() -> None:
-    rungs = timeouts.ladder(IN_A_JOB)
+    rungs = timeouts.hierarchy(IN_A_JOB)
     assert [rung.name for rung in rungs] == NAMES
     assert [rung.seconds for rung in rungs] == [1, 5, 10, 60, 90, 300, 600, 900]
-    assert timeouts.troubles(rungs) == []
+    assert timeouts.order_warnings(rungs) == []
 
 
 @given(hang=st.floats(30, 1e5), launch=st.floats(1, 1e4))
 def test_what_is_computed_from_a_policy_is_in_order_up_to_the_quorum(hang: float, launch: float) -> None:
     policy = Policy(hang_after=hang, launch_timeout=launch, orphan_timeout=1e9, lighthouse=Lighthouse(100, 900))
-    rungs = timeouts.ladder(policy)
-    assert timeouts.troubles(rungs) == []
+    rungs = timeouts.hierarchy(policy)
+    assert timeouts.order_warnings(rungs) == []
     assert all(value == int(value) for value in timeouts.torchft_defaults(policy).values()), "torchft wants integers"
 
 
 def test_without_hang_detection_the_other_rungs_are_as_before() -> None:
-    rungs = timeouts.ladder(replace(IN_A_JOB, hang_after=0))
+    rungs = timeouts.hierarchy(replace(IN_A_JOB, hang_after=0))
     assert [rung.name for rung in rungs] == [name for name in NAMES if name != "hang"]
-    assert timeouts.troubles(rungs) == []
+    assert timeouts.order_warnings(rungs) == []
 
 
 WRONG = {
@@ -55,14 +55,14 @@ WRONG = {
 @pytest.mark.parametrize("name", WRONG)
 def test_a_value_of_the_users_own_that_breaks_the_order_is_named_with_what_it_leads_to(name: str) -> None:
     own, words = WRONG[name]
-    troubles = timeouts.troubles(timeouts.ladder(IN_A_JOB, own))
+    troubles = timeouts.order_warnings(timeouts.hierarchy(IN_A_JOB, own))
     assert any(words in trouble for trouble in troubles), troubles
 
 
 @given(own=st.dictionaries(st.sampled_from(sorted(timeouts.torchft_defaults(IN_A_JOB))), st.floats(0.1, 1e4)))
 def test_there_is_no_warning_exactly_when_the_order_is_kept(own: dict[str, float]) -> None:
-    seconds = [rung.seconds for rung in timeouts.ladder(IN_A_JOB, own)]
-    assert (timeouts.troubles(timeouts.ladder(IN_A_JOB, own)) == []) == (seconds == sorted(set(seconds)))
+    seconds = [rung.seconds for rung in timeouts.hierarchy(IN_A_JOB, own)]
+    assert (timeouts.order_warnings(timeouts.hierarchy(IN_A_JOB, own)) == []) == (seconds == sorted(set(seconds)))
 
 
 def test_the_bootstrap_reads_what_the_agent_writes_and_has_a_variable_for_most() -> None:
@@ -76,11 +76,11 @@ def test_the_bootstrap_reads_what_the_agent_writes_and_has_a_variable_for_most()
 def test_hosts_speak_at_the_same_moments_and_none_is_silent_for_longer_than_agreed(
     hosts: int, start: float, late: float
 ) -> None:
-    every = timeouts.life_interval(hosts)
+    every = timeouts.heartbeat_interval(hosts)
     now, moments = start, set[float]()
     for place in range(0, hosts, max(1, hosts // 50)):
-        now = start + timeouts.until_sign(start, every, place)
-        moments.add(round(now / timeouts.TOGETHER, 3) % 1)
-        again = timeouts.until_sign(now + late, every, place)
-        assert every - timeouts.EARLY <= again + late <= every + timeouts.EARLY
+        now = start + timeouts.until_heartbeat(start, every, place)
+        moments.add(round(now / timeouts.HEARTBEAT_SLOT, 3) % 1)
+        again = timeouts.until_heartbeat(now + late, every, place)
+        assert every - timeouts.EARLY_TOLERANCE <= again + late <= every + timeouts.EARLY_TOLERANCE
     assert moments == {0.0}

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from slurm_ft.campaign import InjectionResult, run_campaign
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.faults import Strike
+from slurm_ft.faults.planning import PlannedFault
 from slurm_ft.observe.watch import RunWatch
 from slurm_ft.paths import RunPaths
 from tests.histories import History, write_run
@@ -35,11 +35,11 @@ def append(paths: RunPaths, *events: Event) -> None:
         file.writelines(event.to_line() for event in events)
 
 
-def blows(paths: RunPaths, *strikes: Strike, after: Event | None = None) -> list[InjectionResult]:
+def blows(paths: RunPaths, *strikes: PlannedFault, after: Event | None = None) -> list[InjectionResult]:
     """What came of the strikes; each takes a rank down, as the run's own events say, `after` comes with the first."""
     clock, told = Clock(), list[InjectionResult]()
 
-    def striker(strike: Strike, replica: int | None, rank: int) -> str:
+    def striker(strike: PlannedFault, replica: int | None, rank: int) -> str:
         if replica is not None:
             append(paths, History(2).killed(clock.now + 3, replica).events[-1])
         if after is not None:
@@ -52,18 +52,18 @@ def blows(paths: RunPaths, *strikes: Strike, after: Event | None = None) -> list
 
 def test_the_second_strike_spares_the_only_replica_that_is_left(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", two_training().sorted())
-    first, second = blows(paths, Strike(1, "kill", 0.9, 0.0), Strike(2, "kill", 0.0, 0.0))
+    first, second = blows(paths, PlannedFault(1, "kill", 0.9, 0.0), PlannedFault(2, "kill", 0.0, 0.0))
     assert (first.replica, first.error) == (1, "")
     assert second.error == "the last healthy replica is spared"
 
 
 def test_a_fault_of_the_run_falls_whoever_is_healthy(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", two_training().killed(3, 0).killed(3, 1).sorted())
-    (blow,) = blows(paths, Strike(1, "controller", 0.9, 0.0))
+    (blow,) = blows(paths, PlannedFault(1, "controller", 0.9, 0.0))
     assert (blow.replica, blow.error) == (None, "")
 
 
 def test_a_campaign_ends_with_its_run(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", two_training().sorted())
     end = Event(9.0, Kind.RUN_ENDED, None, {"code": 0, "why": ""})
-    assert len(blows(paths, Strike(1, "lighthouse", 0, 0), Strike(2, "lighthouse", 0, 0), after=end)) == 1
+    assert len(blows(paths, PlannedFault(1, "lighthouse", 0, 0), PlannedFault(2, "lighthouse", 0, 0), after=end)) == 1

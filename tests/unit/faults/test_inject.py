@@ -10,19 +10,19 @@ import sys
 
 import pytest
 
-from slurm_ft.faults import inject
+from slurm_ft.faults.freeze import descendants, freeze_argv
 from tests.processes import state
 from tests.waiting import wait_until
 
 SUFFER = """
 import sys, threading, time
-from slurm_ft.faults.inject import carry_out
+from slurm_ft.faults.in_rank import execute
 beats = [0]
 def beat():
     while True:
         beats[0] += 1; time.sleep(0.01); print("beat", flush=True)
 threading.Thread(target=beat, daemon=True).start()
-threading.Thread(target=lambda: (time.sleep(0.1), carry_out({"type": sys.argv[1]})), daemon=True).start()
+threading.Thread(target=lambda: (time.sleep(0.1), execute({"type": sys.argv[1]})), daemon=True).start()
 for i in range(10**9):
     time.sleep(0.01); print("main", flush=True)
 """
@@ -58,7 +58,7 @@ def test_a_hang_stops_the_main_thread_and_a_deadlock_with_the_lock_stops_all(kin
 
 
 def freeze(seconds: float, *pids: int) -> None:
-    subprocess.run(inject.freeze_argv(seconds, pids), check=True)
+    subprocess.run(freeze_argv(seconds, pids), check=True)
 
 
 def test_a_frozen_host_is_found_with_all_below_it_and_thaws() -> None:
@@ -67,7 +67,7 @@ def test_a_frozen_host_is_found_with_all_below_it_and_thaws() -> None:
         assert parent.stdout is not None
         child = int(parent.stdout.readline())
         try:
-            assert inject.descendants(parent.pid) == [child]
+            assert descendants(parent.pid) == [child]
             freeze(0.0, parent.pid, child)
             wait_until(lambda: (state(parent.pid), state(child)) == ("T", "T"))
             freeze(0.01, parent.pid, child)

@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from slurm_ft import event_log
 from slurm_ft.api import Run
 from slurm_ft.cli import submit
-from slurm_ft.core import events
-from slurm_ft.core.events import Event, Kind, written
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError
+from slurm_ft.event_log import log_size
 from slurm_ft.files import write_json
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.live import choose, follow
@@ -82,7 +83,7 @@ def test_a_run_that_goes_on_in_an_old_folder_has_not_ended_with_its_last_session
     """Its job may wait in the queue for long meanwhile."""
     again = [Event(event.t + 100, event.kind, event.replica, event.data) for event in healed_run()]
     paths, out = write_run(tmp_path / "r", failed_run()), io.StringIO()
-    since = written(paths.events)
+    since = log_size(paths.events)
     run = Run(paths.root, "4712", since)
     assert run.exit_code is None
     assert follow(paths, out, False, wait=growing(paths, again), since=since) == 0
@@ -92,7 +93,7 @@ def test_a_run_that_goes_on_in_an_old_folder_has_not_ended_with_its_last_session
 
 def test_submit_shows_the_session_that_it_has_submitted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     again = [Event(event.t + 100, event.kind, event.replica, event.data) for event in healed_run()]
-    since = written(write_run(tmp_path / "r", failed_run()).events)
+    since = log_size(write_run(tmp_path / "r", failed_run()).events)
     paths = write_run(tmp_path / "r", failed_run() + again)
     assert submit._written(str(paths.root)) > since
     assert submit._wait(paths, "L1", "local", since=since) == 0
@@ -176,8 +177,8 @@ def test_of_a_long_log_only_the_end_is_told_and_in_the_same_words(
         h.commit(step, 0, step)
     paths = write_run(tmp_path / "r", h.commit(60, 0, 60, committed=False, lost=1).ended(61).sorted())
     told = []
-    for piece in (events.PIECE, 2000):
-        monkeypatch.setattr(events, "PIECE", piece)
+    for piece in (event_log.CHUNK_BYTES, 2000):
+        monkeypatch.setattr(event_log, "CHUNK_BYTES", piece)
         out = io.StringIO()
         assert follow(paths, out, False, history=2) == 0
         told.append(out.getvalue())

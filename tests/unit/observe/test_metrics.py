@@ -22,8 +22,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from slurm_ft.agent.network import free_port
 from slurm_ft.cli import cli
 from slurm_ft.cli.show import listens_on
-from slurm_ft.core.events import Event, EventLog, Kind
+from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import UsageError
+from slurm_ft.event_log import EventLog
 from slurm_ft.files import write_json
 from slurm_ft.observe import metrics
 from slurm_ft.observe.metrics import METRICS, RunMetrics

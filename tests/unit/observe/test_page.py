@@ -170,7 +170,7 @@ def test_a_log_that_grows_is_read_on_and_a_half_line_waits(tmp_path: Path) -> No
     for piece in (lines[:1000], lines[1000:]):  # in the middle of a line
         with paths.events.open("a") as file:
             file.write(piece)
-        ledger.read_on(log)
+        ledger.catch_up(log)
     whole, _ = read(paths)
     assert log.damaged == 0
     now = events[-1].t

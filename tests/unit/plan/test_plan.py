@@ -38,8 +38,8 @@ def plan(*options: str) -> Result:
     return CliRunner().invoke(cli, ["plan", *options], env={"SLURM_FT_RUNS": ""}, prog_name="slurm-ft")
 
 
-def wish(**changes: object) -> advice.Wish:
-    usual = advice.Wish(hosts=64, seconds=7 * DAY, step=4.0, rates=rates.read_table(), state=80e9)
+def wish(**changes: object) -> advice.PlanInputs:
+    usual = advice.PlanInputs(hosts=64, seconds=7 * DAY, step=4.0, rates=rates.read_table(), state=80e9)
     return replace(usual, **changes)  # type: ignore[arg-type]
 
 
@@ -179,7 +179,7 @@ def test_a_table_that_says_nothing_is_refused(text: str, tmp_path: Path) -> None
 
 
 def test_a_run_tells_its_own_rates_pace_and_recovery_times(tmp_path: Path) -> None:
-    seen = rates.of_run(write_run(tmp_path / "run", long_run(2, 3600, 3)))
+    seen = rates.from_run(write_run(tmp_path / "run", long_run(2, 3600, 3)))
     assert seen.rates.of == {Cause.PROCESS: pytest.approx(3 / 2 / 3602, rel=0.01)}
     assert seen.step == pytest.approx(1.0, rel=0.05) and seen.sync_steps == 1
     assert seen.recovery.process == pytest.approx(0.02) and seen.recovery.start == pytest.approx(4.5, abs=0.1)
@@ -189,9 +189,9 @@ def test_a_run_tells_its_own_rates_pace_and_recovery_times(tmp_path: Path) -> No
 
 def test_a_run_that_tells_too_little_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="no failure"):
-        rates.of_run(write_run(tmp_path / "calm", long_run(2, 100, 0)))
+        rates.from_run(write_run(tmp_path / "calm", long_run(2, 100, 0)))
     with pytest.raises(UsageError, match="pace"):
-        rates.of_run(write_run(tmp_path / "short", [event for event in failed_run() if event.t < T0 + 5]))
+        rates.from_run(write_run(tmp_path / "short", [event for event in failed_run() if event.t < T0 + 5]))
 
 
 def test_the_figure_shows_other_numbers_of_spares(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """The fixed seeds of the soak, and the search for new ones."""
 
-from slurm_ft import faults
+from slurm_ft.faults.planning import schedule_faults
 from tests.native.workshop import ROOT, load_file
 
 soak_seeds = load_file(ROOT / "scripts" / "soak_seeds", "soak_seeds")
@@ -11,7 +11,7 @@ def test_the_recorded_seeds_schedule_every_kind_of_fault():
     scheduled = {
         fault.kind
         for seed, minutes in soak_seeds.recorded()
-        for fault in faults.schedule(seed, kinds, soak_seeds.FAULT_INTERVAL, minutes * 60)
+        for fault in schedule_faults(seed, kinds, soak_seeds.FAULT_INTERVAL, minutes * 60)
     }
     assert scheduled == set(kinds)
 

@@ -21,32 +21,32 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from slurm_ft.core.events import Kind, number
+from slurm_ft.core.events import Kind, get_number
 from slurm_ft.core.state import Replica, RunState, State
 
 FACTOR = 1.5
 """Times what is usual for its peers."""
-WORTH = 0.1
+MIN_COST = 0.1
 """Share of their time that this costs them."""
-LEAST = 5
+MIN_SAMPLES = 5
 """Words that a host has said at least, however long that takes."""
-EXCEPTIONS = 0.2
+MAX_FAST_FRACTION = 0.2
 """Share of them that may say otherwise."""
-HIDDEN = 0.01
+MIN_SHARE = 0.01
 """A smaller share is none to say by how many times another one is larger."""
-NEVER_WAITS = 0.7
+BUSY_SHARE = 0.7
 """Share of the time in which the thread runs for which the other hosts of its replica wait."""
-MOST_NAMES = 4
-LOOKS = 10
+MAX_NAMES = 4
+CHECKS_PER_WINDOW = 10
 """In the time that a host must be slow to be called so."""
 
-MANY = 16
+CACHE_ABOVE = 16
 """Of so many, one more or less does not change what is usual: that is found for all, and some times in a span."""
 
 K = TypeVar("K", bound=Hashable)
 
 
-class Word(NamedTuple):
+class Sample(NamedTuple):
     """A share that a host told at `t`, and what was usual for its peers then."""
 
     t: float
@@ -55,11 +55,11 @@ class Word(NamedTuple):
 
     @property
     def slow(self) -> bool:
-        return self.share >= max(FACTOR * self.peers, self.peers + WORTH)
+        return self.share >= max(FACTOR * self.peers, self.peers + MIN_COST)
 
 
 @dataclass(frozen=True)
-class Slower:
+class Slowdown:
     """So many `times` as slow as its peers, `since` when, and the share of their time that this costs them."""
 
     times: float
@@ -67,13 +67,13 @@ class Slower:
     since: float
 
 
-class Memory(Generic[K]):
+class SampleWindow(Generic[K]):
     """What was told of each that waits for the others, as far back as it is judged by."""
 
     def __init__(self, span: float) -> None:
         self._span = span
         self._newest: dict[K, tuple[float, float]] = {}
-        self._words: dict[K, deque[Word]] = {}
+        self._words: dict[K, deque[Sample]] = {}
         self._usual = float("-inf"), 0.0  # when it was found what is usual for all, and that
 
     def add(self, key: K, t: float, share: float) -> None:
@@ -83,17 +83,17 @@ class Memory(Generic[K]):
         self._newest[key] = t, share
         if (peers := self._others(key, t, before - (t - before))) is not None:
             words = self._words.setdefault(key, deque())
-            words.append(Word(t, share, peers))
-            while len(words) > LEAST and words[1].t <= t - self._span:
+            words.append(Sample(t, share, peers))
+            while len(words) > MIN_SAMPLES and words[1].t <= t - self._span:
                 words.popleft()
 
     def _others(self, key: K, now: float, since: float) -> float | None:
         """The usual share of its peers that have said one since then."""
-        if now - self._usual[0] < self._span / LOOKS:
+        if now - self._usual[0] < self._span / CHECKS_PER_WINDOW:
             return self._usual[1]
         told = [share for other, (t, share) in self._newest.items() if t >= since and other != key]
         found = median(told) if told else None
-        if found is not None and len(told) > MANY:
+        if found is not None and len(told) > CACHE_ABOVE:
             self._usual = now, found
         return found
 
@@ -101,17 +101,17 @@ class Memory(Generic[K]):
         self._newest.pop(key, None)
         self._words.pop(key, None)
 
-    def judge(self, keys: Iterable[K], now: float) -> Iterator[tuple[K, Slower | None]]:
+    def judge(self, keys: Iterable[K], now: float) -> Iterator[tuple[K, Slowdown | None]]:
         """Who of these has been slower than its peers for so long, and None for who is not. Of whom neither can be said
         is left out."""
         for key in keys:
-            words = self._words.get(key) or deque[Word]()
-            if len(words) < LEAST or words[0].t > now - self._span:
+            words = self._words.get(key) or deque[Sample]()
+            if len(words) < MIN_SAMPLES or words[0].t > now - self._span:
                 continue
             slow = [word for word in words if word.slow]
-            if len(slow) >= (1 - EXCEPTIONS) * len(words):
+            if len(slow) >= (1 - MAX_FAST_FRACTION) * len(words):
                 share, peers = median(word.share for word in words), median(word.peers for word in words)
-                yield key, Slower(share / max(peers, HIDDEN), share - peers, slow[0].t)
+                yield key, Slowdown(share / max(peers, MIN_SHARE), share - peers, slow[0].t)
             elif 2 * len(slow) < len(words):
                 yield key, None
 
@@ -157,21 +157,21 @@ class Finding(NamedTuple):
     name: str
     replica: int
     what: str
-    slower: Slower | None
+    slower: Slowdown | None
 
 
 WORK = "{} takes {} times as long as its peers for its part of a step"
 NETWORK = "the network of {} takes {} times as long as that of its peers"
 
 
-class Paces:
+class Utilization:
     """What the hosts of a run have told of their pace. `span` is how long one must be slow, in seconds."""
 
     def __init__(self, span: float) -> None:
         self._span = span
-        self._work = Memory[int](span)
-        self._runs: dict[int, Memory[int]] = {}  # of the hosts of each replica
-        self._network = Memory[str](span)
+        self._work = SampleWindow[int](span)
+        self._runs: dict[int, SampleWindow[int]] = {}  # of the hosts of each replica
+        self._network = SampleWindow[str](span)
         self._links = Links(span)
 
     def started(self, replica: Replica) -> None:
@@ -181,13 +181,15 @@ class Paces:
         for host in replica.hosts:
             self._network.forget(host)
 
-    def heard(self, replica: int, index: int, host: str, pace: Mapping[str, Any], now: float) -> None:
+    def add(self, replica: int, index: int, host: str, pace: Mapping[str, Any], now: float) -> None:
         """What the ranks on the replica's host of this index have told. Any of it may be missing."""
-        if (work := number(pace, "work")) is not None and index == 0:  # before that, its siblings have waited for it
+        if (
+            work := get_number(pace, "work")
+        ) is not None and index == 0:  # before that, its siblings have waited for it
             self._work.add(replica, now, work)
-        if (runs := number(pace, "runs")) is not None:
-            self._runs.setdefault(replica, Memory(self._span)).add(index, now, runs)
-        for (here, there), share in links_of(pace).items():
+        if (runs := get_number(pace, "runs")) is not None:
+            self._runs.setdefault(replica, SampleWindow(self._span)).add(index, now, runs)
+        for (here, there), share in parse_links(pace).items():
             self._links.add(host, here, there, share, now)
         if (best := self._links.best(host, now)) is not None:
             self._network.add(host, now, best)
@@ -211,11 +213,11 @@ class Paces:
         """The hosts of one replica, which wait for each other in each step."""
         if (told := self._runs.get(r.id)) is not None:
             for index, slower in told.judge(range(len(r.hosts)), now):
-                waits = told.usual(index) < NEVER_WAITS
+                waits = told.usual(index) < BUSY_SHARE
                 yield Finding(r.hosts[index], r.id, WORK, None if waits else slower)
 
 
-def links_of(pace: Mapping[str, Any]) -> dict[tuple[str, str], float]:
+def parse_links(pace: Mapping[str, Any]) -> dict[tuple[str, str], float]:
     """The shares by sender's and receiver's address, from `{"10.0.0.1>10.0.0.2": 0.3}`."""
     links = pace.get("links")
     told = links.items() if isinstance(links, dict) else ()
@@ -223,17 +225,17 @@ def links_of(pace: Mapping[str, Any]) -> dict[tuple[str, str], float]:
 
 
 def one_of(hosts: Sequence[str]) -> str:
-    names = [*hosts[:MOST_NAMES], *(["others"] if len(hosts) > MOST_NAMES else [])]
+    names = [*hosts[:MAX_NAMES], *(["others"] if len(hosts) > MAX_NAMES else [])]
     return names[0] if len(names) == 1 else f"one of {', '.join(names)}"
 
 
-def words(finding: Finding, slower: Slower) -> str:
+def describe(finding: Finding, slower: Slowdown) -> str:
     """Who is slow, how much, and what it costs the others. Since when is said beside it."""
     times = f"{slower.times:.1f}" if slower.times < 10 else f"{slower.times:.0f}"
     return f"{finding.what.format(finding.name, times)}, which costs the others {100 * slower.cost:.0f} % of their time"
 
 
-def news(findings: Iterable[Finding], state: RunState) -> Iterator[tuple[Kind, int, dict[str, Any]]]:
+def to_events(findings: Iterable[Finding], state: RunState) -> Iterator[tuple[Kind, int, dict[str, Any]]]:
     """What is new in these findings, as events: a host that was not known to be slow, or that is no more."""
     worst: dict[str, Finding] = {}
     for finding in findings:
@@ -246,37 +248,34 @@ def news(findings: Iterable[Finding], state: RunState) -> Iterator[tuple[Kind, i
             yield Kind.HOST_STEADY, replica, {"host": name}
         elif slower is not None and name not in slow:
             about = {"times": round(slower.times, 1), "cost": round(slower.cost, 3), "since": round(slower.since, 3)}
-            yield Kind.HOST_SLOW, replica, {"host": name, **about, "what": words(worst[name], slower)}
+            yield Kind.HOST_SLOW, replica, {"host": name, **about, "what": describe(worst[name], slower)}
 
 
 def _cost(finding: Finding) -> float:
     return finding.slower.cost if finding.slower else 0.0
 
 
-class SlowWatch:
+class StragglerDetector:
     """`slow_after` is the policy's, 0 turns it off; `state` gives the run's state, and `take` records an event."""
 
-    def __init__(
-        self, slow_after: float, clock: Callable[[], float], state: Callable[[], RunState], take: Callable[..., object]
-    ) -> None:
-        self._paces = Paces(slow_after) if slow_after > 0 else None
-        self._every, self._looked = slow_after / LOOKS, float("-inf")
-        self._clock, self._state, self._take = clock, state, take
+    def __init__(self, slow_after: float, state: Callable[[], RunState], take: Callable[..., object]) -> None:
+        self._paces = Utilization(slow_after) if slow_after > 0 else None
+        self._every, self._looked = slow_after / CHECKS_PER_WINDOW, float("-inf")
+        self._state, self._take = state, take
 
     def started(self, replica: Replica) -> None:
         if self._paces:
             self._paces.started(replica)
 
-    def heard(self, replica: int, index: int, host: str, pace: Mapping[str, Any]) -> None:
+    def add(self, replica: int, index: int, host: str, pace: Mapping[str, Any], now: float) -> None:
         if self._paces and pace:
-            self._paces.heard(replica, index, host, pace, self._clock())
+            self._paces.add(replica, index, host, pace, now)
 
-    def look(self) -> None:
+    def check(self, now: float) -> None:
         """Record who has become slow, and who is slow no more."""
-        now = self._clock()
         if self._paces is None or now - self._looked < self._every:
             return
         self._looked, state = now, self._state()
         training = [r for r in state.replicas if r.state is State.TRAINING]
-        for kind, replica, about in news(self._paces.find(training, now), state):
+        for kind, replica, about in to_events(self._paces.find(training, now), state):
             self._take(kind, replica, **about)

@@ -1,0 +1,17 @@
+"""Reason codes.
+
+Events store a code in `reason_code`, beside the message in `why`. Logic reads only the code, so messages can be
+reworded. Add a code here when a decision has to tell a new reason from the others.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class Reason(StrEnum):
+    """Why a run or a job step ends. The values are stored in the event log and must not change."""
+
+    USER_STOP = "user_stop"  # `slurm-ft stop` or the stop file; not a signal
+    PEERS_FINISHED = "peers_finished"  # another replica of a torchft run has finished the training
+    OTHER = "other"

@@ -51,9 +51,9 @@ def _suspect(r: Replica, state: RunState) -> tuple[str, int]:
     if host not in r.hosts:
         return "", 0
     last = next((mark for mark in reversed(state.marks) if mark.replica == r.id), None)
-    if last is None or not last.sign:
+    if last is None or not last.signature:
         return host if r.ever_joined else "", 0
-    same = [mark for mark in state.marks if mark.sign == last.sign and not state.has_overcome(mark)]
+    same = [mark for mark in state.marks if mark.signature == last.signature and not state.has_overcome(mark)]
     # While a peer trains, the program and the shared services work, and each failing replica may have a bad node.
     if healthy_since := [peer.since for peer in _unaffected(same, state) if peer.state is State.TRAINING]:
         since = min(healthy_since)

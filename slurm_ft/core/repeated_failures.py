@@ -64,21 +64,21 @@ def crash_loop(marks: Sequence[PastFailure], replicas: Iterable[int], times: int
     """
     last = marks[-1] if marks else None
     trying = set(replicas)
-    if last is None or not last.sign or not trying or times <= 0:
+    if last is None or not last.signature or not trying or times <= 0:
         return ""
-    counts = Counter(mark.replica for mark in marks if (mark.sign, mark.step) == (last.sign, last.step))
+    counts = Counter(mark.replica for mark in marks if (mark.signature, mark.step) == (last.signature, last.step))
     hit = [replica for replica in trying if counts[replica] >= times]
     if 2 * len(hit) <= len(trying):
         return ""
     where = "before the first step" if last.step is None else f"at step {last.step}"
-    return f"the same failure {where} {times} times in {len(hit)} of {len(trying)} replicas: {last.sign}"
+    return f"the same failure {where} {times} times in {len(hit)} of {len(trying)} replicas: {last.signature}"
 
 
 def failing_hosts(marks: Sequence[PastFailure], now: float, budget: Budget) -> frozenset[str]:
     """The hosts on which more attempts have failed, of whatever replica, than their budget allows, and far more than on
     any other: then it is not the program."""
     recent = (mark for mark in marks if now - mark.t < budget.seconds and mark.cause not in TRANSIENT)
-    counts = Counter(mark.host for mark in recent if mark.host and mark.sign)
+    counts = Counter(mark.host for mark in recent if mark.host and mark.signature)
     bad = set()
     for host, count in counts.items():
         elsewhere = max((other for name, other in counts.items() if name != host), default=0)

@@ -56,7 +56,7 @@ class Timeout(NamedTuple):
     name: str
     seconds: float
     setting: str
-    words: str
+    description: str
 
 
 def torchft_defaults(policy: Policy) -> dict[str, int]:

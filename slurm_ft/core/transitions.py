@@ -589,7 +589,7 @@ def _clear_suspicion(state: RunState, mark: repeated_failures.PastFailure) -> Ru
     """A failure that recurs without the suspected host was not that host's fault."""
     for host, lost in state.lost.items():
         old = lost.suspected_of
-        if old and old.sign and (old.replica, old.sign) == (mark.replica, mark.sign) and not state.has_overcome(old):
+        if old and old.signature and (old.replica, old.signature) == (mark.replica, mark.signature) and not state.has_overcome(old):
             state = _host_returned(state, Event(mark.t, Kind.HOST_RETURNED, data={"host": host}))
     return state
 

@@ -32,7 +32,7 @@ class Attempt:
     when it failed or ended."""
 
     replica: int
-    get_number: int
+    number: int
     started: float
     rung: str = ""
     first: float | None = None

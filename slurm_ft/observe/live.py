@@ -51,7 +51,7 @@ def follow(
     while True:
         # Asked before reading: what was written up to the moment it said yes is still shown.
         last = until is not None and until()
-        view.show(source.news())
+        view.show(source.poll())
         if view.ended is not None or last:
             return view.ended
         wait(POLL_SECONDS)

@@ -39,7 +39,7 @@ def test_a_used_up_rung_leads_to_the_next_one_and_then_to_the_end() -> None:
 @pytest.mark.parametrize(("unfit", "words"), [({}, "a spare takes the place"), ({"node9": "full disk"}, "given up")])
 def test_a_fit_spare_comes_before_the_end(unfit: dict[str, str], words: str) -> None:
     ledger = Ledger(training().sorted())
-    state = replace(ledger.state, spares=("node9",), unfit=unfit)
+    state = replace(ledger.state, spares=("node9",), unhealthy=unfit)
     none = Budget(0, 600.0)
     assert words in explain.what_next(T0, state.replicas[0], Policy(in_place=none, step=none), state)
 

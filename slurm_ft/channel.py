@@ -12,9 +12,9 @@ import asyncio
 import contextlib
 import json
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 import zmq
 import zmq.asyncio
@@ -25,18 +25,17 @@ from zmq.utils.monitor import recv_monitor_message
 from slurm_ft.errors import LaunchError, RunFolderError
 from slurm_ft.files import write_atomic
 from slurm_ft.paths import RunPaths
+from slurm_ft.protocol import VERSION, AgentMessage, Command, Disconnected
 from slurm_ft.storage import retry
 
-PROTOCOL = 1
 HEARTBEAT = 1.0
 """Seconds between two signs of life of an agent."""
 UNANSWERED_MS = 3000
 """A connection is given up when the other host's kernel has confirmed nothing for so long. ZeroMQ's own pings would ask
 the controller itself, and with a thousand agents cost it a fifth of its work."""
 
-Message = dict[str, Any]
-
-DISCONNECTED = "disconnected"
+Incoming = TypeVar("Incoming", bound=Mapping[str, object])
+Outgoing = TypeVar("Outgoing", bound=Mapping[str, object])
 
 
 def make_keys(paths: RunPaths) -> None:
@@ -50,7 +49,7 @@ def make_keys(paths: RunPaths) -> None:
                 os.umask(previous)
 
 
-def keys_of(folder: Path, name: str) -> tuple[bytes, bytes]:
+def _load_key_pair(folder: Path, name: str) -> tuple[bytes, bytes]:
     """A key pair (public, secret). Raises RunFolderError when it is not there or not readable."""
     try:
         public, secret = retry(zmq.auth.load_certificate, retry(_existing, folder / f"{name}.key_secret"))
@@ -65,16 +64,16 @@ def _existing(path: Path) -> Path:
     return path
 
 
-def _encode(message: Message) -> bytes:
-    return json.dumps({"v": PROTOCOL, **message}).encode()
+def _encode(message: Mapping[str, object]) -> bytes:
+    return json.dumps({"v": VERSION, **message}).encode()
 
 
-def _decode(data: bytes) -> Message | None:
+def _decode(data: bytes) -> Any:
     try:
         message = json.loads(data.decode())  # which else looks at the first bytes for UTF-16
     except ValueError:
         return None
-    return message if isinstance(message, dict) and message.get("v") == PROTOCOL and "type" in message else None
+    return message if isinstance(message, dict) and message.get("v") == VERSION and "type" in message else None
 
 
 def _endpoint(paths: RunPaths) -> str:
@@ -82,7 +81,7 @@ def _endpoint(paths: RunPaths) -> str:
     return paths.endpoint.read_text() if paths.endpoint.exists() else ""
 
 
-class OnlyAgents:
+class _AgentCredentials:
     """ZAP's credentials provider: lets in the holders of the agents' key and nobody else."""
 
     def __init__(self, public: bytes) -> None:
@@ -90,6 +89,54 @@ class OnlyAgents:
 
     def callback(self, domain: str, key: bytes) -> bool:
         return key == self._public
+
+
+class Keys(NamedTuple):
+    """The CURVE key pairs of a run, each as (public, secret)."""
+
+    controller: tuple[bytes, bytes]
+    agent: tuple[bytes, bytes]
+
+    @staticmethod
+    def load(paths: RunPaths) -> Keys:
+        """Raises RunFolderError if the keys cannot be read."""
+        return Keys(_load_key_pair(paths.secret, "controller"), _load_key_pair(paths.secret, "agent"))
+
+    def secure_server(self, socket: zmq.Socket[Any], authenticator: zmq.auth.Authenticator) -> None:
+        """Makes an unbound socket accept only the agents' key. Starts `authenticator`, which the caller must stop."""
+        authenticator.start()
+        authenticator.configure_curve_callback(credentials_provider=_AgentCredentials(self.agent[0]))
+        socket.curve_server = True
+        socket.curve_publickey, socket.curve_secretkey = self.controller
+
+    def connect(self, socket: zmq.Socket[Any], endpoint: str) -> None:
+        """Connects a socket to the server with the agents' key."""
+        socket.curve_publickey, socket.curve_secretkey = self.agent
+        socket.curve_serverkey = self.controller[0]
+        if "[" in endpoint:
+            socket.setsockopt(zmq.IPV6, 1)
+        socket.connect(endpoint)
+
+
+def bind(socket: zmq.Socket[Any], host: str, owner: str, preferred: str = "") -> str:
+    """Binds to the endpoint `preferred` if it is on `host` and free, else to a random port. Returns the endpoint.
+
+    Raises a LaunchError that names `owner` if no port can be bound.
+    """
+    if ":" in host:
+        socket.setsockopt(zmq.IPV6, 1)
+    address = f"tcp://[{host}]" if ":" in host else f"tcp://{host}"
+    if preferred.startswith(f"{address}:"):
+        with contextlib.suppress(zmq.ZMQError):  # clients find a new port in the endpoint file
+            socket.bind(preferred)
+            return preferred
+    try:
+        port = socket.bind_to_random_port(address)
+    except zmq.ZMQError as error:
+        raise LaunchError(
+            f"{owner} cannot listen on {host}: {error}", "set SLURM_FT_ADDRESS to an address of this node"
+        ) from None
+    return f"{address}:{port}"
 
 
 READABLE = int(zmq.POLLIN)
@@ -110,22 +157,19 @@ LONGEST_MESSAGE = 16 << 20
 """Bytes. The longest message of an agent is a traceback."""
 
 
-class Server:
+class Server(Generic[Incoming, Outgoing]):
     """The controller's end. Peers are named by bytes that they choose (see `Client`)."""
 
     def __init__(self, paths: RunPaths, host: str, epoch: int = 0) -> None:
         """Listen on `host`, on the port of the run's last controller if that is free; `epoch` goes with
         every message. Raises LaunchError when nothing can be bound there."""
         self._stamp = {"epoch": epoch} if epoch else {}
-        public, secret = keys_of(paths.secret, "controller")
-        agent_public, _ = keys_of(paths.secret, "agent")
+        keys = Keys.load(paths)
         self._context = zmq.Context()
         self._news = asyncio.Event()
-        self._last: Message = {}
+        self._last: Outgoing | None = None
         self._encoded = b""
         self._gate = ThreadAuthenticator(self._context)  # a thousand handshakes at once hold nobody up
-        self._gate.start()
-        self._gate.configure_curve_callback(credentials_provider=OnlyAgents(agent_public))
         self._socket = self._context.socket(zmq.ROUTER)
         self._socket.setsockopt(zmq.LINGER, 500)
         # Who has no key is refused after the frame that says so has been read, however long that is.
@@ -135,44 +179,26 @@ class Server:
         # The kernel closes the connection to a host that is gone, and asks no agent for that.
         for option, value in KEEPALIVE.items():
             self._socket.setsockopt(option, value)
-        if ":" in host:
-            self._socket.setsockopt(zmq.IPV6, 1)
-        self._socket.curve_server = True
-        self._socket.curve_publickey, self._socket.curve_secretkey = public, secret
+        keys.secure_server(self._socket, self._gate)
         self._broken = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         self._names: dict[int, bytes] = {}  # whose connection each descriptor is
         last = retry(_endpoint, paths)
         try:
-            self.endpoint = self._bind(host, last)
+            self.endpoint = bind(self._socket, host, "the controller", last)
         except LaunchError:
             self.close()
             raise
         if last != self.endpoint:
             retry(write_atomic, paths.endpoint, self.endpoint, 0o600)
 
-    def _bind(self, host: str, last: str) -> str:
-        address = f"tcp://[{host}]" if ":" in host else f"tcp://{host}"
-        if last.startswith(f"{address}:"):
-            # When somebody else has taken it meanwhile, agents find the new port in the endpoint file.
-            with contextlib.suppress(zmq.ZMQError):
-                self._socket.bind(last)
-                return last
-        try:
-            port = self._socket.bind_to_random_port(address)
-        except zmq.ZMQError as error:
-            raise LaunchError(
-                f"the controller cannot listen on {host}: {error}", "set SLURM_FT_ADDRESS to an address of this host"
-            ) from None
-        return f"{address}:{port}"
-
-    def send(self, peer: bytes, message: Message) -> None:
+    def send(self, peer: bytes, message: Outgoing) -> None:
         """Send to one peer; a peer that is gone is not an error, its loss is seen elsewhere."""
         if message is not self._last:  # one often goes to many
             self._last, self._encoded = message, _encode({**self._stamp, **message})
         self._socket.send_multipart([peer, self._encoded], zmq.NOBLOCK)
         self._news.set()  # the call may have taken in the word that there is something to read
 
-    async def messages(self) -> AsyncIterator[tuple[bytes, Message]]:
+    async def messages(self) -> AsyncIterator[tuple[bytes, Incoming | Disconnected]]:
         """What peers say; and of type DISCONNECTED, that a peer's connection has broken or was closed."""
         loop = asyncio.get_running_loop()
         for socket in (self._socket, self._broken):
@@ -194,7 +220,7 @@ class Server:
                 while _is_readable(self._broken):
                     gone = self._names.pop(recv_monitor_message(self._broken)["value"], None)
                     if gone is not None and gone not in self._names.values():  # or it has dialled again already
-                        yield gone, {"type": DISCONNECTED}
+                        yield gone, Disconnected(type="disconnected")
                 await (asyncio.sleep(0) if self._news.is_set() else self._news.wait())
         finally:
             for socket in (self._socket, self._broken):
@@ -208,13 +234,7 @@ class Server:
         self._context.term()
 
 
-Keys = tuple[tuple[bytes, bytes], bytes]
-"""An agent's pair (public, secret) and the controller's public key."""
-
-
-def agent_keys(paths: RunPaths) -> Keys:
-    """Raises RunFolderError when they cannot be read."""
-    return keys_of(paths.secret, "agent"), keys_of(paths.secret, "controller")[0]
+AgentServer = Server[AgentMessage, Command]
 
 
 def agent_socket(context: zmq.Context[Any], keys: Keys, identity: bytes, endpoint: str) -> Any:
@@ -229,23 +249,22 @@ def agent_socket(context: zmq.Context[Any], keys: Keys, identity: bytes, endpoin
     made.setsockopt(zmq.TCP_MAXRT, UNANSWERED_MS)
     made.setsockopt(zmq.CONNECT_TIMEOUT, UNANSWERED_MS)
     made.setsockopt(zmq.SNDHWM, 100_000)
-    (made.curve_publickey, made.curve_secretkey), made.curve_serverkey = keys
-    made.connect(endpoint)
+    keys.connect(made, endpoint)
     return made
 
 
-class Client:
+class Client(Generic[Incoming, Outgoing]):
     """An agent's end."""
 
     def __init__(self, paths: RunPaths, identity: bytes) -> None:
         self._paths, self._identity = paths, identity
-        self._keys = agent_keys(paths)
+        self._keys = Keys.load(paths)
         self._context = zmq.asyncio.Context()
         self._endpoint = ""
         self._socket: zmq.asyncio.Socket | None = None
         self._welcomes: zmq.asyncio.Socket | None = None
         self._waiting: list[bytes] = []
-        self.joins = False
+        self.batching = False
         """Does the controller understand messages that come as one? What is said at the same time does then."""
         retry(self.dial)
 
@@ -259,10 +278,10 @@ class Client:
         self._welcomes = self._socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
         self._endpoint = endpoint
 
-    def send(self, message: Message) -> None:
+    def send(self, message: Outgoing) -> None:
         """Queue a message. It leaves as soon as the controller can be reached."""
         self._waiting.append(_encode(message))
-        if not self.joins:
+        if not self.batching:
             self._flush()
         elif len(self._waiting) == 1:
             asyncio.get_running_loop().call_soon(self._flush)
@@ -272,7 +291,7 @@ class Client:
         if waiting and self._socket is not None:
             self._socket.send_multipart(waiting)
 
-    async def welcomed(self) -> None:
+    async def wait_connected(self) -> None:
         """Returns when a controller has let us in: after `dial`, or one that has taken the place of the last."""
         while self._welcomes is None:
             await asyncio.sleep(HEARTBEAT)
@@ -282,14 +301,14 @@ class Client:
             if (task := asyncio.current_task()) is not None and task.cancelling():
                 raise
 
-    async def receive(self) -> Message | None:
+    async def receive(self) -> Incoming | None:
         """The next message, or None for one that is not of this protocol."""
         while True:
             here, task = self._socket, asyncio.current_task()
             if here is None:
                 raise ConnectionError("the run has no controller yet")
             try:
-                return _decode(await here.recv())
+                return cast("Incoming | None", _decode(await here.recv()))
             except asyncio.CancelledError:
                 # Closing a socket cancels who listens to it: after `dial` that means to listen to the new one.
                 if here is self._socket or (task is not None and task.cancelling()):
@@ -305,3 +324,6 @@ class Client:
     def close(self) -> None:
         self._hang_up()
         self._context.term()
+
+
+AgentClient = Client[Command, AgentMessage]

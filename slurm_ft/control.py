@@ -228,7 +228,7 @@ def pending_job(paths: RunPaths, snapshot: Snapshot, cluster: str = "") -> str:
     Slurm is asked where the run folder knows of none: it puts jobs back by itself, as after a preemption."""
     if snapshot.ended is None or snapshot.cluster != "slurm":
         return ""
-    waits = requeue.waits_in(paths, snapshot.job_id, snapshot.ended)
+    waits = requeue.next_job(paths, snapshot.job_id, snapshot.ended)
     return waits or ("" if snapshot.ended in requeue.FINISHED else _put_back(job_of(paths, snapshot), cluster))
 
 
@@ -289,7 +289,7 @@ def cancel(paths: RunPaths, plan: Cancellation, cluster: str = "") -> str:
     answer."""
     if plan.pid is None:
         words = "; ".join(_scancel(job, cluster) for job in plan.jobs)
-        requeue.forget(paths, plan.jobs)
+        requeue.remove_jobs(paths, plan.jobs)
         return words
     # The handle is opened first, so that the PID cannot be reused after the check.
     with contextlib.suppress(ProcessLookupError), ProcessHandle(plan.pid) as head:

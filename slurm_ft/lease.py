@@ -271,7 +271,7 @@ class LeaseHolder:
         self._looking = False
         self.renewed_at = float("-inf")
         """When the last successful renewal began, by time.monotonic()."""
-        self.over = 0
+        self.deposed_by = 0
         """The epoch that has deposed us, or 0."""
 
     @property
@@ -292,31 +292,31 @@ class LeaseHolder:
         self._asked = now
         if now - self._looked > LOOK_AFTER and (now - before > LOOK_AFTER or not self._looking):
             self._look()
-        return not self.over
+        return not self.deposed_by
 
-    def heard_of(self, epoch: int) -> None:
+    def observe_epoch(self, epoch: int) -> None:
         """Somebody knows of a head of this epoch."""
         if self._lease is not None and epoch > self.epoch:
-            self.over = max(self.over, epoch)
+            self.deposed_by = max(self.deposed_by, epoch)
 
     def _look(self) -> None:
         if self._lease is None:
             return
         try:
-            self.heard_of(self._lease.deposed_by())
+            self.observe_epoch(self._lease.deposed_by())
             self._looked = self._clock()
         except OSError as error:
             # Nobody else can claim anything in a folder that is away; agents go by whom they hear.
             log.warning("the lease cannot be looked at: %s", error)
 
-    async def keep(self, able: Callable[[], bool], deposed: Callable[[], None]) -> None:
+    async def keep_renewed(self, able: Callable[[], bool], deposed: Callable[[], None]) -> None:
         """Renew the lease for as long as we hold it and are `able` to do our job; then call `deposed`."""
         import asyncio  # here, for commands that only look who holds the lease begin sooner without it
 
-        while not self.over:
+        while not self.deposed_by:
             self._looking, began, looked = True, time.monotonic(), self._looked
             await asyncio.to_thread(self._look)
-            if self._lease is not None and not self.over and able():
+            if self._lease is not None and not self.deposed_by and able():
                 try:
                     await asyncio.to_thread(self._lease.renew)
                     if self._looked != looked:  # or a higher epoch may have gone unseen

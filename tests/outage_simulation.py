@@ -68,7 +68,7 @@ class OutageSimulation(Simulation):
 
     def _new_controller(self):
         made = super()._new_controller()
-        made._hosts = SimpleNamespace(ask=lambda host: None, is_gone=self._unreachable)
+        made.liveness.prober = SimpleNamespace(probe=lambda host: None, is_unreachable=self._unreachable)
         return made
 
     def _unreachable(self, host):
@@ -125,7 +125,7 @@ class OutageSimulation(Simulation):
 
     def _isolate_head(self):
         """Replica 0 stays with the old head and its Lighthouse; the others elect a new head."""
-        step, names = self._whole(0), set(self.controller._peers.names)
+        step, names = self._whole(0), set(self.controller.peers.names)
         self.cut |= dict.fromkeys(self.state.replicas[0].hosts if self.collective else [step.agents[0].host], self.now)
         self._crash()
         if self.collective and self.policy.min_replicas == 1:
@@ -171,7 +171,7 @@ class OutageSimulation(Simulation):
 
     def _leave(self, agent):
         super()._leave(agent)
-        if self.controller is not None and self.controller._peers.get(agent.name) is None:
+        if self.controller is not None and self.controller.peers.get(agent.name) is None:
             agent.left = False  # it was dropped during a partition, with the commits that it had not delivered
 
     def _come_up(self, agent):

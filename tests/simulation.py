@@ -27,10 +27,10 @@ from typing import Any
 from unittest import mock
 
 from slurm_ft.agent import news, observed
-from slurm_ft.controller import agents
+from slurm_ft.controller import agents, dispatch, failure_detector, liveness, stopping
 from slurm_ft.controller import controller as controllers
-from slurm_ft.controller.lighthouse import Arrivals
-from slurm_ft.controller.loop import History
+from slurm_ft.controller.history import History
+from slurm_ft.controller.join_timeout import JoinTimeout
 from slurm_ft.core import commits
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
@@ -100,14 +100,14 @@ class Memory:
     waiting: list[Event] = field(default_factory=list)
     full: bool = False
     seen: Callable[[Event], None] = lambda event: None
-    trouble: None = None
+    backlog: None = None
     stalled: bool = False
 
     def append(self, event: Event) -> None:
         self.waiting.append(event)
         self.seen(event)
 
-    def settle(self, seconds: float) -> bool:
+    def flush(self, seconds: float) -> bool:
         if not self.full:
             self.disk += self.waiting
             self.waiting.clear()
@@ -132,7 +132,7 @@ class Simulation:
         self.interval = self.dice.choice([2.0, 10.0, 40.0])
         self.last_step = round(self.dice.uniform(min(100.0, longest), longest) / self.interval)
         self.flaky = {self.dice.randrange(self.replicas): self.dice.choice([0, 3])}  # starts that fail at first
-        self.arrivals = Arrivals(5.0, 480.0, between=True)
+        self.arrivals = JoinTimeout(5.0, 480.0, between=True)
         self.policy = Policy(min_replicas=self.dice.randint(1, self.replicas - 1))
         self.load, self.slurm_away, self.about_to_act = 1.0, False, False
         self.log = Memory()
@@ -198,7 +198,7 @@ class Simulation:
         with (
             mock.patch.multiple(
                 controllers,
-                time=clock,
+                Tasks=lambda: SimpleNamespace(spawn=lambda coroutine: coroutine.close()),
                 Clock=lambda: lambda: self.now,
                 EventLog=lambda path: None,
                 EventWriter=lambda log: self.log,
@@ -210,6 +210,10 @@ class Simulation:
                 Injector=mock.Mock(),
             ),
             mock.patch.object(agents, "time", clock),
+            mock.patch.object(dispatch, "time", clock),
+            mock.patch.object(failure_detector, "time", clock),
+            mock.patch.object(liveness, "time", clock),
+            mock.patch.object(stopping, "time", clock),
             mock.patch.object(news, "time", clock),
             mock.patch.object(observed, "time", clock),
             mock.patch.object(observed, "UNBATCHED_COMMITS", 3),
@@ -222,26 +226,22 @@ class Simulation:
         spec = RunSpec("run", ReplicaSpec(("true",), self.hosts), self.replicas, self.spares, policy=self.policy)
         self.log.seen = self._recorded
         made = controllers.Controller(RunPaths("/nowhere"), spec, mock.Mock(), self, "session")  # type: ignore[arg-type]
-        made._do = lambda work: work.close()  # type: ignore[method-assign]
         return made
 
     def _begin(self) -> None:
         self.controller = self._new_controller()
-        self.controller._recover(History())
+        self.controller.startup.restore(History())
         names = [f"node{number}" for number in range(self.replicas * self.hosts + self.spares)]
-        self.controller._begin(names, "7", "head")
+        self.controller.startup.start_session(History(), names, "7", "head")
         self._tick(self.controller)
 
     def _tick(self, mine: Any) -> None:
         if self.controller is mine:
-            mine._look_around(self.now)
-            mine._note_adoption()
-            mine._miss_silent_agents(self.now)
-            mine._save_requests.remind(mine.supervisor.state, self.now)
-            mine._record_commits()
+            mine.scan_replicas(self.now)
+            mine.check_timers(self.now)
             for host, about in mine.supervisor.state.lost.items():
                 if about.away and self.now - about.t > 30.0 and host not in self.dead and host not in self.cut:
-                    mine.supervisor.take(Kind.HOST_RETURNED, host=host)
+                    mine.supervisor.record(Kind.HOST_RETURNED, host=host)
             self._act()
             self.after(1.0, lambda: self._tick(mine))
 
@@ -249,13 +249,13 @@ class Simulation:
         self.about_to_act = False
         if self.controller is not None and self.code is None:
             self.controller.supervisor.act()
-            self.controller._tell_survivors()
+            self.controller.survivors.notify()
             if self.crashing:
                 self.crashing = False
-                self.log.settle(0.0)
+                self.log.flush(0.0)
                 self._crash()
             elif not self.log.full and self.dice.random() < 0.9:
-                self.log.settle(0.0)
+                self.log.flush(0.0)
 
     def _crash(self) -> None:
         """The controller dies, with what is not on the disk; the head starts another one."""
@@ -274,12 +274,12 @@ class Simulation:
             return
         history = History()
         for event in self.log.disk:
-            history.take(event)
+            history.observe(event)
         mine = self._new_controller()
-        if not mine._recover(history):
+        if not mine.startup.restore(history):
             self.broken("a controller finds no run")
         self.controller = mine
-        mine._adopt()
+        mine.startup.adopt_steps()
         self._tick(mine)
 
     # --- Steps, as the controller calls them ---------------------------------------------------------------------
@@ -314,12 +314,12 @@ class Simulation:
                 return
 
     def end(self, replica: Replica, grace: float, lost: Callable[[], list[bool]]) -> None:
-        told = self.controller._peers.tell(replica, {"type": "shutdown", "grace": grace})
+        told = self.controller.peers.send_to_replica(replica, {"type": "shutdown", "grace": grace})
         for step in self.steps[replica.id]:
             if step.number == replica.step:
                 self.after(grace + 20.0 if told else self.late(0.1, 1.0), lambda step=step: self._kill(step))
 
-    def left(self, replica: int, step: int) -> None:
+    def mark_agents_exited(self, replica: int, step: int) -> None:
         pass
 
     def _kill(self, step: Step, what: str = "the step was ended") -> None:
@@ -332,7 +332,7 @@ class Simulation:
         step.over = True
         if self.controller is not None and not step.told:
             step.told = True
-            self.controller._step_exited(step.replica, step.number, ended)
+            self.controller.failures.on_step_exit(step.replica, step.number, ended)
             self._act()
 
     # --- the network ---------------------------------------------------------------------------------------------
@@ -359,7 +359,7 @@ class Simulation:
     def _heard(self, agent: Agent, message: dict[str, Any]) -> None:
         if self.controller is not None and self.code is None:
             before = self.controller.supervisor.state
-            self.controller._hear(agent.name, message)
+            self.controller.dispatcher.dispatch(agent.name, message)
             if self.controller.supervisor.state is not before and not self.about_to_act:
                 self.about_to_act = True  # what comes until then is heard before
                 self.after(self.dice.choice([0.0, 0.001, 0.01]), self._act)
@@ -485,7 +485,7 @@ class Simulation:
         if self.collective:
             self.arrived[replica] = self.now
             self._draw()
-            self.after(self.arrivals.patience + 1e-3, self._draw)
+            self.after(self.arrivals.seconds + 1e-3, self._draw)
             return
         self.alone[replica] += 1
         first = step.agents[0]
@@ -507,7 +507,7 @@ class Simulation:
         self.arrived = {r: t for r, t in self.arrived.items() if r in there}
         living = [r for r in range(self.replicas) if (s := self._member(r)) and all(a.rank == "runs" for a in s.agents)]
         waited = self.now - min(self.arrived.values(), default=self.now)
-        in_time = all(r in there for r in living) or waited >= self.arrivals.patience
+        in_time = all(r in there for r in living) or waited >= self.arrivals.seconds
         if not there or not in_time or len(there) < self.policy.min_replicas or 2 * len(there) <= len(living):
             return
         for late in set(living) - set(there):
@@ -561,7 +561,7 @@ class Simulation:
             self._crash()
         elif kind == "stop":
             self.expected_code = 143
-            self.controller._stop("it got SIGTERM", self.expected_code)
+            self.controller.stopper.stop("it got SIGTERM", self.expected_code)
         elif kind == "disk":
             self.log.full = True
             self.after(self.dice.uniform(5.0, 120.0), lambda: self._fault("free", replica))
@@ -620,7 +620,7 @@ class Simulation:
         self._check_healthy(event)
 
     def _note(self, event: Event) -> None:
-        self.arrivals.take(event)
+        self.arrivals.observe(event)
         if event.kind is self.crash_after:
             self.crash_after, self.crashing = None, True  # and the commands that follow from it are lost
         if event.kind not in (Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS, Kind.QUORUM, Kind.PHASE, Kind.SAVE_ASKED):

@@ -49,7 +49,7 @@ class World:
         self.supervisor = Supervisor(self.policy, self, record or self.recorded.append, lambda: self.now)
         names = [[f"node{r * hosts + h}" for h in range(hosts)] for r in range(replicas)]
         spare_names = [f"spare{number}" for number in range(spares)]
-        self.supervisor.take(
+        self.supervisor.record(
             Kind.RUN_STARTED,
             session="s",
             replicas=names,
@@ -105,7 +105,7 @@ class World:
     def take(self, kind: Kind, replica: int | None = None, /, **data: Any) -> None:
         """An event, a millisecond after the last one; the Supervisor acts on it and comes to rest."""
         self.now = round(self.now + 0.001, 3)
-        self.supervisor.take(kind, replica, **data)
+        self.supervisor.record(kind, replica, **data)
         self.supervisor.act()
         assert self.code is not None or self.held or not decide(self.now, self.supervisor.state, self.policy)[0]
 

@@ -6,8 +6,11 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
-from slurm_ft.channel import Message
 from slurm_ft.core.checkpoints import MAX_OPEN, UNREPORTED
+from slurm_ft.protocol import (
+    CheckpointReport,
+    Packet,
+)
 
 ANNOUNCE_AFTER = 1.0
 """Seconds before a requested write is announced. Replicas that leave the write to another one finish sooner, and so
@@ -16,9 +19,9 @@ stay out of the event log."""
 
 @dataclass
 class _Write:
-    first: Message
-    results: dict[int, Message] = field(default_factory=dict)
-    sent: Message | None = None
+    first: Packet
+    results: dict[int, Packet] = field(default_factory=dict)
+    sent: CheckpointReport | None = None
     ended: bool = False
 
 
@@ -26,12 +29,12 @@ class HostWrites:
     """The recent checkpoints of one attempt. `ranks` are all ranks of the host, and `able` those that take requests."""
 
     def __init__(
-        self, attempt: int, ranks: Collection[int], able: Collection[int], send: Callable[[Message], None]
+        self, attempt: int, ranks: Collection[int], able: Collection[int], send: Callable[[CheckpointReport], None]
     ) -> None:
         self._attempt, self._ranks, self._able, self._send = attempt, ranks, able, send
         self._writes: dict[str, _Write] = {}
 
-    def packet(self, rank: int, packet: Message) -> None:
+    def packet(self, rank: int, packet: Packet) -> None:
         write = self._writes.setdefault(packet["id"], _Write(packet))
         if write.ended:
             return
@@ -75,8 +78,19 @@ class HostWrites:
             results.append({"rank": min(missing), "error": UNREPORTED})
         self._report(write, results=results)
 
-    def _report(self, write: _Write, **more: object) -> None:
-        about = {name: write.first.get(name) for name in ("id", "step", "all_ranks", "final", "files")}
-        timing = {"age": time.monotonic() - write.first["m"], "timed": not write.first["ended"]}
-        write.sent = {"type": "checkpoint", "attempt": self._attempt, **about, **timing, **more}
+    def _report(self, write: _Write, results: list[Packet] | None = None) -> None:
+        first = write.first
+        write.sent = {
+            "type": "checkpoint",
+            "attempt": self._attempt,
+            "id": first["id"],
+            "step": first.get("step"),
+            "all_ranks": first.get("all_ranks"),
+            "final": first.get("final"),
+            "files": first.get("files"),
+            "age": time.monotonic() - first["m"],
+            "timed": not first["ended"],
+        }
+        if results is not None:
+            write.sent["results"] = results
         self._send(write.sent)

@@ -32,7 +32,7 @@ from slurm_ft.agent.observed import Observed
 from slurm_ft.agent.planner import Planner, RankPlan
 from slurm_ft.agent.ranks import Exit, Ranks
 from slurm_ft.agent.stacks import dump_stacks
-from slurm_ft.channel import Client, Message
+from slurm_ft.channel import AgentClient
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import until_heartbeat
 from slurm_ft.errors import EXIT_LAUNCH
@@ -47,6 +47,20 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.peer_stream import address_towards
 from slurm_ft.postmortem import read_rank_failure
 from slurm_ft.processes import has_signal_handler, open_log
+from slurm_ft.protocol import (
+    AgentIdentity,
+    Cleared,
+    Command,
+    Confirmed,
+    Heartbeat,
+    Inject,
+    Packet,
+    Progress,
+    RankDone,
+    RankFailed,
+    Report,
+    Start,
+)
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.stdio import ignore_stdio_errors
@@ -80,8 +94,8 @@ class Agent:
         self._spec = RunSpec.from_json(retry(read_json, self._paths.spec))
         self._replica, self._hosts, self._host = replica, hosts, host
         self._index = hosts.index(host)
-        self._names = {"replica": replica, "step": step, "index": self._index, "host": host}
-        self._client = Client(self._paths, f"{replica}.{self._index}.{step}.{os.getpid()}".encode())
+        self._names: AgentIdentity = {"replica": replica, "step": step, "index": self._index, "host": host}
+        self._client = AgentClient(self._paths, f"{replica}.{self._index}.{step}.{os.getpid()}".encode())
         self._socket = RankSocket(self._packet)
         self._forwarder = LighthouseProxy(self._paths.lighthouse)
         self._lighthouse = ""
@@ -214,7 +228,7 @@ class Agent:
             }
         )
 
-    def _tell(self, message: Message) -> None:
+    def _tell(self, message: Report | Progress) -> None:
         """Tell news, which no controller may miss. The next sample of progress replaces one that is lost, and follows
         the commits that were made before it."""
         if message["type"] == "progress":
@@ -239,7 +253,7 @@ class Agent:
                 left = await asyncio.wait_for(work, FILES_WITHIN)
         self._tell(self._end_message(end, attempt, *left))
 
-    def _end_message(self, end: Exit, attempt: int, message: str, traceback: str) -> Message:
+    def _end_message(self, end: Exit, attempt: int, message: str, traceback: str) -> RankDone | RankFailed:
         if end.code == 0:
             return {"type": "rank_done", "attempt": attempt, "rank": end.rank}
         log = self._paths.rank_log(self._replica, attempt, end.rank)
@@ -247,7 +261,7 @@ class Agent:
         killed = end.code in (-signal.SIGKILL, 128 + signal.SIGKILL) and end.rank not in self._injected
         lack = self._oom.words() if killed else ""
         words = f"rank {end.rank} was killed {lack}" if lack else end.words
-        return {
+        report: RankFailed = {
             "type": "rank_failed",
             "attempt": attempt,
             "rank": end.rank,
@@ -258,12 +272,16 @@ class Agent:
             "age": time.monotonic() - end.at,
             "log": str(log),
             "traceback": traceback,
-            **({"gpu": self._gpus[local % len(self._gpus)]} if self._gpus else {}),
-            **({"oom": True} if lack else {}),
-            **({"injected": True} if end.rank in self._injected else {}),
         }
+        if self._gpus:
+            report["gpu"] = self._gpus[local % len(self._gpus)]
+        if lack:
+            report["oom"] = True
+        if end.rank in self._injected:
+            report["injected"] = True
+        return report
 
-    def _packet(self, rank: int, packet: dict[str, Any]) -> None:
+    def _packet(self, rank: int, packet: Packet) -> None:
         if packet.get("type") == "checkpoint":
             self._writes.packet(rank, packet)
         elif packet.get("type") == "crashed":
@@ -308,7 +326,7 @@ class Agent:
     async def _call_again(self) -> None:
         """A controller that has taken the place of another one hears of us at once."""
         while True:
-            await self._client.welcomed()
+            await self._client.wait_connected()
             self._to_say.set()
 
     async def _live(self) -> None:
@@ -317,9 +335,18 @@ class Agent:
             self._observed.flush()
             self._outbox.flush()
             ranks = len(self._ranks.numbers) if self._begun.is_set() else None
-            told = {"attempt": self._attempt, "told": self._outbox.last, "epoch": self._epoch, "ranks": ranks}
-            saver = {"saver": self._saves.able[min(self._saves.able)]} if self._saves.able else {}
-            self._client.send({"type": "alive", **told, **saver, "warned": self._warned, **self._observed.sign()})
+            heartbeat: Heartbeat = {
+                "type": "alive",
+                "attempt": self._attempt,
+                "told": self._outbox.last,
+                "epoch": self._epoch,
+                "ranks": ranks,
+                "warned": self._warned,
+                **self._observed.sign(),
+            }
+            if self._saves.able:
+                heartbeat["saver"] = self._saves.able[min(self._saves.able)]
+            self._client.send(heartbeat)
             silence = self._silence()
             if silence > REDIAL_AFTER:
                 with contextlib.suppress(OSError):  # the folder may be away too
@@ -359,43 +386,42 @@ class Agent:
             self._heard = time.monotonic()
             self._obey(message)
 
-    def _obey(self, message: Message) -> None:
-        kind = message["type"]
-        if kind == "alive":
+    def _obey(self, message: Command) -> None:
+        if message["type"] == "alive":
             self._forwarder.fenced = False  # the controller still counts on us
             self._outbox.acknowledged(int(message.get("got", 0)))
-        elif kind == "start":
+        elif message["type"] == "start":
             self._start(message)
-        elif kind == "clear":
-            self._do(self._clear(int(message["attempt"]), float(message["grace"]), bool(message.get("stacks"))))
-        elif kind == "shutdown":
-            self._do(self._leave(float(message["grace"]), 0))
-        elif kind == "inject":
+        elif message["type"] == "clear":
+            self._do(self._clear(message["attempt"], message["grace"], bool(message.get("stacks"))))
+        elif message["type"] == "shutdown":
+            self._do(self._leave(message["grace"], 0))
+        elif message["type"] == "inject":
             self._do(self._inject_when_started(message))
-        elif kind == "abort":
+        elif message["type"] == "abort":
             for rank in self._socket.ranks():  # a replica is gone: they leave their collective with it
                 self._socket.send(rank, {"type": "abort", "member": message["member"]})
-        elif kind == "save":
-            if int(message["attempt"]) == self._attempt:
-                self._saves.ask(str(message["id"]), self._attempt, self._ranks.numbers)
-        elif kind == "periodic_save":
-            self._saves.ask_periodic(str(message["id"]), self._ranks.numbers, bool(message["signal"]))
-        elif kind == "ping":
+        elif message["type"] == "save":
+            if message["attempt"] == self._attempt:
+                self._saves.ask(message["id"], self._attempt, self._ranks.numbers)
+        elif message["type"] == "periodic_save":
+            self._saves.ask_periodic(message["id"], self._ranks.numbers, message["signal"])
+        elif message["type"] == "ping":
             self._client.send({"type": "pong", "round": message["round"]})
-        elif kind == "confirmed":
+        elif message["type"] == "confirmed":
             self._do(self._confirm(message))
-        elif kind == "who":  # asks a controller that was started again, or has missed something
+        elif message["type"] == "who":  # asks a controller that was started again, or has missed something
             self._hello()
             self._outbox.again()
             self._writes.repeat()
 
-    async def _confirm(self, message: Message) -> None:
+    async def _confirm(self, message: Confirmed) -> None:
         """A controller vouches for its own Lighthouse only, not for a quorum that a deposed head has formed."""
         granted = await self._forwarder.is_current(message["received"])
         self._socket.broadcast({"type": "confirmed", "id": message["id"], "granted": granted})
 
-    def _start(self, message: Message) -> None:
-        attempt = int(message["attempt"])
+    def _start(self, message: Start) -> None:
+        attempt = message["attempt"]
         if attempt <= self._attempt:  # said twice, by a controller that was started again
             return
         self._attempt = attempt
@@ -403,7 +429,7 @@ class Agent:
         self._saves.begin_attempt()
         # A controller that began under an older installation knows neither longer intervals nor what is joined.
         self._every = float(message.get("every", 1.0))
-        self._client.joins = "every" in message
+        self._client.batching = "every" in message
         join = self._outbox.join if "every" in message else None
         self._observed = Observed(
             attempt, self._tell, join, self._every, self._index * self._spec.replica.ranks_per_host
@@ -414,7 +440,7 @@ class Agent:
         send = self._tell if message.get("checkpoints") else lambda message: None
         self._writes = HostWrites(attempt, ranks, self._saves.able, send)
         self._begun.clear()
-        self._meet = str(message["first_host"]), int(message["port"])
+        self._meet = message["first_host"], message["port"]
         kept, fencing = bool(message.get("kept", True)), bool(message.get("fencing"))
         self._do(self._begin(attempt, self._planner.plans(attempt, *self._meet, kept, fencing)))
 
@@ -447,8 +473,10 @@ class Agent:
         if not await self._fit():
             return
         self._cleared = attempt
-        message = {"type": "cleared", "attempt": attempt, "index": self._index, "port": free_port()}
-        self._tell(message | ({"leftovers": left} if left else {}))
+        message: Cleared = {"type": "cleared", "attempt": attempt, "index": self._index, "port": free_port()}
+        if left:
+            message["leftovers"] = left
+        self._tell(message)
 
     async def _write_stacks(self) -> None:
         """Have the stacks of the ranks' threads written into their logs. Only ranks that we observe get the signal; a
@@ -475,17 +503,25 @@ class Agent:
         if not self._over.done():
             self._over.set_result(code)
 
-    async def _inject_when_started(self, message: Message) -> None:
+    async def _inject_when_started(self, message: Inject) -> None:
         await self._begun.wait()
-        rank = int(message["rank"])
+        rank = message["rank"]
         while error := inject(message["kind"], rank, message.get("seconds"), self._ranks.signal, self._socket.send):
             if rank not in self._ranks.numbers or rank in self._ranks.pids:
                 break
             await asyncio.sleep(FORK_INTERVAL)  # its zygote still imports
         if not error:
             self._injected.add(rank)
-        asked = {name: message.get(name) for name in ("id", "rank", "kind", "seconds")}
-        self._tell({"type": "injected", "error": error, **asked})
+        self._tell(
+            {
+                "type": "injected",
+                "error": error,
+                "id": message["id"],
+                "rank": rank,
+                "kind": message["kind"],
+                "seconds": message.get("seconds"),
+            }
+        )
 
 
 async def stand_by(run_dir: str, hosts: list[str], host: str, number: str) -> Agent | None:
@@ -505,7 +541,7 @@ async def stand_by(run_dir: str, hosts: list[str], host: str, number: str) -> Ag
     platform = next((gpu.platform for gpu in found), "")
     planner = Planner(paths, spec, 0, [host], 0, socket="", lighthouse="", platform=platform, gpus=len(found))
     ranks = Ranks(lambda end: None, planner.preload())
-    client = Client(paths, f"standby.{host}.{os.getpid()}".encode())
+    client = AgentClient(paths, f"standby.{host}.{os.getpid()}".encode())
     heard, said = time.monotonic(), float("-inf")
     while time.monotonic() - heard < spec.policy.orphan_timeout:
         if time.monotonic() - said >= READY_INTERVAL:
@@ -523,7 +559,7 @@ async def stand_by(run_dir: str, hosts: list[str], host: str, number: str) -> Ag
         if message["type"] == "take":
             client.close()
             hosts = expand(message["hosts"]) if "hosts" in message else hosts
-            return Agent(run_dir, int(message["replica"]), int(message["step"]), hosts, host, ranks)
+            return Agent(run_dir, message["replica"], message["step"], hosts, host, ranks)
         if message["type"] == "shutdown":
             break
     client.close()

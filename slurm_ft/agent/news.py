@@ -24,10 +24,16 @@ import struct
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import cast
 
-from slurm_ft.channel import Message
 from slurm_ft.core.commits import Commits
+from slurm_ft.protocol import (
+    CommitRange,
+    Packet,
+    RankCommand,
+    Report,
+    SaverDefaults,
+)
 from slurm_ft.train.progress import MAX_QUEUED_PACKETS, PACKET_BYTES
 
 MOST = 100_000
@@ -42,7 +48,7 @@ class RankSocket:
     rank goes to the one that came first, which is the rank itself.
     """
 
-    def __init__(self, on_packet: Callable[[int, dict[str, Any]], None]) -> None:
+    def __init__(self, on_packet: Callable[[int, Packet], None]) -> None:
         self.name = f"@slurm-ft-{secrets.token_hex(12)}"
         self._on_packet = on_packet
         self._connections: dict[int, list[socket.socket]] = {}  # of each rank, the oldest first
@@ -83,7 +89,7 @@ class RankSocket:
         else:
             self._on_packet(who["rank"], packet)
 
-    def _if_connected(self, connection: socket.socket, rank: int, packet: dict[str, Any]) -> None:
+    def _if_connected(self, connection: socket.socket, rank: int, packet: Packet) -> None:
         """Once the process has exited, its exit code counts, or that of the script which started it."""
         if connection.fileno() >= 0:
             self._on_packet(rank, packet)
@@ -108,7 +114,7 @@ class RankSocket:
     def ranks(self) -> list[int]:
         return sorted(self._connections)
 
-    def send(self, rank: int, packet: dict[str, Any]) -> bool:
+    def send(self, rank: int, packet: RankCommand) -> bool:
         """Send a packet to a rank; False when it is not connected (its program is not observed)."""
         if rank not in self._connections:
             return False
@@ -118,7 +124,7 @@ class RankSocket:
             return False
         return True
 
-    def broadcast(self, packet: dict[str, Any]) -> None:
+    def broadcast(self, packet: RankCommand) -> None:
         """Send a packet to every connected process, including those that a rank has started."""
         for connection in itertools.chain(*self._connections.values()):
             with contextlib.suppress(OSError):
@@ -134,9 +140,9 @@ class RankSocket:
 class Outbox:
     """Numbers messages, sends them, and keeps them until they are acknowledged."""
 
-    def __init__(self, send: Callable[[Message], None]) -> None:
+    def __init__(self, send: Callable[[Report], None]) -> None:
         self._send = send
-        self._kept: deque[tuple[float, Message]] = deque(maxlen=MOST)
+        self._kept: deque[tuple[float, Report]] = deque(maxlen=MOST)
         self._open: tuple[Commits, int, int] | None = None
         self._usual = 0.0
         self.last = self.lost = 0
@@ -160,14 +166,23 @@ class Outbox:
         """Tell the commits that wait."""
         if self._open:
             (commits, attempt, votes), self._open = self._open, None
-            about = {"attempt": attempt, "rank": 0, "votes": votes}
-            times = {"age": time.monotonic() - commits.ended, "seconds": commits.ended - commits.began}
-            self.tell({"type": "commits", **about, **times, **commits.to_data()})
+            self.tell(
+                {
+                    "type": "commits",
+                    "attempt": attempt,
+                    "rank": 0,
+                    "votes": votes,
+                    "age": time.monotonic() - commits.ended,
+                    "seconds": commits.ended - commits.began,
+                    **cast(CommitRange, commits.to_data()),
+                }
+            )
 
-    def tell(self, message: Message) -> None:
+    def tell(self, message: Report) -> None:
         self.flush()
         self.last += 1
-        numbered = {**message, "n": self.last}
+        numbered = message.copy()
+        numbered["n"] = self.last
         self.lost += len(self._kept) == self._kept.maxlen
         self._kept.append((time.monotonic(), numbered))
         self._send(numbered)
@@ -180,7 +195,10 @@ class Outbox:
         """Send all that is kept. The `age` of what it tells has grown meanwhile."""
         now = time.monotonic()
         for told, message in self._kept:
-            self._send({**message, "age": message["age"] + now - told} if "age" in message else message)
+            resent = message.copy()
+            if "age" in resent:
+                resent["age"] += now - told
+            self._send(resent)
 
 
 class Saves:
@@ -194,23 +212,23 @@ class Saves:
         self,
         index: int,
         save_signal: str,
-        tell: Callable[[int, Message], bool],
+        tell: Callable[[int, RankCommand], bool],
         signal_rank: Callable[[int, int], bool],
-        send: Callable[[Message], None],
+        send: Callable[[Report], None],
     ) -> None:
         self._index, self._tell, self._signal_rank, self._send = index, tell, signal_rank, send
         self._number = signal.Signals[save_signal] if save_signal else 0
-        self.able: dict[int, Message] = {}
+        self.able: dict[int, SaverDefaults] = {}
         """The ranks that take requests, with the program's defaults for periodic checkpoints."""
         self._id = ""
-        self._said: list[Message] = []
+        self._said: list[Report] = []
 
     def begin_attempt(self) -> None:
         """The ranks are new ones: what the old ones could, or were asked, is forgotten."""
         self.able.clear()
         self._id, self._said = "", []
 
-    def packet(self, rank: int, packet: Message, attempt: int) -> bool:
+    def packet(self, rank: int, packet: Packet, attempt: int) -> bool:
         """Take in a rank's packet; says whether it was about saving."""
         if packet.get("type") == "can_save":
             self.able[rank] = {"every": packet.get("every", ""), "keep": packet.get("keep", 0)}
@@ -218,8 +236,18 @@ class Saves:
         if packet.get("type") != "saved":
             return False
         if packet.get("id") == self._id:
-            words = {name: packet.get(name) for name in ("id", "step", "wrote", "path", "error")}
-            self._say({"type": "saved", "attempt": attempt, "rank": rank, **words})
+            self._say(
+                {
+                    "type": "saved",
+                    "attempt": attempt,
+                    "rank": rank,
+                    "id": self._id,
+                    "step": packet.get("step"),
+                    "wrote": packet.get("wrote"),
+                    "path": packet.get("path"),
+                    "error": packet.get("error"),
+                }
+            )
         return True
 
     def ask(self, id: str, attempt: int, ranks: Iterable[int]) -> None:
@@ -243,6 +271,6 @@ class Saves:
             elif by_signal and self._number:
                 self._signal_rank(self._number, rank)
 
-    def _say(self, message: Message) -> None:
+    def _say(self, message: Report) -> None:
         self._said.append(message)
         self._send(message)

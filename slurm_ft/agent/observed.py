@@ -10,14 +10,24 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from statistics import median
-from typing import Any
+from typing import Any, cast
 
-from slurm_ft.channel import Message
 from slurm_ft.core.commits import UNBATCHED_COMMITS, Commits
 from slurm_ft.core.hangs import STEPLESS_PHASES, StepTimes
 from slurm_ft.core.state import CHECKPOINT, TRAIN
+from slurm_ft.protocol import (
+    Commit,
+    Packet,
+    Phase,
+    Progress,
+    RankActivity,
+    RankOrigin,
+    Report,
+    TorchftError,
+    Weights,
+)
 
-Send = Callable[[dict[str, Any]], None]
+Send = Callable[[Report | Progress], None]
 SIGNS = 3
 """Signs of life of which one tells of weights, about."""
 
@@ -44,15 +54,6 @@ class _RankNews:
             self.pace.moved(now)
 
 
-HANDED_ON = {
-    "quorum": ("quorum_id", "step"),
-    "member": ("id", "timeouts"),
-    "torchft_error": ("error",),
-    "stepped": ("world", "loaded", "saved"),
-}
-"""Packets that are sent on at once, and what they hold."""
-
-
 @dataclass
 class Observed:
     """The news of one attempt's ranks. Progress is kept and sent at most a few times a second, all else at once.
@@ -70,7 +71,7 @@ class Observed:
     first: int = 0
     waiting: set[int] = field(default_factory=set)
     """The ranks that have waited for a quorum for a while."""
-    paces: dict[int, Message] = field(default_factory=dict)
+    paces: dict[int, Packet] = field(default_factory=dict)
     """What each rank has told of its pace since the last sign of life."""
     _ranks: dict[int, _RankNews] = field(default_factory=dict)
     _votes: int = 0
@@ -78,8 +79,8 @@ class Observed:
     _samples: int = 0
     _told_by_commits: bool = False
     _phase: str | None = None
-    _error: Message | None = None
-    _looks: dict[tuple[int, int], dict[int, Message]] = field(default_factory=dict)
+    _error: TorchftError | None = None
+    _looks: dict[tuple[int, int], dict[int, Packet]] = field(default_factory=dict)
     """What ranks have told of their weights, by quorum and step."""
 
     @property
@@ -92,20 +93,29 @@ class Observed:
         """Has it trained for a while? Then progress waits for the next sign of life, too."""
         return self.joins or self._samples > UNBATCHED_COMMITS
 
-    def packet(self, rank: int, packet: dict[str, Any]) -> None:
+    def packet(self, rank: int, packet: Packet) -> None:
         """Take in one packet of a rank; its `m` is the sender's monotonic clock, the same as ours."""
         news = self._ranks.setdefault(rank, _RankNews())
         kind = packet.get("type")
         (self.waiting.add if kind == "waits" else self.waiting.discard)(rank)
-        common = {"attempt": self.attempt, "rank": rank, "age": max(0.0, time.monotonic() - float(packet.get("m", 0)))}
+        common: RankOrigin = {
+            "attempt": self.attempt,
+            "rank": rank,
+            "age": max(0.0, time.monotonic() - float(packet.get("m", 0))),
+        }
         if kind == "progress":
             self._progress(news, packet, common)
         elif kind == "commit":
             self._commit(news, packet, common)
-        elif kind == "torchft_error" and self.joins:
-            self._error = self._error or {"type": kind, **common, **_only(packet, *HANDED_ON[kind])}
-        elif kind in HANDED_ON and not (kind == "quorum" and (rank or self.joins)):  # all ranks are in the same one
-            self.send({"type": kind, **common, **_only(packet, *HANDED_ON[kind])})
+        elif kind == "torchft_error":
+            self._torchft_error({"type": "torchft_error", **common, "error": packet.get("error")})
+        elif kind == "quorum" and not (rank or self.joins):  # all ranks are in the same quorum
+            self.send({"type": "quorum", **common, "quorum_id": packet.get("quorum_id"), "step": packet.get("step")})
+        elif kind == "member":
+            self.send({"type": "member", **common, "id": packet.get("id"), "timeouts": packet.get("timeouts")})
+        elif kind == "stepped":
+            world, loaded, saved = packet.get("world"), packet.get("loaded"), packet.get("saved")
+            self.send({"type": "stepped", **common, "world": world, "loaded": loaded, "saved": saved})
         elif kind == "weights":
             self._weights(packet, common)
         elif kind == "optimizer_steps":
@@ -115,7 +125,13 @@ class Observed:
         elif kind == "pace":
             self.paces[rank] = packet
 
-    def sign(self) -> Message:
+    def _torchft_error(self, error: TorchftError) -> None:
+        if self.joins:
+            self._error = self._error or error
+        else:
+            self.send(error)
+
+    def sign(self) -> RankActivity:
         """What a sign of life says of the ranks."""
         ranks = self._ranks.values()
         usual = next((news.pace.usual for news in ranks if news.pace), None)
@@ -126,7 +142,7 @@ class Observed:
             "report_seconds": round(median(usual), 3) if usual else 0.0,
         }
 
-    def _pace(self) -> Message:
+    def _pace(self) -> Packet:
         """The newest words of all ranks here as one: of the host's slowest, and of each of its links."""
         told, links = list(self.paces.values()), dict[str, float]()
         self.paces.clear()
@@ -135,9 +151,9 @@ class Observed:
         shares = {name: max(known) for name in ("work", "runs") if (known := [p[name] for p in told if name in p])}
         return {**shares, **({"links": links} if links else {})}
 
-    def _weights(self, packet: Message, common: Message) -> None:
+    def _weights(self, packet: Packet, common: RankOrigin) -> None:
         if self.join is None:  # a controller that began under an older installation takes a rank at a time
-            self.send({**packet, **common})
+            self.send(cast(Weights, {**packet, **common}))
         elif int(packet["step"]) % self._compared == 0:
             looks = self._looks.setdefault((int(packet["quorum_id"]), int(packet["step"])), {})
             looks[common["rank"]] = _only(packet, "size", "whole", "eps", "norm", "sums")
@@ -151,15 +167,22 @@ class Observed:
         steps = SIGNS * self.every * self._votes / max(time.monotonic() - self._first_vote, self.every)
         return 1 << (max(1, round(steps)) - 1).bit_length()
 
-    def _progress(self, news: _RankNews, packet: dict[str, Any], common: dict[str, Any]) -> None:
+    def _progress(self, news: _RankNews, packet: Packet, common: RankOrigin) -> None:
         phase = packet.get("phase")
         source = packet.get("source")
         if phase and source:
             news.phase = self._phase = str(phase)
-            state = {"source": source, "source_step": packet.get("source_step")}
-            state |= {"donor": packet["donor"]} if packet.get("donor") else {}
+            report: Phase = {
+                "type": "phase",
+                "phase": news.phase,
+                "source": source,
+                "source_step": packet.get("source_step"),
+                **common,
+            }
+            if packet.get("donor"):
+                report["donor"] = packet["donor"]
             news.again = False  # another's state has taken the place of that work
-            self.send({"type": "phase", "phase": news.phase, **state, **common})
+            self.send(report)
         elif phase:
             news.phase = str(phase)
             if self._host_is_in(news):
@@ -183,7 +206,7 @@ class Observed:
         before, self._phase = self._phase, next(standing, newest.phase)
         return self._phase != before
 
-    def _commit(self, news: _RankNews, packet: dict[str, Any], common: dict[str, Any]) -> None:
+    def _commit(self, news: _RankNews, packet: Packet, common: RankOrigin) -> None:
         if not news.again:
             news.steps_voted_on = max(1, news.steps_since_commit)
         again, lost = news.again, news.steps_voted_on
@@ -201,11 +224,22 @@ class Observed:
         if self.joins and self.join and not again and isinstance(packet.get("step"), int):
             self.join(self._alone(news, packet, time.monotonic() - common["age"], lost), self.attempt, news.votes)
             return
-        vote = {"type": "commit", **common, **_only(packet, "step", "committed", "quorum_id")}
-        told = {"train_step": news.step, "loss": news.loss, "tokens": news.tokens, "lost": lost}
-        self.send({**vote, **told, **({"again": True} if again else {})})
+        vote: Commit = {
+            "type": "commit",
+            **common,
+            "step": packet.get("step"),
+            "committed": packet.get("committed"),
+            "quorum_id": packet.get("quorum_id"),
+            "train_step": news.step,
+            "loss": news.loss,
+            "tokens": news.tokens,
+            "lost": lost,
+        }
+        if again:
+            vote["again"] = True
+        self.send(vote)
 
-    def _alone(self, news: _RankNews, packet: dict[str, Any], at: float, lost: int) -> Commits:
+    def _alone(self, news: _RankNews, packet: Packet, at: float, lost: int) -> Commits:
         """One commit, to be joined with others. It tells the progress, too."""
         committed, step = packet.get("committed") is True, packet["step"]
         error = "" if committed or self._error is None else str(self._error["error"])
@@ -240,17 +274,26 @@ class Observed:
         if news and (last or not self._told_by_commits):
             self._samples += 1
             rank, newest = max(news, key=lambda item: (item[1].step, item[1].at))
-            told = {"step": newest.step, "loss": self._any("loss", newest), "tokens": self._any("tokens", newest)}
-            about = {"attempt": self.attempt, "rank": rank, "age": time.monotonic() - newest.at}
-            self.send({"type": "progress", **about, **told})
+            self.send(
+                {
+                    "type": "progress",
+                    "attempt": self.attempt,
+                    "rank": rank,
+                    "age": time.monotonic() - newest.at,
+                    "step": newest.step,
+                    "loss": self._any("loss", newest),
+                    "tokens": self._any("tokens", newest),
+                }
+            )
             for _, there in news:
                 there.reported = True
         self._told_by_commits = False
         looks, self._looks = self._looks, {}
         for (quorum_id, step), ranks in looks.items():
-            about = {"attempt": self.attempt, "quorum_id": quorum_id, "step": step}
-            self.send({"type": "weights", **about, "ranks": ranks})
+            self.send(
+                {"type": "weights", "attempt": self.attempt, "quorum_id": quorum_id, "step": step, "ranks": ranks}
+            )
 
 
-def _only(packet: dict[str, Any], *names: str) -> dict[str, Any]:
+def _only(packet: Packet, *names: str) -> Packet:
     return {name: packet.get(name) for name in names}

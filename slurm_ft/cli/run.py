@@ -15,8 +15,9 @@ from slurm_ft import config, env
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli.common import SETTINGS, Configured, check_program, folder_name, make_spec, spec_options, was_typed
 from slurm_ft.containers.runtimes import PYTHON
-from slurm_ft.controller.head import HeadPlace, look_after, open_run
-from slurm_ft.controller.requeue import is_over
+from slurm_ft.controller.head import HeadLocation
+from slurm_ft.controller.requeue import skip_reason
+from slurm_ft.controller.session import open_run, supervise_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.launch.base import StepRequest
@@ -123,7 +124,7 @@ def run_command(**options: Any) -> None:
     sys.exit(_look_after(paths, spec, place, options["tail"], local, options["verbose"]))
 
 
-def _spec(options: dict[str, Any], place: HeadPlace | None) -> RunSpec:
+def _spec(options: dict[str, Any], place: HeadLocation | None) -> RunSpec:
     """The run that these options ask for; what they leave open is as the job has it."""
     replicas, ranks = options["replicas"], options["ranks_per_node"]
     if replicas is None:
@@ -135,9 +136,9 @@ def _spec(options: dict[str, Any], place: HeadPlace | None) -> RunSpec:
     return make_spec(options, options["cluster"], replicas, ranks)
 
 
-def _look_after(paths: RunPaths, spec: RunSpec, place: HeadPlace, tail: str, local: bool, verbose: bool) -> int:
+def _look_after(paths: RunPaths, spec: RunSpec, place: HeadLocation, tail: str, local: bool, verbose: bool) -> int:
     """Look after the run until it is over; gives its exit code."""
-    if not local and (over := is_over(paths, os.environ)):
+    if not local and (over := skip_reason(paths, os.environ)):
         click.echo(over, err=True)
         return 0
     open_run(paths, spec)
@@ -148,7 +149,7 @@ def _look_after(paths: RunPaths, spec: RunSpec, place: HeadPlace, tail: str, loc
             click.echo(f"warning: {words}", err=True)
     click.echo(f"run folder: {paths.root}", err=True)
     with stream_to_job_log(paths, tail, verbose):
-        code = look_after(paths, place, *(() if local else time_limit_alarm(spec.policy, place.job_id)), spec=spec)
+        code = supervise_run(paths, place, *(() if local else time_limit_alarm(spec.policy, place.job_id)), spec=spec)
     for line in exit_summary(paths, code):
         click.echo(line, err=True)
     if not local:
@@ -156,7 +157,7 @@ def _look_after(paths: RunPaths, spec: RunSpec, place: HeadPlace, tail: str, loc
     return code
 
 
-def dry_run(paths: RunPaths, spec: RunSpec, place: HeadPlace) -> str:
+def dry_run(paths: RunPaths, spec: RunSpec, place: HeadLocation) -> str:
     """What each replica's step would be, as the very command lines."""
     layout = assign(list(place.hosts), spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
     rank = shlex.join(rank_argv(spec.replica.command, PYTHON if spec.replica.image else sys.executable))

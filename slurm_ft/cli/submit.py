@@ -28,7 +28,7 @@ from slurm_ft.cli import run
 from slurm_ft.cli.common import Configured, check_image, check_program, folder_name, make_spec, spec_options, was_typed
 from slurm_ft.cli.kubernetes import KUBERNETES_ONLY, kubernetes_options, submit_to_kubernetes
 from slurm_ft.controller import requeue
-from slurm_ft.controller.requeue import begun_again, goes_on_in
+from slurm_ft.controller.requeue import wait_for_next_job, wait_for_resume
 from slurm_ft.controller.resume import check_same_training
 from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
@@ -457,18 +457,18 @@ def _following(paths: RunPaths, job_id: str, code: int | None, where: str, since
         link = next(iter(requeue.links_after(paths, job_id)), "")
         if link:
             click.echo(diagnose(paths, job_id, since, SlurmClient(cluster=where)).message, err=True)
-            click.echo(requeue.goes_on(link, job_id), err=True)
+            click.echo(requeue.describe_continuation(link, job_id), err=True)
         return link
     if code != EXIT_TRY_AGAIN:
         return ""
     # The next link may have begun before this one was seen to be gone: then it was that one's session that ended.
     ended = runs.read(paths, time.time()).snapshot.job_id or job_id
-    found = goes_on_in(paths, ended, lambda: False)
+    found = wait_for_next_job(paths, ended, lambda: False)
     if found is None:
         return ""
     following, words = found
     click.echo(words, err=True)
-    if begun_again(paths, _watch(paths, following, where)):
+    if wait_for_resume(paths, _watch(paths, following, where)):
         return following
     diagnose(paths, following, log_size(paths.events), SlurmClient(cluster=where)).show()
     return ""

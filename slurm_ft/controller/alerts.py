@@ -44,7 +44,7 @@ class Alerts:
         self._bad_loss: bool | None = None
         self._loss_noted = -math.inf
 
-    def excuse(self, now: float) -> None:
+    def reset(self, now: float) -> None:
         """Restart all timers, because the controller itself was paused."""
         for timer in self._timers.values():
             timer.pace.moved_at = now

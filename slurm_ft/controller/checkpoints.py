@@ -12,12 +12,18 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from slurm_ft.channel import Message
 from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, UNREPORTED, Index, owner_of
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.interval import Interval, parse_interval
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, Replica, RunState, State
+from slurm_ft.protocol import (
+    CheckpointReport,
+    Command,
+    Heartbeat,
+    Packet,
+    PeriodicSave,
+)
 
 RETRY = 10.0
 """Seconds between requests while a checkpoint is overdue. It doubles with each failed write, up to the interval."""
@@ -25,10 +31,10 @@ RETRY = 10.0
 
 @dataclass
 class _Write:
-    first: Message
+    first: CheckpointReport
     shared: bool
     since: float
-    hosts: dict[int, list[Message]] = field(default_factory=dict)
+    hosts: dict[int, list[Packet]] = field(default_factory=dict)
 
 
 class Collector:
@@ -48,7 +54,7 @@ class Collector:
         if event.kind is Kind.CHECKPOINT_ENDED:
             self._previous[event.replica] = event.t
 
-    def heartbeat(self, replica: int, host: int, message: Message) -> None:
+    def heartbeat(self, replica: int, host: int, message: Heartbeat) -> None:
         if message.get("saver"):
             self.defaults = message["saver"]
             self._unable.pop((replica, host), None)
@@ -56,7 +62,7 @@ class Collector:
             self._unable[replica, host] = message.get("attempt", 0)
             self._end_finished(replica)
 
-    def report(self, replica: int, host: int, message: Message, torchft: bool, now: float) -> None:
+    def report(self, replica: int, host: int, message: CheckpointReport, torchft: bool, now: float) -> None:
         state, key = self._state(), (message["attempt"], message["id"])
         if (Kind.CHECKPOINT_ENDED, replica, *key) in self._recorded:
             return
@@ -87,7 +93,7 @@ class Collector:
                 if key[0] == about.attempt:
                     self._end(replica, write, missing)
 
-    def _end(self, replica: int, write: _Write, missing: list[Message]) -> None:
+    def _end(self, replica: int, write: _Write, missing: list[Packet]) -> None:
         state, first = self._state(), write.first
         reported = [result for _, results in sorted(write.hosts.items()) for result in results]
         data = _combine(reported + missing)
@@ -100,12 +106,12 @@ class Collector:
             self._record(Kind.CHECKPOINT_ENDED, replica, write, data | more)
 
     def _record(self, kind: Kind, replica: int, write: _Write, data: Mapping[str, Any]) -> None:
-        about = {name: write.first[name] for name in ("id", "attempt", "step")}
+        about = {"id": write.first["id"], "attempt": write.first["attempt"], "step": write.first["step"]}
         optional = {"final": write.first["final"], "shared": write.shared, **data}
         self._take(kind, replica, **(about | {name: value for name, value in optional.items() if value}))
 
 
-def _combine(results: Sequence[Message]) -> dict[str, Any]:
+def _combine(results: Sequence[Packet]) -> dict[str, Any]:
     """Returns the outcome of a write from the results of its ranks."""
     errors = [f"rank {result['rank']}: {result['error']}" for result in results if result["error"]]
     if not errors and len({result["step"] for result in results}) > 1:
@@ -121,7 +127,7 @@ class Schedule:
     """Decides when to request a periodic checkpoint. `tell` sends a message to the agents of a replica."""
 
     def __init__(
-        self, spec: RunSpec, index: Index, tell: Callable[[Replica, Message], object], note: Callable[[str], None]
+        self, spec: RunSpec, index: Index, tell: Callable[[Replica, Command], object], note: Callable[[str], None]
     ) -> None:
         self._spec, self._index, self._tell, self._note = spec, index, tell, note
         self._tried: dict[int, float] = {}
@@ -177,6 +183,6 @@ class Schedule:
 
     def _request(self, owner: int, replicas: Sequence[Replica], now: float, signal: bool = False) -> None:
         self._tried[owner] = now
-        message = {"type": "periodic_save", "id": secrets.token_hex(6), "signal": signal}
+        message: PeriodicSave = {"type": "periodic_save", "id": secrets.token_hex(6), "signal": signal}
         for replica in replicas:
             self._tell(replica, message)

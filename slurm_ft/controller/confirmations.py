@@ -8,9 +8,13 @@ from __future__ import annotations
 
 import math
 
-from slurm_ft.channel import Message
 from slurm_ft.controller.agents import Peers
 from slurm_ft.lease import LeaseHolder
+from slurm_ft.protocol import (
+    Confirm,
+    Confirmed,
+    Pong,
+)
 
 PING_INTERVAL = 1.0
 
@@ -21,17 +25,17 @@ class Confirmations:
 
     def __init__(self, peers: Peers, lease: LeaseHolder, majority: int) -> None:
         self._peers, self._lease, self._majority = peers, lease, majority
-        self._current: dict[tuple[bytes, str], Message] = {}
-        self._queued: dict[tuple[bytes, str], Message] = {}
+        self._current: dict[tuple[bytes, str], Confirmed] = {}
+        self._queued: dict[tuple[bytes, str], Confirmed] = {}
         self._replied: set[bytes] = set()
         self._began = self._pinged = -math.inf
 
-    def request(self, name: bytes, message: Message, now: float) -> None:
+    def request(self, name: bytes, message: Confirm, now: float) -> None:
         if (key := (name, message["id"])) not in self._current:
             self._queued[key] = {"type": "confirmed", "id": message["id"], "received": message["received"]}
         self.advance(now)
 
-    def pong(self, name: bytes, message: Message, now: float) -> None:
+    def pong(self, name: bytes, message: Pong, now: float) -> None:
         if message["round"] == self._began:
             self._replied.add(name)
             self.advance(now)

@@ -20,15 +20,15 @@ from slurm_ft.event_log import EventLog
 
 STALLED_AFTER = 1.0
 """Seconds that a write may take before the file system is said to stall."""
-SETTLE_WITHIN = 0.5
+FLUSH_TIMEOUT = 0.5
 """Seconds that who needs earlier events to be on disk waits for that; only once, then the file system has stalled."""
 RETRY = 0.25
 CLOSE_WITHIN = 5.0
-NO_ANSWER = "the run folder's file system does not answer"
+NOT_RESPONDING = "the run folder's file system does not answer"
 
 
 @dataclass(frozen=True)
-class Trouble:
+class Backlog:
     """Why events wait: since when (monotonic seconds), how many, and in words."""
 
     since: float
@@ -47,12 +47,12 @@ class EventWriter:
         self._began: float | None = None
         self._since: float | None = None
         self._error = ""
-        self._ended: Trouble | None = None
+        self._ended: Backlog | None = None
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="events", daemon=True)
         self._thread.start()
 
-    def hinder(self, obstacle: Callable[[], None]) -> None:
+    def set_write_hook(self, obstacle: Callable[[], None]) -> None:
         """A fault on purpose: called before each write from now on, it may hang or raise an OSError."""
         self._log.before_write = obstacle
 
@@ -63,15 +63,15 @@ class EventWriter:
             self._changed.notify_all()
 
     @property
-    def trouble(self) -> Trouble | None:
+    def backlog(self) -> Backlog | None:
         """Why events wait, or None when they do not wait longer than a write takes."""
         with self._changed:
             count = len(self._waiting) + self._writing
             if self._since is not None:
-                return Trouble(self._since, count, self._error)
-            return Trouble(self._began, count, NO_ANSWER) if self._began is not None and self.stalled else None
+                return Backlog(self._since, count, self._error)
+            return Backlog(self._began, count, NOT_RESPONDING) if self._began is not None and self.stalled else None
 
-    def ended_trouble(self) -> Trouble | None:
+    def pop_cleared_backlog(self) -> Backlog | None:
         """A trouble that is over, told once; `waiting` is how many events were written late."""
         with self._changed:
             ended, self._ended = self._ended, None
@@ -83,7 +83,7 @@ class EventWriter:
         began = self._began
         return began is not None and self._clock() - began > STALLED_AFTER
 
-    def settle(self, seconds: float) -> bool:
+    def flush(self, seconds: float) -> bool:
         """Wait until all is on disk; says whether it is. Returns at once when there is trouble already."""
         until = time.monotonic() + seconds
         with self._changed:
@@ -129,7 +129,7 @@ class EventWriter:
             self._began = None
             if error is None:
                 if self._since is not None or stalled:
-                    self._ended = Trouble(since, self._writing, self._error or NO_ANSWER)
+                    self._ended = Backlog(since, self._writing, self._error or NOT_RESPONDING)
                 self._writing, self._since, self._error = 0, None, ""
                 self._changed.notify_all()
                 return True

@@ -16,7 +16,7 @@ from slurm_ft.slurm.hostlist import compress
 def bad_hosts(paths: RunPaths) -> frozenset[str]:
     """Returns none if the event log cannot be read: the run goes on in any case."""
     # Not at the top: it imports zmq and asyncio, which commands such as `status` must not pay for.
-    from slurm_ft.controller.loop import History
+    from slurm_ft.controller.history import History
 
     with contextlib.suppress(OSError, KeyError):
         return fold_cached(History(), paths.events, paths.history)[0].state.bad_hosts

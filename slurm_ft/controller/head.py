@@ -10,50 +10,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import secrets
 import signal
-import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
-from pathlib import Path
+from collections.abc import Callable
+from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from slurm_ft import lease as leases
-from slurm_ft import log_level
-from slurm_ft.channel import make_keys
-from slurm_ft.containers.probe import check_container
 from slurm_ft.controller import lighthouse
-from slurm_ft.controller.controller import EXIT_CRASHED, EXIT_DEPOSED, SIGNALS
-from slurm_ft.controller.lighthouse import trains_between
-from slurm_ft.controller.requeue import requeue_or_end
-from slurm_ft.controller.resume import check_same_training, install_spec
+from slurm_ft.controller.children import Child, ControllerChild
+from slurm_ft.controller.exits import EXIT_CRASHED, EXIT_DEPOSED, SIGNALS
+from slurm_ft.controller.join_timeout import trains_between
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import (
-    EXIT_FAILED,
-    EXIT_TRY_AGAIN,
     LaunchError,
     RunFailed,
-    RunFolderError,
-    SlurmFTError,
     TryAgain,
-    UsageError,
 )
-from slurm_ft.files import read_json, write_atomic, write_json
-from slurm_ft.launch import local
-from slurm_ft.launch.base import Allocation, Session
-from slurm_ft.launch.process import WatchedProcess
-from slurm_ft.launch.srun import allocation_from
-from slurm_ft.lease import RENEW, Deposed, Lease, LeaseWatch
+from slurm_ft.files import write_atomic
+from slurm_ft.lease import RENEW, Deposed, Lease
 from slurm_ft.paths import RunPaths
-from slurm_ft.processes import die_with_parent
-from slurm_ft.slurm.client import JobView, SlurmClient
-from slurm_ft.staging.layout import staging_dir
-from slurm_ft.stdio import ignore_stdio_errors
 from slurm_ft.storage import retry
 
 LIGHTHOUSE_WITHIN = 30.0
@@ -61,12 +39,6 @@ LIGHTHOUSE_PAUSE = 30.0
 """Seconds before a Lighthouse that dies again and again is started once more."""
 LEAVES_WITHIN = 5.0
 """Seconds that a deposed head gives its controller to find out by itself."""
-PREVIOUS_JOB_TIMEOUT = 600.0
-MOST_CRASHES = 5
-CRASH_WINDOW = 300.0
-LONGEST_PAUSE = 4.0
-"""Seconds before a controller that crashes again and again is started once more, at most: in a longer pause another
-host would take the run over, which after `head_timeout` it does in any case."""
 COMES_WITHIN = 30.0
 """Seconds that a controller has to start and to renew the lease itself; until then the head does."""
 ASK_AGAIN = 30.0
@@ -78,7 +50,7 @@ WarnIn = Callable[[], float | None]
 
 
 @dataclass(frozen=True)
-class HeadPlace:
+class HeadLocation:
     """Where a run happens: the job, its hosts, this host's name, and the address it is reached by."""
 
     job_id: str
@@ -87,110 +59,18 @@ class HeadPlace:
     address: str
 
 
-def open_run(paths: RunPaths, spec: RunSpec) -> None:
-    """Create the run folder, or check that `spec` may resume in it. Raises RunFolderError."""
-    paths.create()
-    check_same_training(paths, spec)
-    if not paths.spec.exists():
-        write_json(paths.spec, spec.to_json(), 0o600)  # --env may hold secrets
-
-
-@contextlib.contextmanager
-def _blocked(signals: Iterable[int]) -> Iterator[None]:
-    """A child that starts meanwhile gets these signals only once it unblocks them, when it has its handlers;
-    one that comes too early waits instead of killing it."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
-
-
-class Child:
-    """A process of the head's that must run. Its command line is asked for at each start."""
-
-    def __init__(self, argv: Callable[[], Sequence[str]], log: Path) -> None:
-        self._argv, self._log = argv, log
-        self._crashes: list[float] = []
-        self._handed_on: tuple[int, ...] = ()
-        self.started = 0.0
-        self.watched: WatchedProcess | None = None
-
-    def start(self) -> None:
-        with open(self._log, "ab") as log, _blocked(SIGNALS):
-            process = subprocess.Popen(
-                self._argv(),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                process_group=0,
-                pass_fds=self._handed_on,
-                preexec_fn=die_with_parent(os.getpid(), signal.SIGTERM),
-            )
-        self.started = time.monotonic()
-        self.watched = WatchedProcess(process.pid, process)
-
-    async def wait(self) -> int:
-        assert self.watched is not None
-        code = await self.watched.wait()
-        assert code is not None
-        return code
-
-    @property
-    def ended(self) -> bool:
-        return self.watched is not None and self.watched.over
-
-    def signal(self, number: int) -> None:
-        if self.watched is not None:
-            self.watched.signal(number)
-
-    def may_start_again(self) -> bool:
-        now = time.monotonic()
-        self._crashes = [*(t for t in self._crashes if now - t < CRASH_WINDOW), now]
-        return len(self._crashes) <= MOST_CRASHES
-
-    @property
-    def pause(self) -> float:
-        """Seconds before it is started again: none after the first crash, since ranks wait for it, then more."""
-        return min(LONGEST_PAUSE, 2.0 ** (len(self._crashes) - 2)) if len(self._crashes) > 1 else 0.0
-
-
-class ControllerChild(Child):
-    """The controller. It tells the end of the run through a pipe, which needs no file system. Its exit code alone does
-    not tell it: Python ends with 1 or 2 when it cannot read a module, as runs do."""
-
-    def __init__(self, paths: RunPaths, place: HeadPlace, epoch: int) -> None:
-        super().__init__(lambda: _controller_argv(paths, place, epoch, *self._handed_on), paths.controller_log)
-        self._last_word = -1
-
-    def start(self) -> None:
-        if self._last_word >= 0:
-            os.close(self._last_word)
-        self._last_word, end = os.pipe()
-        os.set_blocking(self._last_word, False)
-        self._handed_on = (end,)
-        try:
-            super().start()
-        finally:
-            os.close(end)
-
-    def run_ended(self) -> int | None:
-        """The exit code of the run, if the controller has said that it is over."""
-        with contextlib.suppress(BlockingIOError, ValueError):
-            return int(os.read(self._last_word, 16))
-        return None
-
-
 class Head:
     """Keeps the children of one run alive. `warn_in` asks for the seconds until the warning before the time limit,
     which Slurm's own may not bring here; `named` is the signal by which Slurm gives it."""
 
     def __init__(
-        self, paths: RunPaths, spec: RunSpec, place: HeadPlace, lease: Lease, warn_in: WarnIn, named: int = 0
+        self, paths: RunPaths, spec: RunSpec, place: HeadLocation, lease: Lease, warn_in: WarnIn, named: int = 0
     ) -> None:
         self._paths, self._lease, self._warn_in, self._named = paths, lease, warn_in, named
         self._warned_at = float("inf")
-        self._controller = ControllerChild(paths, place, lease.epoch)
+        self._controller = ControllerChild(
+            lambda pipe: _controller_argv(paths, place, lease.epoch, pipe), paths.controller_log
+        )
         self._handed_over = False
         """Is the lease renewed by our controller, as long as there is one?"""
         self._lighthouse = Child(lambda: _lighthouse_argv(paths, spec, place, self._last_port), paths.head_log)
@@ -316,14 +196,14 @@ class Head:
             await self._lighthouse.wait()
             served = self._lighthouse_address != ""
             if not served and not self._lighthouse.may_start_again():
-                _say("the Lighthouse dies again and again")
+                print_status("the Lighthouse dies again and again")
                 await asyncio.sleep(LIGHTHOUSE_PAUSE)
             try:
                 self._start_lighthouse()
             except Deposed:
                 return
             except OSError as error:  # the run folder is away
-                _say(f"the Lighthouse cannot be started yet: {error}")
+                print_status(f"the Lighthouse cannot be started yet: {error}")
                 await asyncio.sleep(RENEW)
                 continue
             await self._learn_address()
@@ -360,7 +240,7 @@ class Head:
             except OSError as error:
                 if not again or self._asked not in (0, signal.SIGUSR2):
                     raise LaunchError(f"the controller could not be started: {error}", "see `slurm-ft check`") from None
-                _say(f"the controller cannot be started yet: {error}")
+                print_status(f"the controller cannot be started yet: {error}")
             await asyncio.sleep(RENEW)
 
     def _was_in_office(self) -> bool:
@@ -371,18 +251,18 @@ class Head:
             return True
 
 
-def _say(words: str) -> None:
+def print_status(words: str) -> None:
     print(f"slurm-ft: {words}", file=sys.stderr, flush=True)
 
 
-def _controller_argv(paths: RunPaths, place: HeadPlace, epoch: int, last_word: int) -> list[str]:
+def _controller_argv(paths: RunPaths, place: HeadLocation, epoch: int, last_word: int) -> list[str]:
     run = [f"--run-dir={paths.root}", f"--epoch={epoch}", f"--last-word={last_word}"]
     return [
         sys.executable, "-m", "slurm_ft.controller.main", *run, f"--host={place.host}", f"--address={place.address}"
     ]  # fmt: skip
 
 
-def _lighthouse_argv(paths: RunPaths, spec: RunSpec, place: HeadPlace, last_port: int) -> list[str]:
+def _lighthouse_argv(paths: RunPaths, spec: RunSpec, place: HeadLocation, last_port: int) -> list[str]:
     options = spec.policy.lighthouse
     most = round(1000 * timeouts.MAX_JOIN_FRACTION * timeouts.torchft_defaults(spec.policy)["quorum_timeout"])
     address = f"[{place.address}]" if ":" in place.address else place.address
@@ -393,131 +273,3 @@ def _lighthouse_argv(paths: RunPaths, spec: RunSpec, place: HeadPlace, last_port
         f"--quorum-tick-ms={options.quorum_tick_ms}", f"--heartbeat-timeout-ms={options.heartbeat_timeout_ms}",
         *(["--between"] if trains_between(spec.replica.command) else []),
     ]  # fmt: skip
-
-
-def look_after(
-    paths: RunPaths,
-    place: HeadPlace,
-    warn_in: WarnIn = lambda: None,
-    named: int = 0,
-    goes_on: bool = False,
-    *,
-    spec: RunSpec | None = None,
-) -> int:
-    """Look after the run in this folder until it is over; gives its exit code. With `goes_on` the steps of an earlier
-    head may still run: then it is the same session. `spec` replaces the folder's.
-
-    Raises UsageError when somebody else looks after it, LaunchError when it cannot be started.
-    """
-    ignore_stdio_errors()
-    log_level.configure("head")
-    spec = spec or RunSpec.from_json(retry(read_json, paths.spec))
-    if len(place.hosts) < spec.hosts:
-        raise UsageError(
-            f"the run needs {spec.hosts} hosts ({spec.replicas} replicas of {spec.replica.hosts}, "
-            f"{spec.spares} spares) and the allocation has {len(place.hosts)}",
-            "lower --replicas or --spares, or ask Slurm for more nodes",
-        )
-    try:
-        lease = retry(_acquire, paths, spec, place)
-        retry(install_spec, paths, spec)
-    except OSError as error:
-        raise RunFolderError(
-            f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
-        ) from None
-    copy = staging_dir(paths.root, spec.stage, os.environ)
-    session = Session.read(paths) if goes_on else _begin_session(spec, place, copy)
-    retry(session.write, paths)
-    paths.again.unlink(missing_ok=True)
-    code = EXIT_FAILED
-    try:
-        check_container(spec, paths, place.host)
-        code = govern(paths, spec, place, lease, warn_in, named)
-        if spec.cluster == "slurm" and (words := requeue_or_end(paths, session, code, spec.policy.requeue).words):
-            _say(words)
-        return code
-    except Deposed:
-        return await_the_end(paths, spec, lease)
-    except SlurmFTError as error:
-        code = error.exit_code
-        raise
-    finally:
-        give_back(paths, spec, lease, code)
-
-
-def _acquire(paths: RunPaths, spec: RunSpec, place: HeadPlace) -> Lease:
-    """Take the lease. A job that was just cancelled holds it until Slurm has killed it, so that is waited for."""
-    deadline = time.monotonic() + PREVIOUS_JOB_TIMEOUT
-    while True:
-        try:
-            return leases.acquire(paths.lease, place.host, place.job_id)
-        except leases.Held:
-            claim = leases.newest(paths.lease)
-            if spec.cluster != "slurm" or claim is None or not claim.job_id.isdigit() or time.monotonic() > deadline:
-                raise
-            view = SlurmClient().job(claim.job_id)
-            if not isinstance(view, JobView) or not (view.state.state.final or view.state.state.name == "COMPLETING"):
-                raise
-            _say(f"waiting for job {claim.job_id} to release the run folder")
-            time.sleep(LEAVES_WITHIN)
-
-
-def govern(paths: RunPaths, spec: RunSpec, place: HeadPlace, lease: Lease, warn_in: WarnIn, named: int = 0) -> int:
-    """Be the run's head until it is over; gives its exit code. Raises Deposed when another head took over."""
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited "ignore" would hide how children end
-    make_keys(paths)
-    return asyncio.run(Head(paths, spec, place, lease, warn_in, named).run())
-
-
-def _begin_session(spec: RunSpec, place: HeadPlace, copy: str = "") -> Session:
-    session = Session(secrets.token_hex(8), place.job_id, place.hosts, copy=copy)
-    if spec.cluster != "slurm":
-        return session
-    found = allocation_from(os.environ)
-    return replace(session, cpus_per_host=found.cpus_per_host, gpus_per_host=found.gpus_per_host, task=_task(found))
-
-
-def _task(found: Allocation) -> str:
-    """What Slurm calls our job where it is a task of an array. A job that was submitted from within such a task may
-    have inherited that one's variables, so Slurm is asked."""
-    if not found.task:
-        return ""
-    view = SlurmClient().job(found.job_id)
-    return "" if isinstance(view, JobView) and view.array_id != found.task else found.task
-
-
-def give_back(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None:
-    """The run is over: nobody need take over, and nothing of it is left on this machine. A deposed head has
-    nothing to give back."""
-    with contextlib.suppress(OSError):
-        if lease.deposed_by():
-            return
-        lease.release(code)
-    lease.close()
-    if spec.cluster == "local":
-        local.sweep(paths.root)
-
-
-def await_the_end(paths: RunPaths, spec: RunSpec, lease: Lease) -> int:
-    """Wait until the head that has deposed us, or the one after it, ends the run; gives the run's exit code, or
-    EXIT_TRY_AGAIN when nobody has renewed the lease for the policy's `orphan_timeout`. A signal that asks us to stop
-    the run is passed on as a stop file; the new head has an alarm of its own."""
-    _say("another host looks after this run now; waiting for its end")
-    for number, (_, code) in SIGNALS.items():
-        signal.signal(number, signal.SIG_IGN if code == EXIT_TRY_AGAIN else partial(_ask_to_stop, paths))
-    watch = LeaseWatch()
-    while True:
-        claim = None  # a folder that is away counts as a change
-        with contextlib.suppress(OSError):
-            claim = leases.newest(paths.lease)
-        if claim is not None and claim.ended is not None:
-            return claim.ended
-        if watch.unchanged(time.monotonic(), claim) > spec.policy.orphan_timeout:
-            _say("nobody looks after this run any more")
-            return EXIT_TRY_AGAIN
-        time.sleep(RENEW)
-
-
-def _ask_to_stop(paths: RunPaths, number: int, frame: object) -> None:
-    with contextlib.suppress(OSError):
-        paths.stop.touch()

@@ -9,23 +9,19 @@ without a record that has survived, the next step's number is kept clear (`unsur
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from slurm_ft.controller.agents import Deliveries, save_request
+from slurm_ft.controller.save_requests import save_request
 from slurm_ft.core import decide, phases
-from slurm_ft.core.checkpoints import Index
-from slurm_ft.core.commits import OpenCommits, join_records, to_record
+from slurm_ft.core.commits import OpenCommits, to_record
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import IN_PLACE, Replica, RunState, State
 from slurm_ft.core.transitions import is_behind, observe
 from slurm_ft.errors import LaunchError
-from slurm_ft.event_log import Follower
 
-OF_ONE_ALONE = frozenset({
+REPLICA_LOCAL = frozenset({
     Kind.COMMIT, Kind.PROGRESS, Kind.PHASE, Kind.PHASES, Kind.QUORUM, Kind.MEMBER, Kind.TORCHFT_ERROR,
     Kind.AGENT_JOINED,
 })  # fmt: skip
@@ -33,6 +29,10 @@ OF_ONE_ALONE = frozenset({
 
 MOST_ROUNDS = 50
 """Rounds of deciding after one event. More are needed only where repairs fail at once and may begin at once."""
+
+
+Record = Callable[..., object]
+"""`record(kind, replica=None, **data)` records an event, like `Supervisor.record`."""
 
 
 class Effects(Protocol):
@@ -59,48 +59,57 @@ class Supervisor:
     """The state of a run and the loop over it."""
 
     def __init__(
-        self, policy: Policy, effects: Effects, record: Callable[[Event], None], clock: Callable[[], float]
+        self, policy: Policy, effects: Effects | None, write: Callable[[Event], None], clock: Callable[[], float]
     ) -> None:
         self.state = RunState()
         self.commits = OpenCommits()
-        self.said: dict[tuple[int, int], str] = {}  # phases that are not in the log yet
+        self.pending_phases: dict[tuple[int, int], str] = {}  # phases that are not in the log yet
         self.reasons: dict[int, str] = {}
         # Replicas of which a controller before this one may have started a step without recording it.
-        self.unsure: set[int] = set()
+        self.maybe_launched: set[int] = set()
         # The highest number of a step by which an agent has called: no later step may have it.
-        self.taken: dict[int, int] = {}
-        self._policy, self._effects, self._record, self._clock = policy, effects, record, clock
+        self.highest_steps: dict[int, int] = {}
+        self._policy, self._write, self._clock = policy, write, clock
+        if effects is not None:
+            self.effects = effects
 
-    def take(self, kind: Kind, replica: int | None = None, /, **data: Any) -> None:
+    def get_state(self) -> RunState:
+        return self.state
+
+    def record(self, kind: Kind, replica: int | None = None, /, **data: Any) -> None:
         """Something has happened: record it and take it in, after the commits and phases that came before it."""
-        self.take_said()
-        if self.commits and (groups := self.commits.take(replica if kind in OF_ONE_ALONE else None)):
-            self._take(Kind.COMMITS, None, to_record(groups))
-        self._take(kind, replica, data)
+        self.flush_phases()
+        if self.commits and (groups := self.commits.take(replica if kind in REPLICA_LOCAL else None)):
+            self._apply(Kind.COMMITS, None, to_record(groups))
+        self._apply(kind, replica, data)
 
-    def say(self, replica: int, rank: int, phase: str) -> None:
+    def note(self, text: str, **data: Any) -> None:
+        """Records a message for the user."""
+        self.record(Kind.NOTE, text=text, **data)
+
+    def queue_phase(self, replica: int, rank: int, phase: str) -> None:
         """A rank that trains begins something else, or trains again. That is recorded with the others that say so."""
-        if (replica, rank) in self.said:
-            self.take_said()
-        self.said[replica, rank] = phase
+        if (replica, rank) in self.pending_phases:
+            self.flush_phases()
+        self.pending_phases[replica, rank] = phase
 
-    def take_said(self) -> None:
+    def flush_phases(self) -> None:
         """Record what ranks have said that they do."""
-        if self.said:
-            said, self.said = self.said, {}
-            self.take(Kind.PHASES, **phases.to_record(said))
+        if self.pending_phases:
+            pending_phases, self.pending_phases = self.pending_phases, {}
+            self.record(Kind.PHASES, **phases.to_record(pending_phases))
 
-    def take_commits(self) -> None:
+    def flush_commits(self) -> None:
         """Record what replicas have committed together."""
         if groups := self.commits.take_common():
-            self._take(Kind.COMMITS, None, to_record(groups))
+            self._apply(Kind.COMMITS, None, to_record(groups))
 
-    def _take(self, kind: Kind, replica: int | None, data: Mapping[str, Any]) -> None:
+    def _apply(self, kind: Kind, replica: int | None, data: Mapping[str, Any]) -> None:
         event = Event(self._clock(), kind, replica, data)
-        self._record(event)
+        self._write(event)
         self.state = observe(self.state, event)
 
-    def take_over(self, replica: int, attempt: int, meet: tuple[str, int]) -> None:
+    def adopt_attempt(self, replica: int, attempt: int, meet: tuple[str, int]) -> None:
         """An agent calls that has begun this attempt, whose ranks meet at `meet`. A later one than we know of was
         started by a controller that died before that was written down: it is ours now."""
         known = self.state.replicas[replica]
@@ -111,8 +120,8 @@ class Supervisor:
 
     def _start_ranks(self, replica: int, attempt: int, rung: str, **data: Any) -> None:
         ranks = self.state.replicas[replica].ranks
-        self.take(Kind.RANKS_STARTED, replica, attempt=attempt, rung=rung, ranks=ranks, **data)
-        self._effects.start_ranks(self.state.replicas[replica])
+        self.record(Kind.RANKS_STARTED, replica, attempt=attempt, rung=rung, ranks=ranks, **data)
+        self.effects.start_ranks(self.state.replicas[replica])
 
     def act(self) -> None:
         """Do all that is to be done now; after MOST_ROUNDS the rest waits for the next tick."""
@@ -128,7 +137,7 @@ class Supervisor:
     def _held_back(self, actions: list[decide.Action]) -> list[decide.Action]:
         """These actions without the launches that must wait."""
         launches = {action.replica for action in actions if isinstance(action, decide.LaunchStep)}
-        why = self._effects.hold() if launches else ""
+        why = self.effects.hold() if launches else ""
         if not why:
             return actions
         self.reasons |= {replica: f"{self.reasons[replica]}, as soon as it can be: {why}" for replica in launches}
@@ -139,101 +148,55 @@ class Supervisor:
             case decide.LaunchStep(replica, free):
                 self._launch(self.state.replicas[replica], free)
             case decide.TakeSpare(replica, bad, spare, trial):
-                self.take(Kind.HOST_REPLACED, replica, bad=bad, spare=spare, **_given(trial=trial))
+                self.record(Kind.HOST_REPLACED, replica, bad=bad, spare=spare, **_given(trial=trial))
             case decide.DropAgent(replica, host):
                 self._drop_agent(self.state.replicas[replica], host)
             case decide.SaveAndStop(code, why, within):
                 if self.state.save is None:
-                    self.take(Kind.SAVE_REQUESTED, **save_request(self.state, why, within))
-                self.take(
+                    self.record(Kind.SAVE_REQUESTED, **save_request(self.state, why, within))
+                self.record(
                     Kind.STOP_REQUESTED, why=why, reason_code=Reason.OTHER, code=code, within=within, giving_up=True
                 )
             case decide.LowerQuorum():
-                self.take(Kind.QUORUM_LOWERED)
+                self.record(Kind.QUORUM_LOWERED)
             case decide.Park(replica, why):
-                self.take(Kind.PARKED, replica, why=why, hosts=list(self.state.replicas[replica].suspects))
+                self.record(Kind.PARKED, replica, why=why, hosts=list(self.state.replicas[replica].suspects))
             case decide.Delay(replica, until, why):
-                self.take(Kind.DELAYED, replica, until=until, why=why)
+                self.record(Kind.DELAYED, replica, until=until, why=why)
             case decide.StartRanks(replica, attempt, rung, free):
                 self._start_ranks(replica, attempt, rung, **_given(free=free))
             case decide.ClearRanks(replica):
-                self.take(Kind.CLEARING, replica, attempt=self.state.replicas[replica].attempt)
-                self._effects.clear_ranks(self.state.replicas[replica])
+                self.record(Kind.CLEARING, replica, attempt=self.state.replicas[replica].attempt)
+                self.effects.clear_ranks(self.state.replicas[replica])
             case decide.EndStep(replica, then, why, grace, reason):
                 before = self.state.replicas[replica]
-                self.take(Kind.STEP_ENDING, replica, step=before.step, then=str(then), why=why, reason_code=reason)
+                self.record(Kind.STEP_ENDING, replica, step=before.step, then=str(then), why=why, reason_code=reason)
                 if before.pid is not None:
-                    self._effects.end_step(before, grace)
+                    self.effects.end_step(before, grace)
             case decide.EndSave(id, outcome):
-                self.take(Kind.SAVE_ENDED, id=id, **outcome.data)
+                self.record(Kind.SAVE_ENDED, id=id, **outcome.data)
             case decide.EndRun(code, why):
-                self.take(Kind.RUN_ENDED, code=code, why=why)
+                self.record(Kind.RUN_ENDED, code=code, why=why)
 
     def _drop_agent(self, replica: Replica, host: str) -> None:
         silence = self._clock() - replica.unreachable[host]
         agent = {"step": replica.step, "index": replica.hosts.index(host), "host": host, "age": silence}
-        self.take(Kind.AGENT_LOST, replica.id, **agent, what=f"{host} does not answer since {silence:.0f} s")
+        self.record(Kind.AGENT_LOST, replica.id, **agent, what=f"{host} has been unreachable for {silence:.0f} s")
 
     def _launch(self, replica: Replica, free: bool) -> None:
         # A number that a step nobody recorded cannot have: its agents are then known as strangers and sent away.
-        step = max(replica.step + 1 + (replica.id in self.unsure), self.taken.get(replica.id, 0) + 1)
-        self.unsure.discard(replica.id)
+        step = max(replica.step + 1 + (replica.id in self.maybe_launched), self.highest_steps.get(replica.id, 0) + 1)
+        self.maybe_launched.discard(replica.id)
         pid, name, failed = None, "", ""
         try:
-            pid, name = self._effects.launch(replica, step)
+            pid, name = self.effects.launch(replica, step)
         except LaunchError as error:
             failed = error.message
         called = _given(name=name, free=free)
-        self.take(Kind.STEP_LAUNCHED, replica.id, step=step, pid=pid, hosts=list(replica.hosts), **called)
+        self.record(Kind.STEP_LAUNCHED, replica.id, step=step, pid=pid, hosts=list(replica.hosts), **called)
         if pid is None:
-            self.take(Kind.STEP_EXITED, replica.id, step=step, code=None, what=failed)
+            self.record(Kind.STEP_EXITED, replica.id, step=step, code=None, what=failed)
 
 
 def _given(**fields: object) -> dict[str, object]:
     return {name: value for name, value in fields.items() if value}
-
-
-@dataclass
-class History:
-    """What the log tells, read in one pass beside the event loop: a log of days has millions of lines, and a controller
-    that reads for a minute must renew its lease meanwhile. `epoch` is the highest that is in the log, `saves` are the
-    checkpoint events of the run; the rest is of the last session, which `started` began. `still`: the last that was
-    heard of the training is that it stands still."""
-
-    epoch: int = 0
-    saves: list[Event] = field(default_factory=list)
-    started: Event | None = None
-    state: RunState = field(default_factory=RunState)
-    training: RunProgress = field(default_factory=RunProgress)
-    keepers: list[Event] = field(default_factory=list)
-    deliveries: Deliveries = field(default_factory=lambda: Deliveries(1))
-    trained: bool = False
-    """Whether any session has made progress."""
-    earlier_step: int = 0
-
-    @property
-    def step_reached(self) -> int:
-        """The training step of the last session that reported one, or 0."""
-        return max((known.step or 0 for known in self.training.replicas.values()), default=0) or self.earlier_step
-
-    def catch_up(self, log: Follower) -> None:
-        """Take in what the log has more by now."""
-        for event in join_records(log.stream()):
-            self.take(event)
-
-    def take(self, event: Event) -> None:
-        self.epoch = max(self.epoch, event.epoch)
-        if event.kind in Index.KINDS:
-            self.saves.append(event)
-        self.trained = self.trained or event.kind is Kind.PROGRESSED
-        if event.kind is Kind.RUN_STARTED:
-            self.earlier_step = self.step_reached
-            self.started, self.state, self.training, self.keepers = event, RunState(), RunProgress(), []
-            self.deliveries = Deliveries(int(event.data["ranks_per_host"]))
-        if self.started is None:
-            return
-        self.state = observe(self.state, event)
-        self.training.replay(event)
-        self.deliveries.replay(event)
-        if event.kind is Kind.KEEPER:
-            self.keepers.append(event)

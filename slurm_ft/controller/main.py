@@ -17,8 +17,9 @@ import sys
 import threading
 
 from slurm_ft import log_level
-from slurm_ft.channel import Server
-from slurm_ft.controller.controller import EXIT_CRASHED, Controller
+from slurm_ft.channel import AgentServer
+from slurm_ft.controller.controller import Controller
+from slurm_ft.controller.exits import EXIT_CRASHED
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.files import read_json
@@ -68,7 +69,7 @@ async def _main(options: argparse.Namespace) -> int:
     prepare(spec.replicas * spec.replica.hosts + spec.spares)
     holder = LeaseHolder(retry(Lease.share, paths.lease, options.epoch))
     allocation = dataclasses.replace(session.allocation, options=tuple(spec.host.srun_args))
-    server = Server(paths, options.address, holder.epoch)
+    server = AgentServer(paths, options.address, holder.epoch)
     launcher: Launcher
     if spec.cluster == "kubernetes":
         from slurm_ft.launch.kubernetes.launcher import KubernetesLauncher  # its client is not installed everywhere
@@ -80,7 +81,7 @@ async def _main(options: argparse.Namespace) -> int:
         launcher = SrunLauncher(allocation, session.copy)
     controller = Controller(paths, spec, launcher, server, session.id, holder, session.copy)
     code = await controller.run(list(session.hosts), session.job_id, options.host)
-    if not holder.over:
+    if not holder.deposed_by:
         with contextlib.suppress(BrokenPipeError):  # the head has died
             os.write(options.last_word, str(code).encode())
     return code

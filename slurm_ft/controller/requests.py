@@ -6,30 +6,31 @@ write there may ask. The answer to a request is an event that bears its id.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-import errno
-import os
 import signal
-import time
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from slurm_ft.controller.agents import Peers
-from slurm_ft.controller.event_writer import SETTLE_WITHIN, EventWriter
-from slurm_ft.core.events import Kind
-from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.state import Replica, RunState
+from slurm_ft.controller.stopping import Stopper
+from slurm_ft.core.reasons import Reason
 from slurm_ft.errors import RunFolderError, UsageError
-from slurm_ft.faults.kinds import FAULTS, Target, parse_fault
+from slurm_ft.faults.kinds import Target, parse_fault
 from slurm_ft.files import read_json
+from slurm_ft.io_thread import IOThread
 from slurm_ft.paths import RunPaths
 from slurm_ft.storage import is_transient
 
+POLL_INTERVAL = 0.5
+MANUAL_SAVE_TIMEOUT = 3600.0
+"""Seconds that `slurm-ft save` waits. It must cover the next sync step of DiLoCo and a large write."""
+
 
 @dataclass(frozen=True)
-class Inject:
+class InjectRequest:
     """Hurt a rank, a host or the run on purpose, with a kind of slurm_ft.faults. A fault of the run has no replica."""
 
     id: str
@@ -39,7 +40,7 @@ class Inject:
     seconds: float | None = None
 
 
-def asked_for(path: Path) -> bool:
+def consume_flag(path: Path) -> bool:
     """Is there a stop or save file? It is taken away: one file, one save, and a stopped run can be started again."""
     with contextlib.suppress(OSError):
         path.unlink()
@@ -47,7 +48,7 @@ def asked_for(path: Path) -> bool:
     return False
 
 
-def taken(paths: RunPaths, complain: Callable[[str], None]) -> Iterator[Inject]:
+def consume_injections(paths: RunPaths, complain: Callable[[str], None]) -> Iterator[InjectRequest]:
     """The requests that wait, each taken once. `complain` is told of one that cannot be understood."""
     with contextlib.suppress(OSError):
         for path in sorted(paths.control.glob("*.json")):
@@ -63,7 +64,7 @@ def taken(paths: RunPaths, complain: Callable[[str], None]) -> Iterator[Inject]:
             yield request
 
 
-def _understood(value: dict[str, object]) -> Inject:
+def _understood(value: dict[str, object]) -> InjectRequest:
     kind, replica, rank, seconds = value["kind"], value.get("replica"), value.get("rank", 0), value.get("seconds")
     fault, _ = parse_fault(str(kind))
     if fault.target is Target.RUN:
@@ -72,92 +73,28 @@ def _understood(value: dict[str, object]) -> Inject:
         raise ValueError(f"the replica is {replica!r}")
     if not isinstance(rank, int) or not isinstance(seconds, float | int | None):
         raise ValueError(f"the rank is {rank!r} and the seconds {seconds!r}")
-    return Inject(str(value["id"]), replica, rank, str(kind), seconds)
+    return InjectRequest(str(value["id"]), replica, rank, str(kind), seconds)
 
 
-LIGHTHOUSE = b"slurm_ft.controller.lighthouse"
-
-
-def obstacle(kind: str, seconds: float) -> Callable[[], None]:
-    """What meets a write of events for so many seconds from now: an error (`disk-full`), or a wait (`slow-fs`)."""
-    until = time.monotonic() + seconds
-
-    def hinder() -> None:
-        left = until - time.monotonic()
-        if left > 0 and kind == "disk-full":
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        time.sleep(max(0.0, left))
-
-    return hinder
-
-
-def kill(pid: int) -> str:
-    """SIGKILL; gives what stands against it, or ''."""
-    try:
-        os.kill(pid, signal.SIGKILL)
-    except OSError as error:
-        return f"process {pid} cannot be killed: {error.strerror}"
-    return ""
-
-
-def kill_lighthouse(run: Path) -> str:
-    """SIGKILL to the Lighthouse that our head keeps; gives what stands against it, or ''."""
-    for task in Path(f"/proc/{os.getppid()}/task").glob("*/children"):
-        for child in task.read_text().split():
-            with contextlib.suppress(OSError):
-                words = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
-                if LIGHTHOUSE in words and any(os.fsencode(run) in word for word in words):
-                    return kill(int(child))
-    return "this run has no Lighthouse"
-
-
-class Injector:
-    """Carries out the faults of the controller itself, the Lighthouse, the event log and srun clients, and hands those
-    of ranks and hosts to their agent. `state` gives the run's state; `take` records an event."""
-
-    def __init__(
-        self,
-        paths: RunPaths,
-        spec: RunSpec,
-        events: EventWriter,
-        peers: Peers,
-        state: Callable[[], RunState],
-        take: Callable[..., object],
-    ) -> None:
-        self._paths, self._spec, self._log, self._peers = paths, spec, events, peers
-        self._state, self._take = state, take
-
-    def inject(self, request: Inject) -> None:
-        order = asdict(request)
-        del order["replica"]
-        answer = partial(self._take, Kind.INJECTED, request.replica, **order)
-        replica, replicas = request.replica, self._state().replicas
-        if replica is None:
-            if request.kind == "controller":
-                answer(error="")  # afterwards nobody would
-                self._log.settle(SETTLE_WITHIN)
-            answer(error=self._inject_run(request))
-        elif not 0 <= replica < len(replicas):
-            answer(error=f"there is no replica {replica}")
-        elif request.kind == "srun":
-            answer(error=self._kill_client(replicas[replica]))
-        else:
-            index = request.rank // self._spec.replica.ranks_per_host
-            if not self._peers.tell_host(replica, index, {"type": "inject", **order}):
-                answer(error=f"rank {request.rank} of replica {replica} is not running")
-
-    def _inject_run(self, request: Inject) -> str:
-        if request.kind == "controller":
-            return kill(os.getpid())
-        if request.kind == "lighthouse":
-            return kill_lighthouse(self._paths.root)
-        if request.kind in ("disk-full", "slow-fs"):
-            lasts = FAULTS[request.kind].lasts or 0.0
-            self._log.hinder(obstacle(request.kind, lasts if request.seconds is None else request.seconds))
-            return ""
-        return f"the kind `{request.kind}` is unknown"
-
-    def _kill_client(self, replica: Replica) -> str:
-        if self._spec.cluster != "slurm":
-            return f"a {self._spec.cluster} run has no srun; use `agent`"
-        return "its step is not running" if replica.pid is None else kill(replica.pid)
+async def poll_requests(
+    paths: RunPaths,
+    files: IOThread,
+    peers: Peers,
+    stopper: Stopper,
+    inject: Callable[[InjectRequest], None],
+    note: Callable[[str], None],
+) -> None:
+    """Handles request files until cancelled."""
+    while True:
+        await asyncio.sleep(POLL_INTERVAL)
+        if await files.do(partial(consume_flag, paths.stop)):
+            stopper.stop("the user requested a stop", 128 + signal.SIGTERM, Reason.USER_STOP)
+        if await files.do(partial(consume_flag, paths.save)):
+            stopper.save("the user requested a checkpoint", max(MANUAL_SAVE_TIMEOUT, stopper.policy.save_within))
+        if not peers.missing:  # an agent that has not reconnected yet would miss the command
+            errors: list[str] = []
+            requests = await files.do(partial(list[InjectRequest], consume_injections(paths, errors.append)))
+            for error in errors:
+                note(error)
+            for request in requests:
+                inject(request)

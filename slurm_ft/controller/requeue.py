@@ -53,7 +53,7 @@ NO_PROGRESS = 2
 class RequeuePlan:
     """What is to be done, in this order: cancel these jobs, put this job back into the queue. `next` goes on."""
 
-    words: str = ""
+    message: str = ""
     cancel: tuple[str, ...] = ()
     requeue: bool = False
     next: str = ""
@@ -137,7 +137,7 @@ def plan(
     cancelled = job is not None and job.state.cancelled
     if end.code == EXIT_TRY_AGAIN and not cancelled:
         if links:
-            return RequeuePlan(goes_on(links[0]), next=links[0])
+            return RequeuePlan(describe_continuation(links[0]), next=links[0])
         if not may_requeue:
             return RequeuePlan()
         if end.idle >= NO_PROGRESS:
@@ -145,7 +145,7 @@ def plan(
             return RequeuePlan(f"not put back into the queue: no progress; {why}")
         if job is not None and not job.requeue:
             return RequeuePlan("not put back into the queue: Slurm says that this job may not be (--requeue allows it)")
-        return RequeuePlan(goes_on(job_id, job_id), requeue=True, next=job_id)
+        return RequeuePlan(describe_continuation(job_id, job_id), requeue=True, next=job_id)
     if links and (end.code in FINISHED or end.code == EXIT_USAGE or cancelled or end.stopped):
         return RequeuePlan(cancelled_links(links, links), cancel=links)
     return RequeuePlan()
@@ -160,7 +160,7 @@ def cancelled_links(links: Collection[str], gone: Collection[str]) -> str:
     return "; ".join(words)
 
 
-def goes_on(following: str, job_id: str = "") -> str:
+def describe_continuation(following: str, job_id: str = "") -> str:
     """How a run goes on after job `job_id`, in words: in the job that follows."""
     if following == job_id:
         return "the job is put back into the queue, and the run goes on in it"
@@ -204,12 +204,12 @@ def requeue_or_end(
     chosen = plan(end, left, job, may_requeue, job_id)
     if chosen.cancel:
         gone = _cancel(paths, client, chosen.cancel)
-        return replace(chosen, words=cancelled_links(chosen.cancel, gone), cancel=gone)
+        return replace(chosen, message=cancelled_links(chosen.cancel, gone), cancel=gone)
     bad = exclusion.bad_hosts(paths)
     exclusion.exclude(bad, left, client)
     if chosen.next:
         with contextlib.suppress(OSError):
-            write_json(paths.again, {"after": job_id, "job_id": chosen.next, "how": chosen.words})
+            write_json(paths.again, {"after": job_id, "job_id": chosen.next, "how": chosen.message})
     if chosen.requeue:
         # Only a pending job can be updated, and Slurm terminates this process as soon as the job is pending.
         with _ignoring_sigterm() if bad else contextlib.nullcontext():
@@ -242,11 +242,11 @@ def _cancel(paths: RunPaths, client: SlurmClient, jobs: tuple[str, ...]) -> tupl
         with contextlib.suppress(UsageError):
             if not isinstance(_answer(partial(client.cancel, link), more_tries), Unreachable):
                 gone.add(link)
-    forget(paths, gone)
+    remove_jobs(paths, gone)
     return tuple(link for link in jobs if link in gone)
 
 
-def forget(paths: RunPaths, jobs: Collection[str]) -> None:
+def remove_jobs(paths: RunPaths, jobs: Collection[str]) -> None:
     """The run does not go on in these jobs: they were cancelled."""
     with contextlib.suppress(OSError):
         if links(paths):
@@ -256,7 +256,7 @@ def forget(paths: RunPaths, jobs: Collection[str]) -> None:
             paths.again.unlink()
 
 
-def waits_in(paths: RunPaths, job_id: str, code: int) -> str:
+def next_job(paths: RunPaths, job_id: str, code: int) -> str:
     """The job in which a run that has ended with this code in this job goes on; '' when it does not."""
     if code in FINISHED:
         return ""
@@ -278,7 +278,7 @@ def _answer(
     return answer
 
 
-def is_over(paths: RunPaths, surroundings: Mapping[str, str]) -> str:
+def skip_reason(paths: RunPaths, surroundings: Mapping[str, str]) -> str:
     """Why a later link, or a job that was put back into the queue, has nothing to do; or ''."""
     later = surroundings.get(env.CHAIN, "") not in ("", "1")  # the first link of a chain may begin anew
     again = later or surroundings.get("SLURM_RESTART_COUNT", "0") not in ("", "0")
@@ -303,7 +303,7 @@ SAID_WITHIN = 30.0
 POLL = 0.5
 
 
-def goes_on_in(
+def wait_for_next_job(
     paths: RunPaths, job_id: str, ended: Callable[[], bool], wait: Callable[[float], None] = time.sleep
 ) -> tuple[str, str] | None:
     """The job in which the run goes on after this one, and how in words; None when nothing says that it does.
@@ -312,7 +312,7 @@ def goes_on_in(
     for _ in range(round(SAID_WITHIN / POLL)):
         last = ended()
         if begun():
-            return begun.job_id, goes_on(begun.job_id, job_id)
+            return begun.job_id, describe_continuation(begun.job_id, job_id)
         with contextlib.suppress(RunFolderError, KeyError):
             said = read_json(paths.again)
             if said.get("after") == job_id:
@@ -340,7 +340,7 @@ class _Begun:
         return self._begun
 
 
-def begun_again(paths: RunPaths, gone: Callable[[], bool], wait: Callable[[float], None] = time.sleep) -> bool:
+def wait_for_resume(paths: RunPaths, gone: Callable[[], bool], wait: Callable[[float], None] = time.sleep) -> bool:
     """Wait until the run is looked after again; False when its job is gone without that."""
     begun = _Begun(paths)
     while True:

@@ -11,7 +11,7 @@ import os
 from dataclasses import replace
 from typing import Any
 
-from slurm_ft.controller.loop import History
+from slurm_ft.controller.history import History
 from slurm_ft.controller.spec_changes import changes, data_position, program_of
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError

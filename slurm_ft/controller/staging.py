@@ -37,7 +37,7 @@ log = logging.getLogger("slurm_ft.controller")
 
 BUSY = "its Python environment is being copied to the hosts"
 NO_COPY = "no copy of the Python environment on"
-KEPT = ".environments"
+ARCHIVE_DIRECTORY = ".environments"
 """The folder of packed environments, beside the run folders."""
 WITHIN = 900.0
 """Seconds for all of it. What takes longer costs more than it saves."""
@@ -121,7 +121,7 @@ class Staging:
         if not self._copy.startswith("/"):
             raise LaunchError(f"--stage is `{self._spec.host.stage}`, which has no value on this host")
         surroundings = {**os.environ, **self._spec.replica.environment}
-        place = self._paths.root.parent / KEPT
+        place = self._paths.root.parent / ARCHIVE_DIRECTORY
         argv = [sys.executable, "-m", "slurm_ft.staging.pack", f"--into={place}"]
         argv += pythons(self._spec.replica.command, surroundings)
         code, out, words = await _run(argv, surroundings)
@@ -167,9 +167,9 @@ class Staging:
         if self._holders is not None and self._over is not None:
             await self._holders.terminate()
             await asyncio.wait([self._over], timeout=END_WITHIN)
-        self.let_go()
+        self.detach()
 
-    def let_go(self) -> None:
+    def detach(self) -> None:
         """Another head looks after the run now, or nobody need."""
         if self._over is not None:
             self._over.cancel()

@@ -9,12 +9,15 @@ import ctypes
 import os
 import sys
 import threading
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from slurm_ft.protocol import RankFault
 
 PIECE = 64 << 20
 
 
-def execute(command: dict[str, Any]) -> None:
+def execute(command: RankFault) -> None:
     """What the agent has sent. Called in the thread that listens to the agent."""
     kind = command.get("type")
     if kind == "exit":

@@ -8,12 +8,13 @@ import signal
 import subprocess
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import cast
 
 from slurm_ft.errors import UsageError
 from slurm_ft.faults.freeze import descendants, freeze_argv
 from slurm_ft.faults.kinds import Target, parse_fault
 from slurm_ft.oom import memory_limit
+from slurm_ft.protocol import InProcessFault, RankFault
 
 AFTER_THE_ANSWER = 0.3
 """Seconds in which the answer leaves this host before the host does."""
@@ -25,7 +26,7 @@ def inject(
     rank: int,
     seconds: float | None,
     send_signal: Callable[[int, int], bool],
-    send: Callable[[int, dict[str, Any]], bool],
+    send: Callable[[int, RankFault], bool],
 ) -> str:
     """Strike a rank or this host; gives what stands against it, or ''. `send_signal` sends a signal to a rank, and
     `send` a packet; both say whether they have reached it."""
@@ -42,7 +43,9 @@ def inject(
         return "" if send_signal(SIGNALS[fault.name], rank) else f"rank {rank} is not running"
     if fault.name == "oom" and not memory_limit():
         return "the ranks' cgroup has no memory limit: the whole host would run out of memory"
-    if send(rank, {"type": "exit", "code": number} if fault.name == "exit" else {"type": fault.name}):
+    if send(
+        rank, {"type": "exit", "code": number} if fault.name == "exit" else {"type": cast(InProcessFault, fault.name)}
+    ):
         return ""
     return f"rank {rank} is no observed Python program; use kill, term or segv"
 

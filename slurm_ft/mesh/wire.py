@@ -19,7 +19,7 @@ import zmq.asyncio
 from zmq.auth.asyncio import AsyncioAuthenticator
 from zmq.utils.monitor import parse_monitor_message
 
-from slurm_ft.channel import OnlyAgents, keys_of
+from slurm_ft.channel import Keys, bind
 from slurm_ft.errors import LaunchError
 from slurm_ft.files import write_atomic
 from slurm_ft.mesh.framing import Header, decode
@@ -106,29 +106,21 @@ class ClientEnd:
 
     def __init__(self, paths: RunPaths, address: str, receive: Receive) -> None:
         """Raises LaunchError when nothing can be bound at `address`."""
-        public, secret = keys_of(paths.secret, "controller")
+        keys = Keys.load(paths)
         self._receive = receive
         self._context = zmq.asyncio.Context()
         self._gate = AsyncioAuthenticator(self._context)
-        self._gate.start()
-        self._gate.configure_curve_callback(credentials_provider=OnlyAgents(keys_of(paths.secret, "agent")[0]))
         plain: zmq.Context[zmq.Socket[bytes]] = zmq.Context.shadow(self._context)
         self._raw = plain.socket(zmq.ROUTER)
         _tune(self._raw)
-        self._raw.curve_server = True
-        self._raw.curve_publickey, self._raw.curve_secretkey = public, secret
-        if ":" in address:
-            self._raw.setsockopt(zmq.IPV6, 1)
-        target = f"tcp://[{address}]" if ":" in address else f"tcp://{address}"
+        keys.secure_server(self._raw, self._gate)
         try:
-            port = self._raw.bind_to_random_port(target)
-        except zmq.ZMQError as error:
+            endpoint = bind(self._raw, address, "the mesh")
+        except LaunchError:
             self._raw.close()
             self._gate.stop()
-            raise LaunchError(
-                f"the mesh cannot listen on {address}: {error}", "set SLURM_FT_ADDRESS to an address of this host"
-            ) from None
-        write_atomic(paths.endpoint, f"{target}:{port}", 0o600)
+            raise
+        write_atomic(paths.endpoint, endpoint, 0o600)
         self._emptied = _Emptied(self._raw, self._take)
 
     def send(self, peer: bytes, header: Header, parts: Sequence[bytes] = ()) -> None:
@@ -151,7 +143,7 @@ class HostEnd:
     """A host's end. `on_gone` is called once the client, once reached, cannot be reached any more."""
 
     def __init__(self, paths: RunPaths, identity: bytes, receive: Receive, on_gone: Callable[[], None]) -> None:
-        public, secret = keys_of(paths.secret, "agent")
+        keys = Keys.load(paths)
         self._receive, self._on_gone = receive, on_gone
         self.endpoint = paths.endpoint.read_text()
         self.reached = False
@@ -159,14 +151,10 @@ class HostEnd:
         self._raw = self._context.socket(zmq.DEALER)
         _tune(self._raw)
         self._raw.setsockopt(zmq.IDENTITY, identity)
-        self._raw.curve_publickey, self._raw.curve_secretkey = public, secret
-        self._raw.curve_serverkey = keys_of(paths.secret, "controller")[0]
-        if "[" in self.endpoint:
-            self._raw.setsockopt(zmq.IPV6, 1)
         events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
         monitor = self._raw.get_monitor_socket(events)
         self._monitor = _Emptied(monitor, self._event)
-        self._raw.connect(self.endpoint)
+        keys.connect(self._raw, self.endpoint)
         self._emptied = _Emptied(self._raw, self._take)
 
     def send(self, header: Header, parts: Sequence[bytes] = ()) -> None:

@@ -17,13 +17,14 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from slurm_ft.channel import Message, Server, make_keys
+from slurm_ft.channel import Server, make_keys
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import LaunchError, RunFailed
 from slurm_ft.launch.base import Launcher, StepHandle
 from slurm_ft.mesh.decisions import Action, Loss, Repair, decide
 from slurm_ft.mesh.host_step import HostStep
 from slurm_ft.paths import RunPaths
+from slurm_ft.protocol import Disconnected, WorkerCommand, WorkerHello
 
 POLICY = Policy(step=Budget(5, 600.0), backoff=0.5)
 START_SECONDS = 60.0
@@ -116,7 +117,7 @@ class Slots:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     async def _open(self, launcher: Callable[[], Launcher], address: str) -> None:
-        self._server = Server(self._paths, address)
+        self._server = Server[WorkerHello, WorkerCommand](self._paths, address)
         self._launcher = launcher()
         self._tasks = {asyncio.ensure_future(work) for work in (self._listen(), self._watch())}
         for number, host in enumerate(self._hosts):
@@ -188,7 +189,7 @@ class Slots:
         async for name, message in self._server.messages():
             self._hear(name, message)
 
-    def _hear(self, name: bytes, message: Message) -> None:
+    def _hear(self, name: bytes, message: WorkerHello | Disconnected) -> None:
         number, incarnation = (int(part) for part in name.decode().split("."))
         slot = self._slots.get(number)
         if slot is None or slot.incarnation != incarnation or slot.lost.done():

@@ -25,6 +25,7 @@ from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.monarch.tls import use_certificate
 from slurm_ft.paths import RunPaths
 from slurm_ft.peer_stream import address_towards
+from slurm_ft.protocol import WorkerCommand, WorkerHello
 
 ORPHAN_SECONDS = 10.0
 BEAT = HEARTBEAT / 2
@@ -39,7 +40,7 @@ def free_port(address: str) -> int:
 
 
 async def _talk(paths: RunPaths, name: str, listens: str) -> None:
-    client, heard = Client(paths, name.encode()), time.monotonic()
+    client, heard = Client[WorkerCommand, WorkerHello](paths, name.encode()), time.monotonic()
 
     async def beat() -> None:
         while time.monotonic() - heard < ORPHAN_SECONDS:

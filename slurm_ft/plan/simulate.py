@@ -182,7 +182,7 @@ class Simulation:
 
     def _begin(self) -> None:
         """All replicas train."""
-        take, hosts = self._supervisor.take, range(min(self._setting.nodes, HOSTS))
+        take, hosts = self._supervisor.record, range(min(self._setting.nodes, HOSTS))
         names = [[f"{replica}-{host}" for host in hosts] for replica in range(self._simulated)]
         take(Kind.RUN_STARTED, session="", replicas=names, ranks_per_host=1)
         for replica in range(self._simulated):
@@ -202,7 +202,7 @@ class Simulation:
         self._after(seconds, partial(self._hear, kind, replica, data))
 
     def _hear(self, kind: Kind, replica: int, data: Mapping[str, Any]) -> None:
-        self._supervisor.take(kind, replica, **data)
+        self._supervisor.record(kind, replica, **data)
         if not self._queue or self._queue[0][0] > self.now:  # or more is told at this moment
             self._supervisor.act()
 

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.controller.head import look_after, open_run
-from slurm_ft.controller.requeue import is_over
+from slurm_ft.controller.requeue import skip_reason
+from slurm_ft.controller.session import open_run, supervise_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.observe.summary import exit_summary
@@ -49,7 +49,7 @@ class SuperviseRun:
             place = allocation_placement(os.environ)
             check_gpus(place, os.environ)
             paths = RunPaths(self.run_dir.replace("%j", place.job_id))
-            over = is_over(paths, os.environ)
+            over = skip_reason(paths, os.environ)
             if over:
                 print(over, file=sys.stderr)
                 return
@@ -57,7 +57,7 @@ class SuperviseRun:
             for words in job_warnings():
                 print(f"warning: {words}", file=sys.stderr)
             with stream_to_job_log(paths, self.tail, self.verbose):
-                code = look_after(paths, place, *time_limit_alarm(spec.policy, place.job_id), spec=spec)
+                code = supervise_run(paths, place, *time_limit_alarm(spec.policy, place.job_id), spec=spec)
             print(*exit_summary(paths, code), sep="\n", file=sys.stderr)
         except SlurmFTError as error:
             error.show()

@@ -18,7 +18,8 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft import lease as leases
-from slurm_ft.controller.head import HeadPlace, look_after, open_run
+from slurm_ft.controller.head import HeadLocation
+from slurm_ft.controller.session import open_run, supervise_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.files import read_json
@@ -51,7 +52,7 @@ def main() -> None:
             if claimed:
                 code = take_over(paths, int(claimed[0]), claimed[1], address)
             else:
-                code = _supervise_or_wait(paths, HeadPlace(run, tuple(hosts(spec.hosts)), "head", address), spec)
+                code = _supervise_or_wait(paths, HeadLocation(run, tuple(hosts(spec.hosts)), "head", address), spec)
         print(*exit_summary(paths, code), sep="\n", flush=True)
         if claimed:
             finish_job(Api(), run)
@@ -61,7 +62,7 @@ def main() -> None:
     sys.exit(code if code < 128 else 1)  # the Job takes the others for the end of its pod, and makes a new one
 
 
-def _supervise_or_wait(paths: RunPaths, place: HeadPlace, spec: RunSpec) -> int:
+def _supervise_or_wait(paths: RunPaths, place: HeadLocation, spec: RunSpec) -> int:
     """Be the run's head, or wait for its end while another is; gives the run's exit code."""
     while True:
         claim = leases.newest(paths.lease)
@@ -69,7 +70,7 @@ def _supervise_or_wait(paths: RunPaths, place: HeadPlace, spec: RunSpec) -> int:
         if same_job and claim is not None and claim.ended is not None:
             return claim.ended
         try:
-            return look_after(paths, place, goes_on=same_job, spec=spec)
+            return supervise_run(paths, place, same_session=same_job, spec=spec)
         except leases.Held:
             time.sleep(RENEW)
 

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from slurm_ft.control import clear_stop
-from slurm_ft.controller.head import look_after, open_run
+from slurm_ft.controller.session import open_run, supervise_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError, SlurmFTError
 from slurm_ft.files import read_json
@@ -77,7 +77,7 @@ def main() -> None:
     try:
         request = sys.stdin.read()
         spec = RunSpec.from_json(json.loads(request) if request else read_json(paths.spec))
-        code = look_after(paths, local_placement(spec, sys.argv[2]), spec=spec)
+        code = supervise_run(paths, local_placement(spec, sys.argv[2]), spec=spec)
         for line in exit_summary(paths, code):
             print(line, file=sys.stderr)
         sys.exit(code)

@@ -23,7 +23,7 @@ from collections.abc import Mapping, Sequence
 
 from slurm_ft import env
 from slurm_ft.agent.network import reachable_address
-from slurm_ft.controller.head import HeadPlace
+from slurm_ft.controller.head import HeadLocation
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.launch import local
@@ -34,12 +34,12 @@ from slurm_ft.slurm.hostlist import expand
 LOOPBACK = "127.0.0.1"
 
 
-def local_placement(spec: RunSpec, job_id: str) -> HeadPlace:
+def local_placement(spec: RunSpec, job_id: str) -> HeadLocation:
     """This machine, as `spec.hosts` hosts."""
-    return HeadPlace(job_id, tuple(local.hosts(spec.hosts)), socket.gethostname(), LOOPBACK)
+    return HeadLocation(job_id, tuple(local.hosts(spec.hosts)), socket.gethostname(), LOOPBACK)
 
 
-def allocation_placement(surroundings: Mapping[str, str]) -> HeadPlace:
+def allocation_placement(surroundings: Mapping[str, str]) -> HeadLocation:
     """The Slurm allocation around us. Raises UsageError where there is none."""
     if "SLURM_JOB_ID" not in surroundings or "SLURM_JOB_NODELIST" not in surroundings:
         raise UsageError(
@@ -56,7 +56,7 @@ def allocation_placement(surroundings: Mapping[str, str]) -> HeadPlace:
         )
     host = surroundings.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0]
     address = head_address(host, surroundings, [name for name in hosts if name != host])
-    return HeadPlace(surroundings["SLURM_JOB_ID"], hosts, host, address)
+    return HeadLocation(surroundings["SLURM_JOB_ID"], hosts, host, address)
 
 
 def head_address(host: str, surroundings: Mapping[str, str], others: Sequence[str] = ()) -> str:
@@ -89,7 +89,7 @@ def _node_address(host: str, surroundings: Mapping[str, str]) -> str | None:
     return found.group(1) if found else None
 
 
-def check_gpus(place: HeadPlace, surroundings: Mapping[str, str]) -> None:
+def check_gpus(place: HeadLocation, surroundings: Mapping[str, str]) -> None:
     """Raises UsageError for a job whose hosts have different numbers of GPUs, as `--gpus=6` on two hosts may give."""
     if len(place.hosts) < 2 or not surroundings.keys() & {"SLURM_GPUS", "SLURM_GPUS_PER_TASK"}:
         return

@@ -30,7 +30,7 @@ import jinja2
 from slurm_ft import __version__
 from slurm_ft.config import Settings
 from slurm_ft.control import clear_stop
-from slurm_ft.controller.head import open_run
+from slurm_ft.controller.session import open_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError, UsageError
 from slurm_ft.paths import RunPaths

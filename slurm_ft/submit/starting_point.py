@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from slurm_ft.controller.loop import History
+from slurm_ft.controller.history import History
 from slurm_ft.controller.resume import Resume, check_same_training, recorded_checkpoints
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.event_log import fold_cached, log_size

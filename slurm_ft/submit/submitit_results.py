@@ -64,7 +64,7 @@ def _requeue_or_end(paths: RunPaths, outcome: Path, code: int) -> int:
         return EXIT_FAILED
     # submitit itself bounds how often a job comes back that asks for it; its functions report no steps.
     done = requeue_or_end(paths, Session.read(paths), EXIT_TRY_AGAIN, True, idle=again)
-    print(f"slurm-ft: {done.words}", flush=True)
+    print(f"slurm-ft: {done.message}", flush=True)
     return EXIT_TRY_AGAIN if done.next else EXIT_FAILED
 
 

@@ -15,8 +15,9 @@ import sys
 import time
 from functools import partial
 
-from slurm_ft.controller.head import HeadPlace, give_back, govern
+from slurm_ft.controller.head import HeadLocation
 from slurm_ft.controller.requeue import requeue_or_end
+from slurm_ft.controller.session import release_run, run_head
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
 from slurm_ft.files import read_json
@@ -67,13 +68,13 @@ def take_over(paths: RunPaths, epoch: int, host: str, address: str) -> int:
     lease = retry(Lease.resume, paths.lease, epoch)
     spec, session = RunSpec.from_json(retry(read_json, paths.spec)), retry(Session.read, paths)
     on_slurm = spec.cluster == "slurm"
-    place = HeadPlace(session.job_id, session.hosts, host, address)
+    place = HeadLocation(session.job_id, session.hosts, host, address)
     try:
         warn_in = partial(seconds_until_warning, session.allocation.slurm_id, warning_seconds(spec.policy))
-        code = govern(paths, spec, place, lease, warn_in if on_slurm else lambda: None)
+        code = run_head(paths, spec, place, lease, warn_in if on_slurm else lambda: None)
     except Deposed:
         return 0
-    give_back(paths, spec, lease, code)
+    release_run(paths, spec, lease, code)
     if on_slurm:
         back = False
         try:
@@ -93,7 +94,7 @@ def _finish_job(paths: RunPaths, spec: RunSpec, session: Session, code: int) -> 
         folder = command[command.index(SUBMITIT_TASK) + 1]
         return finish_submitit_job(paths, spec, folder, session.allocation.slurm_id, code) == EXIT_TRY_AGAIN
     # Such a job is not put back, but a chain may have to be cancelled.
-    if words := requeue_or_end(paths, session, code, may_requeue=False).words:
+    if words := requeue_or_end(paths, session, code, may_requeue=False).message:
         print(f"slurm-ft: {words}", file=sys.stderr, flush=True)
     return False
 

@@ -20,7 +20,8 @@ import os
 import shutil
 import sys
 
-from slurm_ft.controller.head import HeadPlace, look_after, open_run
+from slurm_ft.controller.head import HeadLocation
+from slurm_ft.controller.session import open_run, supervise_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, SlurmFTError
 from slurm_ft.paths import RunPaths
@@ -44,13 +45,13 @@ def main() -> None:
         sys.exit(error.exit_code)
 
 
-def _supervise(paths: RunPaths, place: HeadPlace, spec: RunSpec, by_node: RunSpec | None = None) -> int:
+def _supervise(paths: RunPaths, place: HeadLocation, spec: RunSpec, by_node: RunSpec | None = None) -> int:
     """Look after the run until it is over. When its function joins a Lighthouse, a run that was taken for one training
     over all nodes begins anew, with a replica on each."""
     mark = torchft_marker(paths.root)
     if by_node is None or not mark.exists():
         open_run(paths, spec)
-        code = look_after(paths, place, spec=spec)
+        code = supervise_run(paths, place, spec=spec)
         if by_node is None or code not in (EXIT_DONE, EXIT_FAILED) or not mark.exists():
             return code
         shutil.rmtree(paths.root, ignore_errors=True)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft import lease
-from slurm_ft.controller.head import open_run
+from slurm_ft.controller.session import open_run
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Budget, Policy, ReplicaSpec, RunSpec
 from slurm_ft.paths import RunPaths

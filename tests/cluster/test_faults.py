@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from slurm_ft.controller import lighthouse
+from slurm_ft.controller import quorum_ids
 from slurm_ft.core.events import Kind
 from tests.cluster.test_training import PROGRAMS, Job, submit  # noqa: F401
 
@@ -19,7 +19,7 @@ def test_a_hang_the_lighthouse_and_a_stalled_log_are_survived_in_one_job(submit,
 
     job.slurm_ft("inject", str(job.run), "--kind", "lighthouse")
     for replica in range(3):  # in a quorum whose id is far beyond those that were seen
-        job.until(Kind.COMMIT, replica, lambda e: e.data["quorum_id"] > lighthouse.MARGIN and e.data["committed"])
+        job.until(Kind.COMMIT, replica, lambda e: e.data["quorum_id"] > quorum_ids.MARGIN and e.data["committed"])
 
     def noted(words: str) -> bool:
         texts = (event.data["text"] for event in job.events(Kind.NOTE))

@@ -123,12 +123,12 @@ def test_what_a_cluster_left_behind_is_swept_up_and_a_living_one_is_left_alone(
 
 AGENT = """
 import sys, zmq
-from slurm_ft.channel import agent_keys, agent_socket
+from slurm_ft.channel import Keys, agent_socket
 from slurm_ft.paths import RunPaths
 from zmq.utils.monitor import parse_monitor_message
 
 paths = RunPaths(sys.argv[1])
-agent = agent_socket(zmq.Context(), agent_keys(paths), b"1.0.1", paths.endpoint.read_text())
+agent = agent_socket(zmq.Context(), Keys.load(paths), b"1.0.1", paths.endpoint.read_text())
 news = agent.get_monitor_socket()
 while True:
     agent.send(b"{}")

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.controller.head import open_run
+from slurm_ft.controller.session import open_run
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.event_log import read_expanded

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from slurm_ft.controller.agents import save_request
+from slurm_ft.controller.save_requests import save_request
 from slurm_ft.core.events import Kind
 from slurm_ft.core.known_errors import classify
 from slurm_ft.core.spec import Policy

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from slurm_ft.controller.controller import Controller
+from slurm_ft.controller.failure_detector import FailureDetector
 from slurm_ft.controller.loop import Supervisor
 from tests.simulation import Broken, Simulation
 
@@ -27,8 +27,8 @@ def test_a_replica_whose_repairs_were_forgotten_is_not_left_behind(seed: int) ->
 
 
 def test_a_controller_that_does_not_mend_it_breaks_a_rule(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Controller, "_find_missing", lambda self, now: None)
-    monkeypatch.setattr(Supervisor, "take_over", lambda *_: None)
+    monkeypatch.setattr(FailureDetector, "_check_missing_ranks", lambda self, now: None)
+    monkeypatch.setattr(Supervisor, "adopt_attempt", lambda *_: None)
     with pytest.raises(Broken, match=r"(?s)replica 0 is RUNNING and has no process\n.*fault: rank"):
         for seed in range(6):
             Simulation(seed, longest=400.0, plan=[*LOST, AGAIN]).run()

@@ -585,7 +585,7 @@ def test_a_failure_counts_from_when_it_happened_not_from_when_it_was_heard_of() 
 
 def test_a_requeued_run_goes_on_counting_attempts_and_steps() -> None:
     world = World()
-    world.supervisor.take(
+    world.supervisor.record(
         Kind.RUN_STARTED, session="next", replicas=[["a"]], ranks_per_host=1, attempts={"0": 4}, steps={"0": 2}
     )
     world.steps.clear()

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.controller import lighthouse
+from slurm_ft.controller import lighthouse, quorum_ids
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse
 from tests.local.running import PYTHON, Run, a_run
@@ -77,7 +77,7 @@ def test_ten_restarts_of_the_lighthouse_cost_no_replica_and_no_quorum_id_comes_t
         assert ids == sorted(set(ids)), "a quorum id comes once"
     # Nobody was left behind: every quorum after a restart has all members.
     shared = Counter(event.data["quorum_id"] for event in run.events(Kind.QUORUM))
-    assert [count for number, count in shared.items() if number > lighthouse.MARGIN] == [REPLICAS] * RESTARTS
+    assert [count for number, count in shared.items() if number > quorum_ids.MARGIN] == [REPLICAS] * RESTARTS
 
     # RW-40: a replica that is back at once takes up its name, so its former self does not hold it up until the
     # join time-out, as one of another name would that counts as alive.
@@ -101,17 +101,17 @@ def test_a_fresh_lighthouse_is_brought_beyond_the_ids_that_were_seen_and_forgets
     )
     try:
         address = f"http://127.0.0.1:{server.address().rpartition(':')[2]}"
-        assert lighthouse.push(torchft, address, 250, members) == 250
+        assert quorum_ids.advance(torchft, address, 250, members) == 250
         if members > 1:
             return
         manager = torchft.ManagerServer(
             replica_id="r", lighthouse_addr=address, hostname="127.0.0.1", bind="127.0.0.1:0", store_addr="",
-            world_size=1, heartbeat_interval=timedelta(milliseconds=50), connect_timeout=lighthouse.ANSWER_WITHIN,
+            world_size=1, heartbeat_interval=timedelta(milliseconds=50), connect_timeout=quorum_ids.RPC_TIMEOUT,
             quorum_retries=0,
         )  # fmt: skip
-        client = torchft.ManagerClient(manager.address(), connect_timeout=lighthouse.ANSWER_WITHIN)
+        client = torchft.ManagerClient(manager.address(), connect_timeout=quorum_ids.RPC_TIMEOUT)
         quorum = client._quorum(
-            group_rank=0, step=0, checkpoint_metadata="", shrink_only=False, timeout=lighthouse.ANSWER_WITHIN,
+            group_rank=0, step=0, checkpoint_metadata="", shrink_only=False, timeout=quorum_ids.RPC_TIMEOUT,
             commit_failures=0, init_sync=False,
         )  # fmt: skip
         manager.shutdown()

@@ -15,7 +15,7 @@ import zmq
 import zmq.auth
 
 from slurm_ft import channel
-from slurm_ft.channel import DISCONNECTED, LONGEST_MESSAGE, Client, Message, Server, make_keys
+from slurm_ft.channel import LONGEST_MESSAGE, Client, Server, make_keys
 from slurm_ft.errors import LaunchError, RunFolderError
 from slurm_ft.paths import RunPaths
 from tests.waiting import until
@@ -40,7 +40,7 @@ def run(story: Callable[[], Awaitable[None]]) -> None:
 
 
 @asynccontextmanager
-async def serving(paths: RunPaths) -> AsyncIterator[tuple[Server, list[tuple[bytes, Message]]]]:
+async def serving(paths: RunPaths) -> AsyncIterator[tuple[Server, list[tuple[bytes, dict]]]]:
     """A server, and what it has heard so far."""
     server, heard = Server(paths, HOST), []
 
@@ -60,7 +60,7 @@ async def serving(paths: RunPaths) -> AsyncIterator[tuple[Server, list[tuple[byt
 
 
 @asynccontextmanager
-async def dialling(paths: RunPaths, name: bytes = b"0.0") -> AsyncIterator[tuple[Client, list[Message | None]]]:
+async def dialling(paths: RunPaths, name: bytes = b"0.0") -> AsyncIterator[tuple[Client, list[dict | None]]]:
     """A client, and what it has heard so far."""
     client, heard = Client(paths, name), []
 
@@ -77,7 +77,7 @@ async def dialling(paths: RunPaths, name: bytes = b"0.0") -> AsyncIterator[tuple
         client.close()
 
 
-def types(heard: list[tuple[bytes, Message]]) -> list[str]:
+def types(heard: list[tuple[bytes, dict]]) -> list[str]:
     return [message["type"] for _, message in heard]
 
 
@@ -85,7 +85,7 @@ def types(heard: list[tuple[bytes, Message]]) -> list[str]:
 def test_messages_go_both_ways_in_order(paths: RunPaths, joins: bool) -> None:
     async def story() -> None:
         async with serving(paths) as (server, heard), dialling(paths) as (client, answers):
-            client.joins = joins
+            client.batching = joins
             for number in range(100):
                 client.send({"type": "news", "number": number, "text": "what\n\0 ü"})
             await until(lambda: len(heard) == 100)
@@ -101,7 +101,7 @@ def test_what_is_said_at_the_same_time_comes_as_one_and_the_last_word_too(paths:
     async def story() -> None:
         async with serving(paths) as (server, heard):
             async with dialling(paths) as (client, _):
-                client.joins = True
+                client.batching = True
                 received = server._socket.recv_multipart
                 packets = list[int]()
                 server._socket.recv_multipart = lambda *given, **more: (  # type: ignore[method-assign]
@@ -139,8 +139,8 @@ def test_a_client_learns_that_another_server_has_let_it_in(paths: RunPaths) -> N
     async def story() -> None:
         async with serving(paths):
             client = Client(paths, b"0.0")
-            await client.welcomed()
-        again = asyncio.ensure_future(client.welcomed())
+            await client.wait_connected()
+        again = asyncio.ensure_future(client.wait_connected())
         async with serving(paths) as (_, heard):
             await again
             client.send({"type": "alive"})
@@ -157,7 +157,7 @@ def test_a_connection_that_ends_is_told_with_whose_it_was(paths: RunPaths) -> No
                 async with dialling(paths, name) as (client, _):
                     client.send({"type": "hello"})
                     await until(lambda n=name: (n, "hello") in [(who, m["type"]) for who, m in heard])
-                await until(lambda n=name: heard[-1] == (n, {"type": DISCONNECTED}))
+                await until(lambda n=name: heard[-1] == (n, {"type": "disconnected"}))
             stays.send({"type": "alive"})
             await until(lambda: heard[-1][0] == b"stays")
 
@@ -222,7 +222,7 @@ def test_who_has_no_key_cannot_fill_the_controllers_memory(paths: RunPaths) -> N
     run(story)
 
 
-async def keep_saying(client: Client, heard: list[tuple[bytes, Message]]) -> None:
+async def keep_saying(client: Client, heard: list[tuple[bytes, dict]]) -> None:
     """As agents do: what is said just when the controller dies may be lost, so it is said again and again."""
 
     def said() -> bool:
@@ -245,7 +245,7 @@ def test_a_restarted_server_is_found_again_on_the_same_port(paths: RunPaths) -> 
 
 
 @asynccontextmanager
-async def dialling_after_first_server(paths: RunPaths) -> AsyncIterator[tuple[Client, list[Message | None], str]]:
+async def dialling_after_first_server(paths: RunPaths) -> AsyncIterator[tuple[Client, list[dict | None], str]]:
     """A client whose server, with which it has talked, is gone."""
     async with serving(paths) as (server, heard):
         client_context = dialling(paths)
@@ -355,7 +355,7 @@ def test_two_runs_have_different_keys(paths: RunPaths, tmp_path: Path) -> None:
     other = RunPaths(tmp_path / "other")
     other.create()
     make_keys(other)
-    assert channel.keys_of(paths.secret, "agent") != channel.keys_of(other.secret, "agent")
+    assert channel.Keys.load(paths).agent != channel.Keys.load(other).agent
 
 
 @pytest.mark.parametrize("damage", ["missing", "empty", "no key in it"])

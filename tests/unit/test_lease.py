@@ -136,7 +136,7 @@ def test_a_controller_that_was_stopped_looks_before_it_acts(tmp_path: Path) -> N
         assert holder.may_act()  # it has looked just now
         time.now += LOOK_AFTER + 0.1
         assert not holder.may_act()
-        assert holder.over == 2
+        assert holder.deposed_by == 2
 
 
 def test_a_controller_that_acts_all_the_time_looks_now_and_then(tmp_path: Path) -> None:
@@ -154,9 +154,9 @@ def test_a_controller_that_acts_all_the_time_looks_now_and_then(tmp_path: Path) 
 def test_a_controller_that_hears_of_a_higher_epoch_stops_at_once(tmp_path: Path) -> None:
     with closing(acquire(tmp_path / "lease")) as mine:
         holder = LeaseHolder(mine)
-        holder.heard_of(1)
+        holder.observe_epoch(1)
         assert holder.may_act()
-        holder.heard_of(2)
+        holder.observe_epoch(2)
         assert not holder.may_act()
 
 
@@ -181,7 +181,7 @@ def test_a_renewal_that_hangs_hangs_nobody_else(tmp_path: Path, monkeypatch: pyt
         assert goes_on.wait(30)
 
     async def story(holder: LeaseHolder) -> None:
-        keeping = asyncio.ensure_future(holder.keep(lambda: True, lambda: None))
+        keeping = asyncio.ensure_future(holder.keep_renewed(lambda: True, lambda: None))
         await asyncio.to_thread(hangs.wait, 30)
         monkeypatch.setattr(Lease, "deposed_by", lambda _: looks.append("looked") or 0)
         for _ in range(40):

@@ -77,7 +77,7 @@ def test_an_unreadable_file_is_not_taken_for_a_missing_one(tmp_path, monkeypatch
     fail_once(monkeypatch, Path, "read_text", code)
     assert requeue.links(paths) == ("1", "2")
     fail_once(monkeypatch, Path, "read_text", code)
-    assert [len(list(requests.taken(paths, pytest.fail))) for _ in range(2)] == [0, 1]
+    assert [len(list(requests.consume_injections(paths, pytest.fail))) for _ in range(2)] == [0, 1]
 
 
 BROKEN_STDOUT = """

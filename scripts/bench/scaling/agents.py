@@ -18,10 +18,11 @@ import zmq
 
 from slurm_ft.agent.news import Outbox
 from slurm_ft.agent.observed import Observed
-from slurm_ft.channel import PROTOCOL, Message, agent_keys, agent_socket
+from slurm_ft.channel import Keys, agent_socket
 from slurm_ft.core.timeouts import until_heartbeat
 from slurm_ft.paths import RunPaths
 from slurm_ft.processes import raise_open_file_limit
+from slurm_ft.protocol import VERSION
 from slurm_ft.train.weights import SUMS
 
 STEP = 1.0
@@ -56,8 +57,8 @@ class Agent:
         self.trains = self.welcome = False
         self.hello()
 
-    def _send(self, message: Message) -> None:
-        self._waiting.append(json.dumps({"v": PROTOCOL, **message}).encode())
+    def _send(self, message: dict) -> None:
+        self._waiting.append(json.dumps({"v": VERSION, **message}).encode())
 
     def flush(self) -> None:
         """Send what there is to say, as one."""
@@ -65,7 +66,7 @@ class Agent:
             self._socket.send_multipart(self._waiting)
             self._waiting.clear()
 
-    def _tell(self, message: Message) -> None:
+    def _tell(self, message: dict) -> None:
         (self._send if message["type"] == "progress" else self._outbox.tell)(message)
 
     def hello(self) -> None:
@@ -132,7 +133,7 @@ class Agent:
                 return
             self._obey(message)
 
-    def _obey(self, message: Message) -> None:
+    def _obey(self, message: dict) -> None:
         match message["type"]:
             case "alive":
                 self.welcome = True
@@ -183,7 +184,7 @@ class Agents:
         for line in lines:
             replica, step = map(int, line.split())
             name = f"{replica}.0.{step}".encode()
-            socket = agent_socket(self._context, agent_keys(self._paths), name, self._paths.endpoint.read_text())
+            socket = agent_socket(self._context, Keys.load(self._paths), name, self._paths.endpoint.read_text())
             self._agents[replica] = Agent(socket, replica, step)
             heapq.heappush(self._due, (time.monotonic() + random.uniform(0, STEP), replica))
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft import event_log
-from slurm_ft.controller.staging import KEPT
+from slurm_ft.controller.staging import ARCHIVE_DIRECTORY
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse
 from slurm_ft.testing import images
@@ -203,10 +203,10 @@ class World:
 
     def place(self) -> Path:
         self.count += 1
-        place, packed = self.folder / f"r{self.count}", self.folder / KEPT
+        place, packed = self.folder / f"r{self.count}", self.folder / ARCHIVE_DIRECTORY
         place.mkdir()
         packed.mkdir(exist_ok=True)
-        (place / KEPT).symlink_to(packed)  # the Python environment is packed once for all runs
+        (place / ARCHIVE_DIRECTORY).symlink_to(packed)  # the Python environment is packed once for all runs
         return place
 
 

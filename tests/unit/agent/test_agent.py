@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from slurm_ft.agent.network import PORTS, address_towards, free_port
-from slurm_ft.channel import Message, Server, make_keys
+from slurm_ft.channel import Server, make_keys
 from slurm_ft.core.spec import HostSpec, Policy, ReplicaSpec, RunSpec
 from slurm_ft.files import write_json
 from slurm_ft.paths import RunPaths
@@ -33,7 +33,7 @@ class Controller:
 
     def __init__(self, paths: RunPaths, whose: tuple[str, ...]) -> None:
         self.paths = paths
-        self.heard: list[Message] = []
+        self.heard: list[dict] = []
         self.server = Server(paths, "127.0.0.1")
         self.answers = True
         argv = ["--run-dir", paths.root, "--hosts=here", "--host=here", *whose]
@@ -58,11 +58,11 @@ class Controller:
     def inject(self, kind: str, rank: int = 0) -> None:
         self.tell("inject", id="i", rank=rank, kind=kind)
 
-    async def said(self, kind: str, count: int = 1) -> Message:
+    async def said(self, kind: str, count: int = 1) -> dict:
         await until(lambda: len(self.all(kind)) >= count, what=f"{count} {kind} of {self.heard}")
         return self.all(kind)[count - 1]
 
-    def all(self, kind: str) -> list[Message]:
+    def all(self, kind: str) -> list[dict]:
         return [message for message in self.heard if message["type"] == kind]
 
     async def runs(self, attempt: int = 1) -> None:

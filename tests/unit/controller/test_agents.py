@@ -11,8 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from slurm_ft.agent.news import Outbox
-from slurm_ft.controller import agents
-from slurm_ft.controller.agents import Deliveries, HostWatch, MissingRanks, Peer, Peers, Verdict, gone
+from slurm_ft.controller import agents, host_probe
+from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.deliveries import Deliveries, Verdict
+from slurm_ft.controller.host_probe import HostProber
+from slurm_ft.controller.missing_ranks import MissingRanks
+from slurm_ft.controller.survivors import failed_members
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
@@ -33,10 +37,10 @@ def test_of_an_agent_whose_messages_have_piled_up_it_is_asked_once_who_it_is(mon
     server = Server()
     known = Peers(server)  # type: ignore[arg-type]
     for name in (b"a", b"b", b"a", b"a", b"b"):
-        known.ask_who(name)
+        known.request_hello(name)
     assert server.sent == [(b"a", "who"), (b"b", "who")]
     now += agents.ASK_AGAIN
-    known.ask_who(b"a")  # the question, or its answer, was lost
+    known.request_hello(b"a")  # the question, or its answer, was lost
     assert server.sent[2:] == [(b"a", "who")]
     assert set(known._asked) == {b"a"}, "connections that are gone are forgotten"
 
@@ -46,17 +50,17 @@ def test_each_host_has_one_agent_and_is_told_by_it() -> None:
     known = Peers(server)  # type: ignore[arg-type]
     replica = Replica(3, ("a", "b"), 1, step=1, addresses={0: "10.0.0.1", 1: "10.0.0.2"})
     known.expect(replica, doubtful="", silent_since=0.0)
-    assert (known.called, known.missing) == (0, {"a", "b"})
+    assert (known.connected, known.missing) == (0, {"a", "b"})
     known.add(b"a1", Peer(3, 1, 0, "a", 0.0))
     known.add(b"b1", Peer(3, 1, 1, "b", 0.0))
     known.add(b"a1 again", Peer(3, 1, 0, "a", 0.0))
-    assert (known.called, known.missing, known.spots) == (2, set(), {(3, 0), (3, 1)})
-    assert known.tell(replica, {"type": "start"}) and known.tell_host(3, 1, {"type": "inject"})
+    assert (known.connected, known.missing, known.positions) == (2, set(), {(3, 0), (3, 1)})
+    assert known.send_to_replica(replica, {"type": "start"}) and known.send_to_host(3, 1, {"type": "inject"})
     assert server.sent == [(b"b1", "start"), (b"a1 again", "start"), (b"b1", "inject")]
     known.drop_step(3, 2)
-    assert known.any_of(3, 1) and not known.any_of(3, 2) and not known.tell_host(4, 0, {"type": "inject"})
+    assert known.has_step(3, 1) and not known.has_step(3, 2) and not known.send_to_host(4, 0, {"type": "inject"})
     known.drop_step(3, 1)
-    assert not known.any_of(3, 1) and not known.tell(replica, {"type": "start"})
+    assert not known.has_step(3, 1) and not known.send_to_replica(replica, {"type": "start"})
 
 
 WHO = (3, 1, 0)
@@ -76,7 +80,7 @@ def test_each_piece_of_news_is_written_once_and_in_order(story: list[str]) -> No
         """The controller takes in what is on the wire; does it ask who this is?"""
         asked = not known and bool(wire)
         for message in wire if known else ():
-            verdict = controller.take(WHO, message["n"])
+            verdict = controller.accept(WHO, message["n"])
             if verdict is Verdict.NEXT:
                 log.append(Event(0.0, Kind.COMMIT, 3, {"rank": 0, "n": message["n"]}))
             asked = asked or verdict is Verdict.GAP
@@ -86,7 +90,7 @@ def test_each_piece_of_news_is_written_once_and_in_order(story: list[str]) -> No
     def who() -> None:
         nonlocal known
         known = True
-        controller.begins(WHO, outbox.first)
+        controller.skip_to(WHO, outbox.first)
         outbox.again()
         assert not deliver()
 
@@ -144,7 +148,7 @@ def found(replica: Replica, *said: tuple[int, int | None], agents: set[tuple[int
     missing = MissingRanks(10.0)
     for now in (0.0, 11.0):
         for index, ranks in said:
-            missing.says(replica, index, {"attempt": replica.attempt, "ranks": ranks}, now)
+            missing.on_heartbeat(replica, index, {"attempt": replica.attempt, "ranks": ranks}, now)
         last = list(missing.find([replica], agents, now))
     return [rank for _, rank in last]
 
@@ -167,15 +171,15 @@ def test_an_agent_that_nobody_waits_for_is_missing_with_its_ranks() -> None:
 def test_a_rank_that_is_there_again_in_time_was_never_away() -> None:
     missing = MissingRanks(10.0)
     for now, ranks in ((0.0, 0), (8.0, 2), (9.0, 0), (18.0, 0)):
-        missing.says(RUNNING, 0, {"attempt": 3, "ranks": ranks}, now)
+        missing.on_heartbeat(RUNNING, 0, {"attempt": 3, "ranks": ranks}, now)
         assert not list(missing.find([RUNNING], BOTH, now))
 
 
 def test_a_new_attempt_has_its_time_anew() -> None:
     missing = MissingRanks(10.0)
-    missing.says(RUNNING, 0, {"attempt": 3, "ranks": 0}, 0.0)
+    missing.on_heartbeat(RUNNING, 0, {"attempt": 3, "ranks": 0}, 0.0)
     later = Replica(0, ("a", "b"), 2, State.RUNNING, attempt=4, step=1, pid=1)
-    missing.says(later, 0, {"attempt": 4, "ranks": 0}, 9.0)
+    missing.on_heartbeat(later, 0, {"attempt": 4, "ranks": 0}, 9.0)
     assert not list(missing.find([later], BOTH, 12.0))
 
 
@@ -188,16 +192,16 @@ def run(*states: State, stop: str = "") -> RunState:
 
 @pytest.mark.parametrize("state", sorted(set(State) - RANKS_RUN - {State.FINISHED, State.DONE}))
 def test_a_replica_whose_attempt_is_over_is_gone(state: State) -> None:
-    assert gone(run(State.TRAINING, state, State.RUNNING), MEMBERS) == [1]
+    assert failed_members(run(State.TRAINING, state, State.RUNNING), MEMBERS) == [1]
 
 
 def test_nobody_is_told_of_one_that_runs_that_has_finished_or_that_was_in_no_quorum() -> None:
     state = run(State.TRAINING, State.FINISHED, State.DONE, State.LOST)
-    assert gone(state, MEMBERS) == []
+    assert failed_members(state, MEMBERS) == []
 
 
 def test_nobody_is_told_in_a_run_that_is_stopped() -> None:
-    assert gone(run(State.TRAINING, State.ENDING, stop="a stop was asked for"), MEMBERS) == []
+    assert failed_members(run(State.TRAINING, State.ENDING, stop="a stop was asked for"), MEMBERS) == []
 
 
 def _event(kind: Kind, **data: object) -> Event:
@@ -221,8 +225,8 @@ def test_a_restarted_controller_knows_the_members_and_whom_it_has_told() -> None
 def test_nobody_is_told_of_one_whose_step_is_being_ended_because_it_has_finished() -> None:
     state = run(State.TRAINING, State.ENDING)
     finished = replace(state.replicas[1], then=State.DONE)
-    assert gone(state.with_replica(finished), MEMBERS) == []
-    assert gone(state, MEMBERS) == [1]
+    assert failed_members(state.with_replica(finished), MEMBERS) == []
+    assert failed_members(state, MEMBERS) == [1]
 
 
 def test_a_host_whose_kernel_has_answered_and_does_not_any_more_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -231,19 +235,19 @@ def test_a_host_whose_kernel_has_answered_and_does_not_any_more_is_gone(monkeypa
     async def answers(address: str) -> bool:
         return there[address]
 
-    monkeypatch.setattr(agents, "_answers", answers)
+    monkeypatch.setattr(host_probe, "_answers", answers)
 
     async def story() -> None:
         tasks = list[asyncio.Task[None]]()
-        hosts = HostWatch(lambda work: tasks.append(asyncio.ensure_future(work)))
+        hosts = HostProber(lambda work: tasks.append(asyncio.ensure_future(work)))
 
         async def ask_all() -> set[str]:
             for address in (*there, *there, ""):
-                hosts.ask(address)
+                hosts.probe(address)
             assert len(tasks) == len(there), "each is asked once at a time"
             await asyncio.gather(*tasks)
             tasks.clear()
-            return {address for address in there if hosts.is_gone(address)}
+            return {address for address in there if hosts.is_unreachable(address)}
 
         assert await ask_all() == set()
         there["10.0.0.2"] = False
@@ -255,19 +259,19 @@ def test_a_host_whose_kernel_has_answered_and_does_not_any_more_is_gone(monkeypa
 
 
 def test_this_host_answers() -> None:
-    assert asyncio.run(agents._answers("127.0.0.1"))
+    assert asyncio.run(host_probe._answers("127.0.0.1"))
 
 
 def test_in_a_large_run_an_agent_may_be_quiet_until_its_connection_breaks() -> None:
     known = Peers(Server(), every=10.0)  # type: ignore[arg-type]
     for name in (b"a", b"b"):
         known.add(name, Peer(0, 1, ord(name), name.decode(), 0.0))
-    known.hear_all(100.0)
+    known.mark_all_seen(100.0)
     assert known.silent(108.9, 0.0) == []
-    known.cut(b"a", 102.0)
-    known.cut(b"nobody", 102.0)
-    assert [(peer.host, silence) for _, peer, silence in known.silent(102.1, agents.SILENT)] == [
-        ("a", pytest.approx(0.1 + agents.SILENT))
+    known.mark_disconnected(b"a", 102.0)
+    known.mark_disconnected(b"nobody", 102.0)
+    assert [(peer.host, silence) for _, peer, silence in known.silent(102.1, agents.PROBE_AFTER)] == [
+        ("a", pytest.approx(0.1 + agents.PROBE_AFTER))
     ]
-    known.cut(b"b", 112.0)  # what was silent before stays so
-    assert [silence for *_, silence in known.silent(112.0, 0.0)] == [pytest.approx(10.0 + agents.SILENT), 3.0]
+    known.mark_disconnected(b"b", 112.0)  # what was silent before stays so
+    assert [silence for *_, silence in known.silent(112.0, 0.0)] == [pytest.approx(10.0 + agents.PROBE_AFTER), 3.0]

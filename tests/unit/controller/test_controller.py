@@ -14,7 +14,7 @@ from slurm_ft import __version__
 from slurm_ft.controller import controller as controllers
 from slurm_ft.controller.agents import Peer
 from slurm_ft.controller.controller import Controller
-from slurm_ft.controller.loop import History
+from slurm_ft.controller.history import History
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
@@ -56,16 +56,16 @@ def test_no_step_is_started_while_the_folder_hangs_but_it_is_on_a_full_disk(
         assert goes_on.wait(30)
 
     controller = made(tmp_path, Wire())
-    monkeypatch.setattr(controllers, "SETTLE_WITHIN", 0.01)
-    controller._log.hinder(obstacle)
-    controller.supervisor.take(Kind.NOTE, text="x")
+    monkeypatch.setattr("slurm_ft.controller.effects.FLUSH_TIMEOUT", 0.01)
+    controller.recorder.writer.set_write_hook(obstacle)
+    controller.supervisor.record(Kind.NOTE, text="x")
     assert written.wait(30)
-    while error is not None and controller._log.trouble is None:  # the thread has yet to say so
+    while error is not None and controller.recorder.writer.backlog is None:  # the thread has yet to say so
         pass
-    assert bool(controller.hold()) is held
+    assert bool(controller.supervisor.effects.hold()) is held
     goes_on.set()
-    controller._log.hinder(lambda: None)
-    assert controller._log.close()
+    controller.recorder.writer.set_write_hook(lambda: None)
+    assert controller.recorder.writer.close()
 
 
 @pytest.mark.parametrize(
@@ -79,9 +79,9 @@ def test_an_agent_that_has_missed_something_is_asked_to_say_all_again(
     wire = Wire()
     controller = made(tmp_path, wire)
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.RUNNING, attempt=2, step=1, pid=1),))
-    controller._peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
-    controller._hear(b"agent", {"type": "alive", "attempt": attempt, "told": told})
-    controller._send_answers()
+    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
+    controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": attempt, "told": told})
+    controller.dispatcher.send_acks()
     assert wire.sent == [answer]
 
 
@@ -92,15 +92,15 @@ def test_a_repair_goes_on_while_many_survivors_are_told(tmp_path: Path) -> None:
     replicas = [Replica(n, (f"h{n}",), state=state, attempt=1, step=1, pid=1) for n, state in enumerate(states)]
     controller.supervisor.state = RunState(tuple(replicas))
     for replica in replicas:
-        controller._peers.add(b"%d" % replica.id, Peer(replica.id, 1, 0, replica.hosts[0], time.monotonic()))
-    controller._training.of(0).member = "replica_0:x"
+        controller.peers.add(b"%d" % replica.id, Peer(replica.id, 1, 0, replica.hosts[0], time.monotonic()))
+    controller.training.progress.of(0).member = "replica_0:x"
 
     async def story() -> None:
-        controller._tell_survivors()
+        controller.survivors.notify()
         while "abort" not in wire.sent:
             await asyncio.sleep(0)
-        controller._peers.send(b"0", {"type": "start"})
-        await asyncio.gather(*controller._work)
+        controller.peers.send(b"0", {"type": "start"})
+        await asyncio.gather(*controller.tasks._running)
 
     asyncio.run(story())
     assert wire.sent.count("abort") == 200
@@ -112,27 +112,27 @@ def test_a_later_attempt_than_the_log_knows_of_is_taken_over_with_its_death(tmp_
     wire = Wire()
     controller = made(tmp_path, wire)
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
-    controller._peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
-    controller._hear(b"agent", {"type": "alive", "attempt": 3, "told": 0})
+    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
+    controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": 3, "told": 0})
     assert wire.sent == ["who"]
     hello = {"type": "hello", "replica": 0, "step": 1, "index": 0, "host": "local0", "first": 1}
-    controller._hear(b"agent", {**hello, "attempt": 3, "meet": ["127.0.0.1", 23456]})
+    controller.dispatcher.dispatch(b"agent", {**hello, "attempt": 3, "meet": ["127.0.0.1", 23456]})
     replica = controller.supervisor.state.replicas[0]
     assert (replica.state, replica.attempt, replica.agents[0]) == (State.RUNNING, 3, 23456)
     for n, attempt in enumerate((1, 2, 3), 1):
         news = {"type": "rank_failed", "attempt": attempt, "rank": 0, "n": n, "what": "rank 0 was killed by SIGKILL"}
-        controller._hear(b"agent", news)
+        controller.dispatcher.dispatch(b"agent", news)
         assert controller.supervisor.state.replicas[0].state is (State.BROKEN if attempt == 3 else State.RUNNING)
 
 
 def test_a_replica_whose_rank_has_no_process_fails_whatever_was_lost(tmp_path: Path) -> None:
     controller = made(tmp_path, Wire())
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
-    controller._peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
-    patience = controller._spec.policy.agent_timeout
+    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
+    patience = controller.startup.spec.policy.agent_timeout
     for ranks, later, state in ((1, 99.0, State.TRAINING), (0, patience, State.TRAINING), (0, 99.0, State.BROKEN)):
-        controller._hear(b"agent", {"type": "alive", "attempt": 1, "told": 0, "ranks": ranks})
-        controller._find_missing(time.monotonic() + later - 1.0)
+        controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": 1, "told": 0, "ranks": ranks})
+        controller.failures._check_missing_ranks(time.monotonic() + later - 1.0)
         assert controller.supervisor.state.replicas[0].state is state
 
 
@@ -142,15 +142,15 @@ def test_commits_that_are_told_again_are_written_once(tmp_path: Path, known: int
     acknowledged."""
     controller = made(tmp_path, Wire())
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
-    controller._peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
-    controller._training.started(0, 1)
+    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
+    controller.training.progress.started(0, 1)
     for step in range(1, known + 1):
-        controller._training.replay(Event(0.0, Kind.COMMIT, 0, {"attempt": 1, "step": step, "committed": True}))
+        controller.training.progress.replay(Event(0.0, Kind.COMMIT, 0, {"attempt": 1, "step": step, "committed": True}))
     told = {"attempt": 1, "rank": 0, "votes": 25, "steps": [17, 25], "quorum_id": 1, "age": 0.0, "seconds": 8.0}
-    controller._hear(b"agent", {"type": "commits", "n": 1, **told})
-    controller.supervisor.take(Kind.NOTE, text="all that waits is written before this")
-    controller._log.close()
-    found = [event.data["step"] for event in read_expanded(controller._paths.events) if event.kind is Kind.COMMIT]
+    controller.dispatcher.dispatch(b"agent", {"type": "commits", "n": 1, **told})
+    controller.supervisor.record(Kind.NOTE, text="all that waits is written before this")
+    controller.recorder.writer.close()
+    found = [event.data["step"] for event in read_expanded(controller.paths.events) if event.kind is Kind.COMMIT]
     assert found == list(recorded)
 
 
@@ -158,13 +158,13 @@ def test_commits_that_are_told_again_are_written_once(tmp_path: Path, known: int
 def test_a_controller_of_another_version_says_so(tmp_path: Path, version: str, told: int) -> None:
     about = {"session": "session", "replicas": [["a"]], "ranks_per_host": 1, "version": version}
     history = History()
-    history.take(Event(1.0, Kind.RUN_STARTED, None, about))
+    history.observe(Event(1.0, Kind.RUN_STARTED, None, about))
     controller = made(tmp_path, Wire())
-    assert controller._recover(history) and controller._log.settle(30)
+    assert controller.startup.restore(history) and controller.recorder.writer.flush(30)
     notes = [
         event.data["text"] for event in read_expanded(tmp_path / "run" / "events.jsonl") if event.kind is Kind.NOTE
     ]
-    assert notes == [f"slurm-ft {__version__} looks after this run, which began with 0.0.1"][:told]
+    assert notes == [f"slurm-ft {__version__} now supervises this run, which started with 0.0.1"][:told]
 
 
 def test_in_a_large_run_an_agent_may_be_quiet_after_it_has_said_who_it_is(
@@ -174,5 +174,5 @@ def test_in_a_large_run_an_agent_may_be_quiet_after_it_has_said_who_it_is(
     controller = made(tmp_path, Wire())
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
     hello = {"type": "hello", "replica": 0, "step": 1, "index": 0, "host": "local0", "first": 1, "attempt": 1}
-    controller._hear(b"agent", hello)
-    assert controller._peers.silent(time.monotonic() + 8.0, 0.0) == []
+    controller.dispatcher.dispatch(b"agent", hello)
+    assert controller.peers.silent(time.monotonic() + 8.0, 0.0) == []

@@ -104,13 +104,13 @@ def test_one_head_at_a_time_whoever_can_start_one(
 
 def test_a_controller_that_hears_fewer_than_half_of_its_agents_may_be_the_one_that_is_cut_off() -> None:
     peers = Peers(None)  # type: ignore[arg-type]
-    assert peers.most_are_heard(100.0, 4.0, "node1")
+    assert peers.half_are_responsive(100.0, 4.0, "node1")
     for replica, heard in enumerate((99.0, 99.0, 50.0, 50.0)):
         peers.add(b"%d" % replica, Peer(replica, 1, 0, f"node{replica + 2}", heard))
-    assert peers.most_are_heard(100.0, 4.0, "node1")
+    assert peers.half_are_responsive(100.0, 4.0, "node1")
     peers.add(b"4", Peer(4, 1, 0, "node6", 50.0))
-    assert not peers.most_are_heard(100.0, 4.0, "node1")
-    assert peers.most_are_heard(100.0, 4.0, "node6")  # nobody cuts us off from our own host
+    assert not peers.half_are_responsive(100.0, 4.0, "node1")
+    assert peers.half_are_responsive(100.0, 4.0, "node6")  # nobody cuts us off from our own host
 
 
 def test_a_claim_is_renewed_while_its_head_starts_and_no_longer(

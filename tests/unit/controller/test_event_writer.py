@@ -58,7 +58,7 @@ def test_events_are_written_in_order_by_another_thread(tmp_path: Path) -> None:
     log = EventWriter(EventLog(tmp_path / "e"))
     for number in range(200):
         log.append(note(number))
-    assert log.settle(5.0)
+    assert log.flush(5.0)
     assert numbers(tmp_path / "e") == list(range(200))
     assert log.close()
 
@@ -71,28 +71,28 @@ def test_a_write_that_hangs_blocks_nobody_and_all_is_written_when_it_is_back(tmp
     assert disk.arrived.wait(5)
     for number in range(1, 50):
         log.append(note(number))  # returns, or this test never ends
-    assert log.trouble is None and not log.stalled
+    assert log.backlog is None and not log.stalled
     now[0] += STALLED_AFTER + 0.1
     assert log.stalled
-    trouble = log.trouble
+    trouble = log.backlog
     assert trouble is not None and trouble.waiting == 50 and "does not answer" in trouble.what
-    assert not log.settle(60.0)  # at once: what has stalled already is not waited for again
+    assert not log.flush(60.0)  # at once: what has stalled already is not waited for again
     assert numbers(tmp_path / "e") == []
     disk.gate.set()
     assert log.close()
-    assert log.trouble is None
+    assert log.backlog is None
     assert numbers(tmp_path / "e") == list(range(50))
 
 
 def test_what_a_full_disk_has_cut_in_half_is_mended_and_nothing_is_lost(tmp_path: Path, disk: Disk) -> None:
     log = EventWriter(EventLog(tmp_path / "e"))
     log.append(note(0))
-    assert log.settle(5.0)
+    assert log.flush(5.0)
     disk.full = True
     for number in range(1, 20):
         log.append(note(number))
-    wait_until(lambda: log.trouble is not None)
-    trouble = log.trouble
+    wait_until(lambda: log.backlog is not None)
+    trouble = log.backlog
     assert trouble is not None and "No space left on device" in trouble.what
     assert numbers(tmp_path / "e") == [0]  # a reader meets half a line, and passes over it
     disk.full = False

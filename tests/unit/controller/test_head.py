@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.controller import head
-from slurm_ft.controller.head import Head, HeadPlace
+from slurm_ft.controller import children, head
+from slurm_ft.controller.head import Head, HeadLocation
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, RunFailed, TryAgain
 from slurm_ft.lease import Claim, Deposed, Lease, read, take
@@ -31,7 +31,7 @@ def paths(tmp_path: Path) -> RunPaths:
 def new_head(paths: RunPaths, warn_in: head.WarnIn = lambda: None, silence: float = 0.0) -> Head:
     claim = Claim(1, "node1", pid=os.getpid(), silence=silence)
     assert take(paths.lease, claim)
-    place = HeadPlace("12", ("node1",), "node1", "127.0.0.1")
+    place = HeadLocation("12", ("node1",), "node1", "127.0.0.1")
     return Head(paths, RunSpec("r", ReplicaSpec(("true",)), 1), place, Lease(paths.lease, claim), warn_in)
 
 
@@ -98,11 +98,11 @@ def controllers(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """What the next controllers do, as lines for a shell, in this order."""
     scripts = list[str]()
 
-    def argv(paths: RunPaths, place: HeadPlace, epoch: int, last_word: int) -> list[str]:
+    def argv(paths: RunPaths, place: HeadLocation, epoch: int, last_word: int) -> list[str]:
         return ["/bin/sh", "-c", scripts.pop(0).format(fd=last_word)]
 
     monkeypatch.setattr(head, "_controller_argv", argv)
-    monkeypatch.setattr(head, "LONGEST_PAUSE", 0.0)
+    monkeypatch.setattr(children, "LONGEST_PAUSE", 0.0)
     monkeypatch.setattr(head, "RENEW", 0.0)
     return scripts
 
@@ -144,7 +144,7 @@ def test_a_run_may_end_with_any_code(paths: RunPaths, controllers: list[str], co
 
 
 def test_a_controller_that_crashes_again_and_again_is_given_up(paths: RunPaths, controllers: list[str]) -> None:
-    controllers += ["exit 70"] * (head.MOST_CRASHES + 2)
+    controllers += ["exit 70"] * (children.MOST_CRASHES + 2)
     with pytest.raises(RunFailed, match="again and again"):
         asyncio.run(new_head(paths)._keep_controller())
     assert len(controllers) == 1
@@ -154,7 +154,7 @@ def test_the_first_new_controller_comes_at_once_and_the_next_ones_after_longer_a
     paths: RunPaths,
 ) -> None:
     child = new_head(paths)._controller
-    pauses = [child.pause for _ in range(head.MOST_CRASHES) if child.may_start_again()]
+    pauses = [child.pause for _ in range(children.MOST_CRASHES) if child.may_start_again()]
     assert pauses == [0.0, 1.0, 2.0, 4.0, 4.0]
 
 

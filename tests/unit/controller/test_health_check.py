@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.controller.steps import SpareWatch
+from slurm_ft.controller.spares import SpareWatch
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RunState
@@ -118,7 +118,7 @@ def test_a_slurm_that_does_not_answer_says_nothing_of_a_spare(tmp_path: Path, mo
     async def fault(*_: object) -> str:
         return said
 
-    monkeypatch.setattr("slurm_ft.controller.steps.check_host", fault)
+    monkeypatch.setattr("slurm_ft.controller.spares.check_host", fault)
     for said, unfit in ((f"srun: error: {lost}", {}), (lost, {"s1": lost})):  # noqa: B007 - `fault` reads it
         assert watch.look("s1") == unfit
 

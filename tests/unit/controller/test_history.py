@@ -10,9 +10,8 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.controller import controller as controllers
 from slurm_ft.controller.controller import Controller
-from slurm_ft.controller.loop import History
+from slurm_ft.controller.history import History
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import State
@@ -91,12 +90,12 @@ def test_the_lease_is_renewed_while_a_long_log_is_read(paths: RunPaths, monkeypa
             seen.append(read(paths.lease, 1).beat)
         raise Enough
 
-    monkeypatch.setattr(controllers, "History", lambda: SimpleNamespace(catch_up=slow))
+    monkeypatch.setattr("slurm_ft.controller.startup.History", lambda: SimpleNamespace(catch_up=slow))
     spec = RunSpec("r", ReplicaSpec(("true",)), 1)
 
     async def story() -> None:
         holder = LeaseHolder(Lease(paths.lease, claim))
-        one = Controller(paths, spec, LocalLauncher(), object(), "session", holder)  # type: ignore[arg-type]
+        one = Controller(paths, spec, LocalLauncher(), SimpleNamespace(endpoint=""), "session", holder)  # type: ignore[arg-type]
         await one.run(["a"], "L1", "a")
 
     with pytest.raises(Enough):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slurm_ft.controller import steps
-from slurm_ft.controller.steps import probe_argv
+from slurm_ft.controller import spares
+from slurm_ft.controller.spares import probe_argv
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import LostHost
 from slurm_ft.core.transitions import fold
@@ -15,20 +15,20 @@ from slurm_ft.launch.base import Allocation
 
 def test_the_first_look_comes_soon_and_each_one_in_vain_doubles_the_time_to_the_next() -> None:
     lost = {"a": 100.0}
-    assert steps.due(lost, {}, 100.0 + steps.FIRST - 0.1) == []
-    assert steps.due(lost, {}, 100.0 + steps.FIRST) == ["a"]
-    assert steps.due(lost, {"a": (1, 110.0)}, 129.9) == []
-    assert steps.due(lost, {"a": (1, 110.0)}, 130.0) == ["a"]
-    assert steps.due(lost, {"a": (40, 110.0)}, 110.0 + steps.MOST) == ["a"]
+    assert spares.due(lost, {}, 100.0 + spares.FIRST - 0.1) == []
+    assert spares.due(lost, {}, 100.0 + spares.FIRST) == ["a"]
+    assert spares.due(lost, {"a": (1, 110.0)}, 129.9) == []
+    assert spares.due(lost, {"a": (1, 110.0)}, 130.0) == ["a"]
+    assert spares.due(lost, {"a": (40, 110.0)}, 110.0 + spares.MOST) == ["a"]
 
 
 def test_a_host_that_is_lost_again_is_looked_at_as_one_that_never_was() -> None:
-    assert steps.due({"a": 500.0}, {"a": (9, 400.0)}, 500.0 + steps.FIRST) == ["a"]
+    assert spares.due({"a": 500.0}, {"a": (9, 400.0)}, 500.0 + spares.FIRST) == ["a"]
 
 
 @given(times=st.integers(0, 10_000))
 def test_there_are_never_more_than_a_few_looks_in_an_hour(times: int) -> None:
-    assert steps.FIRST <= steps._next(0.0, (times, 0.0)) <= steps.MOST
+    assert spares.FIRST <= spares._next(0.0, (times, 0.0)) <= spares.MOST
 
 
 def test_a_replaced_host_is_remembered_with_time_and_reason_and_is_a_spare_when_it_returns() -> None:

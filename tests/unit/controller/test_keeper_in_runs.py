@@ -59,14 +59,16 @@ def test_an_odd_replica_does_not_go_on_from_what_was_kept_of_it(tmp_path: Path, 
     paths.create()
     sent: list[dict[str, Any]] = []
     made = Controller(paths, spec, LocalLauncher(), Wire(sent), "s")  # type: ignore[arg-type]
-    made._peers.add(b"agent", Peer(0, 1, 0, "local0", 0.0))
+    made.peers.add(b"agent", Peer(0, 1, 0, "local0", 0.0))
     failure = Failure(1.0, "", diverged=parted)
-    made.start_ranks(Replica(0, ("local0",), step=1, attempt=2, failure=failure, addresses={0: "a"}, agents={0: 1}))
+    made.supervisor.effects.start_ranks(
+        Replica(0, ("local0",), step=1, attempt=2, failure=failure, addresses={0: "a"}, agents={0: 1})
+    )
     planner = Planner(paths, spec, 0, ["local0"], 0, "sock", "http://l", "", 0)
     (plan,) = planner.plans(2, "a", 1, sent[0]["kept"])
     assert plan.environment[env.KEEPER_MODE] == mode
     assert bool(plan.environment[env.KEEPER]) is not parted
-    made._log.close()
+    made.recorder.writer.close()
 
 
 class Wire:

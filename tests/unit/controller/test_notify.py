@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.controller import notify
+from slurm_ft.controller import job_comment, notify
 from slurm_ft.controller.controller import Controller
-from slurm_ft.controller.loop import History
-from slurm_ft.controller.notify import JobComment, summary
+from slurm_ft.controller.history import History
+from slurm_ft.controller.job_comment import JobComment, summary
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
@@ -38,7 +38,7 @@ def controller(tmp_path: Path, command: str) -> Controller:
     paths.create()
     spec = RunSpec("titan", ReplicaSpec(("true",)), 2, cluster="local", on_event=command)
     made = Controller(paths, spec, LocalLauncher(), object(), "s")  # type: ignore[arg-type]
-    made.supervisor.take(Kind.RUN_STARTED, **STARTED)
+    made.supervisor.record(Kind.RUN_STARTED, **STARTED)
     return made
 
 
@@ -51,7 +51,7 @@ def test_the_command_hears_of_what_matters_in_order_and_of_nothing_else(tmp_path
 
     async def story() -> None:
         made = controller(tmp_path, f"cat >> {tmp_path}/told; echo $SLURM_FT_RUN >> {tmp_path}/runs")
-        take = made.supervisor.take
+        take = made.supervisor.record
         take(Kind.HOST_REPLACED, 0, bad="a", spare="c")
         take(Kind.HOST_REPLACED, 0, bad="c", spare="c")  # it is back itself
         take(Kind.STEP_ENDING, 0, step=0, then="PENDING", why="its step is started again")
@@ -61,7 +61,7 @@ def test_the_command_hears_of_what_matters_in_order_and_of_nothing_else(tmp_path
         take(Kind.NOTE, text="a word")
         take(Kind.STEP_ENDING, 1, step=0, then="FAILED", why=ODD)
         take(Kind.RUN_ENDED, code=1, why="1 of 2 replicas failed")
-        await made._teller.end()
+        await made.notifier.end()
 
     run(story())
     found = told(tmp_path / "told")
@@ -82,9 +82,9 @@ def test_a_command_that_hangs_is_killed_with_its_children_and_the_controller_goe
 
     async def story() -> None:
         made = controller(tmp_path, f"sleep 1000 & echo $$ $! > {pids}.new; mv {pids}.new {pids}; wait")
-        made.supervisor.take(Kind.HOST_REPLACED, 0, bad="a", spare="c")
+        made.supervisor.record(Kind.HOST_REPLACED, 0, bad="a", spare="c")
         await until(pids.exists)  # while it runs this loop does
-        await made._teller.end()
+        await made.notifier.end()
 
     run(story())
     assert [record.getMessage() for record in caplog.records] == ["on_event did not end within 0.5 s and was killed"]
@@ -94,8 +94,8 @@ def test_a_command_that_hangs_is_killed_with_its_children_and_the_controller_goe
 def test_a_command_that_fails_is_one_line_in_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def story() -> None:
         made = controller(tmp_path, "yes | head -c 300000; printf 'no\\n\\033[31mroute\\n' >&2; exit 3")
-        made.supervisor.take(Kind.RUN_ENDED, code=0, why="x")
-        await made._teller.end()
+        made.supervisor.record(Kind.RUN_ENDED, code=0, why="x")
+        await made.notifier.end()
 
     run(story())
     assert [record.getMessage() for record in caplog.records] == ["on_event exited with code 3: ?[31mroute"]
@@ -107,8 +107,8 @@ def test_of_too_many_notices_the_newest_are_told(tmp_path: Path, monkeypatch: py
     async def story() -> None:
         made = controller(tmp_path, f"cat >> {tmp_path}/told")
         for number in range(notify.MOST_WAITING + 5):
-            made.supervisor.take(Kind.NOTE, text=str(number), still=True)
-        await made._teller.end()
+            made.supervisor.record(Kind.NOTE, text=str(number), still=True)
+        await made.notifier.end()
 
     run(story())
     assert [item["what"] for item in told(tmp_path / "told")] == [str(n) for n in range(5, notify.MOST_WAITING + 5)]
@@ -116,19 +116,19 @@ def test_of_too_many_notices_the_newest_are_told(tmp_path: Path, monkeypatch: py
 
 def test_a_controller_that_takes_over_tells_nothing_that_the_log_has(tmp_path: Path) -> None:
     history = History()
-    history.take(Event(1.0, Kind.RUN_STARTED, None, STARTED))
-    history.take(Event(2.0, Kind.STEP_ENDING, 1, {"step": 0, "then": "FAILED", "why": "x"}))
-    history.take(Event(3.0, Kind.PROGRESS, 0, {"attempt": 1, "step": 9}))
-    history.take(Event(4.0, Kind.NOTE, None, {"text": "the run stands still", "still": True}))
+    history.observe(Event(1.0, Kind.RUN_STARTED, None, STARTED))
+    history.observe(Event(2.0, Kind.STEP_ENDING, 1, {"step": 0, "then": "FAILED", "why": "x"}))
+    history.observe(Event(3.0, Kind.PROGRESS, 0, {"attempt": 1, "step": 9}))
+    history.observe(Event(4.0, Kind.NOTE, None, {"text": "the run stands still", "still": True}))
 
     async def story() -> None:
         made = controller(tmp_path, f"cat >> {tmp_path}/told")
-        assert made._recover(history)
+        assert made.startup.restore(history)
         for now in (0.0, 1e5):
-            made._look_around(now)
-        made.supervisor.take(Kind.STEP_ENDING, 1, step=0, then="FAILED", why="x")
-        made.supervisor.take(Kind.RUN_ENDED, code=1, why="x")
-        await made._teller.end()
+            made.scan_replicas(now)
+        made.supervisor.record(Kind.STEP_ENDING, 1, step=0, then="FAILED", why="x")
+        made.supervisor.record(Kind.RUN_ENDED, code=1, why="x")
+        await made.notifier.end()
 
     run(story())
     assert [item["kind"] for item in told(tmp_path / "told")] == ["ended"]
@@ -168,8 +168,8 @@ class Slurm:
 def test_a_job_without_a_comment_of_its_own_tells_how_the_run_is(
     monkeypatch: pytest.MonkeyPatch, before: str, refuses: bool, after: str, orders: int
 ) -> None:
-    monkeypatch.setattr(notify, "LOOK_EVERY", 0.001)
-    monkeypatch.setattr(notify, "COMMENT_EVERY", 0.0)
+    monkeypatch.setattr(job_comment, "LOOK_EVERY", 0.001)
+    monkeypatch.setattr(job_comment, "COMMENT_EVERY", 0.0)
     slurm = Slurm(before, refuses)
     training = RunProgress()
     training.of(0).step = 9

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from slurm_ft.controller import requeue
-from slurm_ft.controller.requeue import RequeuePlan, SessionEnding, begun_again, goes_on_in
+from slurm_ft.controller.requeue import RequeuePlan, SessionEnding, wait_for_next_job, wait_for_resume
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
@@ -158,11 +158,11 @@ def logged(paths: RunPaths, *events: Event) -> None:
 def test_who_follows_a_run_learns_in_which_job_it_goes_on(paths: RunPaths) -> None:
     client = Client(Done())
     logged(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))
-    assert "put back" in requeue.requeue_or_end(paths, SESSION, 75, True, client).words  # type: ignore[arg-type]
+    assert "put back" in requeue.requeue_or_end(paths, SESSION, 75, True, client).message  # type: ignore[arg-type]
     assert client.done == ["requeue 12"]
-    found = goes_on_in(paths, "12", lambda: False, lambda _: None)
+    found = wait_for_next_job(paths, "12", lambda: False, lambda _: None)
     assert found is not None and found[0] == "12"
-    assert goes_on_in(paths, "11", lambda: True, lambda _: None) is None
+    assert wait_for_next_job(paths, "11", lambda: True, lambda _: None) is None
 
 
 @pytest.mark.parametrize(
@@ -176,21 +176,21 @@ def test_who_missed_the_word_learns_from_the_events_that_the_run_has_gone_on(
     over = [event(Kind.RUN_ENDED, code=0)] if ends else []
     first = [event(Kind.RUN_STARTED, job_id="12"), event(Kind.RUN_ENDED, code=75)]
     logged(paths, *first, event(Kind.RUN_STARTED, job_id=following), *over)
-    found = goes_on_in(paths, "12", lambda: False, lambda _: None)
+    found = wait_for_next_job(paths, "12", lambda: False, lambda _: None)
     assert found is not None and found[0] == following and words in found[1]
 
 
 def test_a_session_that_was_over_before_anybody_looked_had_begun(paths: RunPaths) -> None:
     logged(paths, event(Kind.RUN_STARTED, job_id="12"), event(Kind.RUN_ENDED, code=75))
-    assert not begun_again(paths, lambda: True, lambda _: None)
+    assert not wait_for_resume(paths, lambda: True, lambda _: None)
     logged(paths, event(Kind.RUN_STARTED, job_id="12"), event(Kind.RUN_ENDED, code=0))
-    assert begun_again(paths, lambda: True, lambda _: None)
+    assert wait_for_resume(paths, lambda: True, lambda _: None)
 
 
 def test_a_session_that_ended_with_75_and_was_the_last_goes_on_nowhere(paths: RunPaths) -> None:
     both = [event(Kind.RUN_STARTED, job_id="12"), event(Kind.RUN_ENDED, code=75)]
     logged(paths, *both, *both)
-    assert goes_on_in(paths, "12", lambda: True, lambda _: None) is None
+    assert wait_for_next_job(paths, "12", lambda: True, lambda _: None) is None
 
 
 def test_a_requeue_that_slurm_refuses_leaves_no_promise_behind(
@@ -199,7 +199,7 @@ def test_a_requeue_that_slurm_refuses_leaves_no_promise_behind(
     pauses = list[float]()
     monkeypatch.setattr(requeue.time, "sleep", pauses.append)
     logged(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))
-    words = requeue.requeue_or_end(paths, SESSION, 75, True, Client(Unreachable("no answer"))).words  # type: ignore[arg-type]
+    words = requeue.requeue_or_end(paths, SESSION, 75, True, Client(Unreachable("no answer"))).message  # type: ignore[arg-type]
     assert words == "the job could not be put back into the queue: no answer"
     assert len(pauses) == requeue.REQUEUE_TRIES - 1  # it was asked again
     assert not paths.again.exists()
@@ -276,8 +276,8 @@ def test_links_that_slurm_gave_no_answer_about_are_cancelled_again_and_then_name
     logged(paths, event(Kind.RUN_STARTED))
     done = requeue.requeue_or_end(paths, SESSION, 0, True, Busy(silent))  # type: ignore[arg-type]
     assert done.cancel == gone
-    assert ("is cancelled: " + ", ".join(gone) in done.words) is bool(gone)
-    assert ("could not be cancelled: " + ", ".join(left) in done.words) is bool(left)
+    assert ("is cancelled: " + ", ".join(gone) in done.message) is bool(gone)
+    assert ("could not be cancelled: " + ", ".join(left) in done.message) is bool(left)
     assert requeue.links(paths) == ("12", *left)
     assert len(pauses) <= requeue.REQUEUE_TRIES - 1  # for all links together
 
@@ -296,7 +296,7 @@ def test_a_link_that_could_not_be_cancelled_does_not_undo_a_stop(
 ) -> None:
     stop = event(Kind.STOP_REQUESTED, reason_code=why)
     logged(paths, event(Kind.RUN_STARTED), stop, event(Kind.RUN_ENDED, code=143))
-    assert bool(requeue.is_over(paths, surroundings)) is over
+    assert bool(requeue.skip_reason(paths, surroundings)) is over
 
 
 def test_the_links_after_a_job_are_those_behind_it(paths: RunPaths) -> None:
@@ -322,7 +322,7 @@ def test_a_job_that_comes_after_the_end_has_nothing_to_do(
 ) -> None:
     """RW-18: what must not run twice does not."""
     logged(paths, event(Kind.RUN_STARTED), event(Kind.RUN_ENDED, code=code))
-    assert bool(requeue.is_over(paths, surroundings)) is over
+    assert bool(requeue.skip_reason(paths, surroundings)) is over
 
 
 def test_each_link_waits_for_the_one_before_it_whatever_ends_that() -> None:

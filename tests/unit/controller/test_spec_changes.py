@@ -4,9 +4,9 @@ import shlex
 
 import pytest
 
-from slurm_ft.controller.head import open_run
-from slurm_ft.controller.loop import History
+from slurm_ft.controller.history import History
 from slurm_ft.controller.resume import Resume
+from slurm_ft.controller.session import open_run
 from slurm_ft.controller.spec_changes import changes, program_of
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec

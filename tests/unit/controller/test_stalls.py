@@ -28,26 +28,29 @@ class Training:
         self.events[0] = replace(self.events[0], data={**self.events[0].data, "session": "s"})
         self.now = self.events[-1].t
         clock = SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.now)
-        for module in ("controller.controller", "event_log", "agent.observed"):
+        for module in ("controller.dispatch", "controller.failure_detector", "event_log", "agent.observed"):
             monkeypatch.setattr(f"slurm_ft.{module}.time", clock)
-        log = SimpleNamespace(append=self.events.append, settle=lambda seconds: True)
+        log = SimpleNamespace(append=self.events.append, flush=lambda seconds: True)
         monkeypatch.setattr("slurm_ft.controller.controller.EventWriter", lambda _: log)
         monkeypatch.setattr("slurm_ft.controller.controller.EventLog", lambda _: None)
         self.paths = RunPaths(folder)
         self.spec = RunSpec("run", ReplicaSpec(("true",)), replicas, cluster="local", policy=Policy(**policy))
         self.peers = [Peer(n, 1, 0, "node", 0.0) for n in range(replicas)]
-        self.agents = [Observed(1, lambda message, p=p: self.controller._progress(p, message)) for p in self.peers]
+        self.agents = [
+            Observed(1, lambda message, p=p: self.controller.training.on_progress(p.replica, message, self.now))
+            for p in self.peers
+        ]
         self.step = 0
         self.new_controller()
 
     def new_controller(self):
         history = loop.History()
         for event in self.events:
-            history.take(event)
+            history.observe(event)
         self.controller = Controller(self.paths, self.spec, LocalLauncher(), SimpleNamespace(send=print), "s")
-        self.controller._steps.adopt = lambda *_: None
-        assert self.controller._recover(history)
-        self.controller._adopt()
+        self.controller.steps.adopt = lambda *_: None
+        assert self.controller.startup.restore(history)
+        self.controller.startup.adopt_steps()
 
     def run(self, seconds, stepping=(), loss=None):
         """Replicas in `stepping` step their optimizer every 10 s. With `loss`, replica 0 calls report()."""
@@ -59,15 +62,18 @@ class Training:
                 if peer.replica in stepping:
                     agent.packet(0, {"type": "optimizer_steps", "count": 1})
                 agent.flush()
-                self.controller._answer(b"agent", peer, {"attempt": 1, "ranks": 1, **agent.sign()})
-            self.controller._look_around(self.now)
+                self.controller.dispatcher._on_heartbeat(b"agent", peer, {"attempt": 1, "ranks": 1, **agent.sign()})
+            self.controller.scan_replicas(self.now)
 
     def count(self, flag):
         return sum(bool(e.data.get(flag)) for e in self.events if e.kind in (Kind.NOTE, Kind.RANK_FAILED))
 
     @property
     def problems(self):
-        live, logged = status.from_state(self.controller._snapshot()), status.from_ledger(Ledger(self.events), self.now)
+        live, logged = (
+            status.from_state(self.controller.state_writer.snapshot()),
+            status.from_ledger(Ledger(self.events), self.now),
+        )
         assert live.problems == logged.problems
         assert metrics.is_healthy(live, None) == (not live.problems)
         return list(live.problems)

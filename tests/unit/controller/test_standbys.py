@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.controller import steps
-from slurm_ft.controller.steps import Standbys
+from slurm_ft.controller import standbys, steps
+from slurm_ft.controller.standbys import Standbys
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.launch.base import Ended, Request
@@ -77,7 +77,7 @@ def tell(story: Callable[[World], Awaitable[None]], world: Callable[[], World]) 
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(steps, "INTERVAL", 0.001)
+    monkeypatch.setattr(standbys, "LAUNCH_INTERVAL", 0.001)
 
 
 def test_one_that_stands_by_is_the_step_of_the_replica_that_needs_its_host(tmp_path: Path) -> None:
@@ -144,7 +144,7 @@ def test_none_is_started_while_the_run_folder_does_not_answer(tmp_path: Path) ->
 
 def test_one_that_ends_is_started_again_a_few_times_and_one_that_is_cut_off_is_not_taken(tmp_path: Path) -> None:
     async def story(world: World) -> None:
-        for count in range(steps.STANDBYS):
+        for count in range(standbys.STANDBYS):
             await until(lambda n=count: world.hosts.count("b") == n + 1)
             world.calls(b"x", "b")
             world.standbys.lost(b"x")
@@ -152,7 +152,7 @@ def test_one_that_ends_is_started_again_a_few_times_and_one_that_is_cut_off_is_n
             [step for step in world.launched if step.request.hosts == ("b",)][-1].over.set()
         world.state = RunState(world.state.replicas, spares=("b", "d"))
         await until(lambda: "d" in world.hosts)
-        assert world.hosts.count("b") == steps.STANDBYS
+        assert world.hosts.count("b") == standbys.STANDBYS
 
     tell(story, lambda: World(tmp_path))
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slurm_ft.controller.loop import OF_ONE_ALONE
+from slurm_ft.controller.loop import REPLICA_LOCAL
 from slurm_ft.core.commits import Commits, OpenCommits, expand, from_record, join_commits, join_records, to_record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.ranges import from_ranges, to_ranges
@@ -158,7 +158,7 @@ def told_as_one(events: list[Event]) -> list[Event]:
             groups, alone = open_.take_common() if number % 10 == 0 else [], []
         else:
             begun |= {key} if event.kind is Kind.COMMIT else set()
-            groups, alone = open_.take(event.replica if event.kind in OF_ONE_ALONE else None), [event]
+            groups, alone = open_.take(event.replica if event.kind in REPLICA_LOCAL else None), [event]
         found += [Event(event.t, Kind.COMMITS, None, to_record(groups))] if groups else []
         found += alone
     return found

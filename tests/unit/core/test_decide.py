@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slurm_ft.controller.controller import _missed
+from slurm_ft.controller.dispatch import is_out_of_sync
 from slurm_ft.core.decide import (
     ClearRanks,
     EndRun,
@@ -526,7 +526,7 @@ def test_the_exit_code_of_the_run(replicas: list[Replica], fewest: int, stop: in
     ],
 )
 def test_an_agents_sign_of_life_shows_what_was_lost(state: State, says: dict[str, Any], missed: bool) -> None:
-    assert _missed(in_state(state), says, 7) is missed
+    assert is_out_of_sync(in_state(state), says, 7) is missed
 
 
 # --- any log whatever --------------------------------------------------------------------------------------------

@@ -233,7 +233,7 @@ def controller(tmp_path: Path, replicas: int, on_divergence: str = "note") -> Co
 
 def stepped(made: Controller, replica: int, world: int = 1) -> None:
     peer = Peer(replica, 1, 0, f"node{replica}", 0.0)
-    made._news(peer, {"type": "stepped", "attempt": 1, "rank": 0, "n": 1, "age": 0.0, "world": world})
+    made.dispatcher._on_report(peer, {"type": "stepped", "attempt": 1, "rank": 0, "n": 1, "age": 0.0, "world": world})
 
 
 def test_replicas_that_train_without_a_manager_are_told_of_once(tmp_path: Path) -> None:
@@ -241,9 +241,9 @@ def test_replicas_that_train_without_a_manager_are_told_of_once(tmp_path: Path) 
     for replica in range(4):
         stepped(made, replica)
     assert made.supervisor.state.separate
-    assert made._snapshot()["notes"][0].endswith(MEANT)
-    made._log.close()
-    assert made._paths.events.read_text().count('"separate"') == 1
+    assert made.state_writer.snapshot()["notes"][0].endswith(MEANT)
+    made.recorder.writer.close()
+    assert made.paths.events.read_text().count('"separate"') == 1
 
 
 @pytest.mark.parametrize(
@@ -253,10 +253,10 @@ def test_replicas_that_train_without_a_manager_are_told_of_once(tmp_path: Path) 
 )
 def test_replicas_that_may_well_meet_are_not(tmp_path: Path, replicas: int, world: int, member: str | None) -> None:
     made = controller(tmp_path, replicas)
-    made._training.of(0).member = member
+    made.training.progress.of(0).member = member
     stepped(made, 0, world)
     assert not made.supervisor.state.separate
-    made._log.close()
+    made.recorder.writer.close()
 
 
 @pytest.mark.parametrize(
@@ -267,18 +267,22 @@ def test_a_program_that_steps_again_after_a_kill_trains(tmp_path: Path, found: d
     made = controller(tmp_path, 1)
     (replica,) = made.supervisor.state.replicas
     made.supervisor.state = RunState((replace(replica, attempt=2, ever_joined=True),))
-    made._news(Peer(0, 1, 0, "node0", 0.0), {"type": "stepped", "attempt": 2, "rank": 0, "n": 1, "world": 1, **found})
+    made.dispatcher._on_report(
+        Peer(0, 1, 0, "node0", 0.0), {"type": "stepped", "attempt": 2, "rank": 0, "n": 1, "world": 1, **found}
+    )
     assert made.supervisor.state.replicas[0].state is State.TRAINING
-    made._log.close()
-    event = next(event for event in read(made._paths.events) if event.kind is Kind.PROGRESSED)
+    made.recorder.writer.close()
+    event = next(event for event in read(made.paths.events) if event.kind is Kind.PROGRESSED)
     assert event.data.get("source") == source
 
 
 def test_the_first_steps_of_all_attempts_are_no_new_beginning(tmp_path: Path) -> None:
     made = controller(tmp_path, 1)
-    made._news(Peer(0, 1, 0, "node0", 0.0), {"type": "stepped", "attempt": 1, "rank": 0, "n": 1, "loaded": False})
-    made._log.close()
-    event = next(event for event in read(made._paths.events) if event.kind is Kind.PROGRESSED)
+    made.dispatcher._on_report(
+        Peer(0, 1, 0, "node0", 0.0), {"type": "stepped", "attempt": 1, "rank": 0, "n": 1, "loaded": False}
+    )
+    made.recorder.writer.close()
+    event = next(event for event in read(made.paths.events) if event.kind is Kind.PROGRESSED)
     assert "source" not in event.data
 
 
@@ -301,7 +305,9 @@ def test_a_quorum_takes_it_back() -> None:
 def look(made: Controller, replica: int, value: float, step: int = 8) -> None:
     """This replica tells its weights."""
     told = {"quorum_id": 1, "step": step, "size": 9, "whole": True, "eps": 1e-7, "norm": 1.0, "sums": [value]}
-    made._news(Peer(replica, 1, 0, f"node{replica}", 0.0), {"type": "weights", "attempt": 1, "rank": 0, "n": 1, **told})
+    made.dispatcher._on_report(
+        Peer(replica, 1, 0, f"node{replica}", 0.0), {"type": "weights", "attempt": 1, "rank": 0, "n": 1, **told}
+    )
 
 
 @pytest.mark.parametrize(
@@ -319,11 +325,11 @@ def test_what_follows_when_weights_have_parted(tmp_path: Path, wanted: str, valu
     for replica, value in enumerate(values):
         look(made, replica, value)
     state = made.supervisor.state
-    assert state.divergence is not None and state.divergence.what == made._snapshot()["notes"][0]
+    assert state.divergence is not None and state.divergence.what == made.state_writer.snapshot()["notes"][0]
     assert (state.replicas[-1].state is State.BROKEN) is (then == "heal")
     assert (state.stop, state.stop_code) == ((state.divergence.what, 93) if then == "stop" else ("", 0))
-    made._log.close()
-    events = list(read(made._paths.events))
+    made.recorder.writer.close()
+    events = list(read(made.paths.events))
     assert [event.data["then"] for event in events if event.kind is Kind.WEIGHTS] == [then]
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from slurm_ft import event_log
-from slurm_ft.controller.loop import History
+from slurm_ft.controller.history import History
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.event_log import Follower
 from slurm_ft.observe import ledger, report

@@ -32,8 +32,8 @@ def training() -> tuple[World, list[Event]]:
 
 def say(world: World, phase: str) -> None:
     for replica in range(REPLICAS):
-        world.supervisor.say(replica, 0, phase)
-    world.supervisor.take_said()
+        world.supervisor.queue_phase(replica, 0, phase)
+    world.supervisor.flush_phases()
 
 
 def test_all_that_begin_a_checkpoint_are_one_record_which_is_read_as_one_of_each() -> None:
@@ -52,7 +52,7 @@ def test_all_that_begin_a_checkpoint_are_one_record_which_is_read_as_one_of_each
 def test_a_rank_that_has_written_at_once_has_written_all_the_same() -> None:
     world, events = training()
     for phase in ("checkpoint", "train"):
-        world.supervisor.say(1, 0, phase)
+        world.supervisor.queue_phase(1, 0, phase)
     world.fail(1)
     said = [found for event in events if event.kind is Kind.PHASES for found in phases.from_record(event)]
     assert said == [(1, 0, "checkpoint"), (1, 0, "train")], "and both are recorded before the next event"
@@ -79,9 +79,9 @@ def test_a_host_writes_until_its_last_rank_has_ended() -> None:
 def acknowledged(made: Controller) -> int:
     """What replica 0, which has told one piece of news, hears when it says that it lives."""
     peer = Peer(0, 1, 0, "n0", 0.0)
-    made._deliveries.take(peer.who, 1)
-    made._answer(b"0", peer, {"type": "alive", "attempt": 1, "told": 1, "ranks": 1})
-    return int(made._answers[b"0"]["got"])
+    made.dispatcher.deliveries.accept(peer.key, 1)
+    made.dispatcher._on_heartbeat(b"0", peer, {"type": "alive", "attempt": 1, "told": 1, "ranks": 1})
+    return int(made.dispatcher._acks[b"0"]["got"])
 
 
 def test_the_controller_waits_for_others_that_say_the_same(tmp_path: Path) -> None:
@@ -94,12 +94,12 @@ def test_the_controller_waits_for_others_that_say_the_same(tmp_path: Path) -> No
     made.supervisor.state = RunState(tuple(Replica(i, (f"n{i}",), 1, State.TRAINING, attempt=1) for i in range(2)))
     for replica in range(2):
         message = {"type": "phase", "phase": "checkpoint", "attempt": 1, "rank": 0, "n": 1, "age": 0.0}
-        made._news(Peer(replica, 1, 0, f"n{replica}", 0.0), message)
-    assert made.supervisor.said == {(0, 0): "checkpoint", (1, 0): "checkpoint"}
+        made.dispatcher._on_report(Peer(replica, 1, 0, f"n{replica}", 0.0), message)
+    assert made.supervisor.pending_phases == {(0, 0): "checkpoint", (1, 0): "checkpoint"}
     assert acknowledged(made) == 0, "after a crash it must be told again"
     assert not any(replica.writing for replica in made.supervisor.state.replicas)
-    made.supervisor.take_said()
+    made.supervisor.flush_phases()
     assert all(replica.writing for replica in made.supervisor.state.replicas)
-    assert made._log.settle(10.0)
+    assert made.recorder.writer.flush(10.0)
     assert acknowledged(made) == 1
-    made._log.close()
+    made.recorder.writer.close()

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slurm_ft.controller.head import open_run
+from slurm_ft.controller.session import open_run
 from slurm_ft.core.spec import CLUSTERS, Budget, Lighthouse, Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError
 from slurm_ft.paths import RunPaths

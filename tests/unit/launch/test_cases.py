@@ -197,7 +197,7 @@ def test_rw_55_a_restarted_controller_adopts_what_runs_and_launches_nothing_twic
     world.restart()
     world.wait(60.0)
     assert world.effects == before
-    world.supervisor.taken[1] = 9  # an agent of a step that no record has survived called, and was sent away
+    world.supervisor.highest_steps[1] = 9  # an agent of a step that no record has survived called, and was sent away
     world.exit(1)
     assert world.effects[-1] == "launch 1.10"
 

@@ -153,7 +153,7 @@ def test_submit_can_be_left_while_the_job_that_was_put_back_waits_in_the_queue(
     def interrupted(*_: object) -> bool:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(submit, "begun_again", interrupted)
+    monkeypatch.setattr(submit, "wait_for_resume", interrupted)
     try:
         code = submit._wait(paths, "4711", "slurm")
     except KeyboardInterrupt:  # it would end pytest

@@ -16,8 +16,8 @@ import pytest
 from slurm_ft import config, control, env
 from slurm_ft.cli import common
 from slurm_ft.control import Deadline
-from slurm_ft.controller.head import HeadPlace
-from slurm_ft.controller.steps import probe_argv
+from slurm_ft.controller.head import HeadLocation
+from slurm_ft.controller.spares import probe_argv
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, TryAgain, UsageError
 from slurm_ft.files import write_json
@@ -71,7 +71,7 @@ def test_hosts_with_different_numbers_of_gpus_are_one_sentence_before_the_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert slurm(scontrol=JOB).gpus_by_host(12) == {"node1": 2, "node2": 2, "node3": 1}
-    where = HeadPlace("12", ("node1", "node2", "node3"), "node1", "::1")
+    where = HeadLocation("12", ("node1", "node2", "node3"), "node1", "::1")
     monkeypatch.setattr("slurm_ft.submit.placement.SlurmClient", lambda: slurm(scontrol=JOB))
     check_gpus(where, {})  # asked for by host: they are alike
     with pytest.raises(UsageError, match="node2: 2, node3: 1"):

@@ -66,7 +66,7 @@ def test_after_a_take_over_the_rest_of_a_chain_is_looked_after_before_the_job_is
     Session("abc", "12", ("node1", "node2")).write(paths)
     assert lease.take(paths.lease, lease.Claim(2, "node2"))
     done = list[object]()
-    monkeypatch.setattr(takeover, "govern", lambda *_: 143)
+    monkeypatch.setattr(takeover, "run_head", lambda *_: 143)
     monkeypatch.setattr(
         takeover,
         "requeue_or_end",

@@ -1,0 +1,196 @@
+"""Routes the agents' messages to the parts of the controller, and acknowledges reports once they are on disk."""
+
+from __future__ import annotations
+
+import signal
+import time
+from dataclasses import dataclass
+from typing import TypeGuard, get_args
+
+from slurm_ft import protocol
+from slurm_ft.channel import AgentServer
+from slurm_ft.controller.agents import AgentKey, Peer, Peers
+from slurm_ft.controller.checkpoint_manager import CheckpointManager
+from slurm_ft.controller.confirmations import Confirmations
+from slurm_ft.controller.deliveries import Deliveries, Verdict
+from slurm_ft.controller.exits import SIGNALS
+from slurm_ft.controller.failure_detector import FailureDetector
+from slurm_ft.controller.host_probe import HostProber
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.recorder import Recorder
+from slurm_ft.controller.standbys import Standbys
+from slurm_ft.controller.steps import Steps
+from slurm_ft.controller.stopping import Stopper
+from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import RANKS_RUN, STEP_EXISTS, Replica, State
+from slurm_ft.lease import LeaseHolder
+
+REPORT_TYPES = frozenset(get_args(report.__annotations__["type"])[0] for report in get_args(protocol.Report))
+
+
+@dataclass
+class Dispatcher:
+    """Arguments named `name` identify an agent's connection."""
+
+    policy: Policy
+    supervisor: Supervisor
+    lease: LeaseHolder
+    recorder: Recorder
+    peers: Peers
+    deliveries: Deliveries
+    prober: HostProber
+    steps: Steps
+    standbys: Standbys
+    confirmations: Confirmations
+    training: TrainingTracker
+    failures: FailureDetector
+    checkpoints: CheckpointManager
+    stopper: Stopper
+
+    def __post_init__(self) -> None:
+        self._on_disk: dict[AgentKey, int] = {}  # sequence number of the last report written
+        self._dropped: dict[AgentKey, int] = {}  # reports that an agent could not buffer
+        self._acks: dict[bytes, protocol.Ack] = {}
+
+    async def run(self, server: AgentServer) -> None:
+        async for name, message in server.messages():
+            self.dispatch(name, message)
+
+    def dispatch(self, name: bytes, message: protocol.AgentMessage | protocol.Disconnected) -> None:
+        self.lease.observe_epoch(message.get("epoch", 0))
+        if not self.lease.may_act():
+            self.recorder.wakeup.set()
+        elif message["type"] == "hello":
+            self._on_hello(name, message)
+        elif message["type"] == "unfit":  # the agent may exit without ever sending a hello
+            agent = {"step": message["step"], "index": message["index"], "host": message["host"]}
+            self.supervisor.record(Kind.HOST_UNFIT, message["replica"], **agent, what=message["what"])
+        elif message["type"] == "disconnected":
+            self.peers.mark_disconnected(name, time.monotonic())
+            self.standbys.lost(name)
+        elif message["type"] == "ready":
+            self.standbys.ready(name, message["host"], message["number"])
+        elif peer := self.peers.get(name):
+            self._dispatch_from_peer(name, peer, message)
+        elif message["type"] != "leaving":
+            self.peers.request_hello(name)
+
+    def send_acks(self) -> None:
+        """Replies to all heartbeats received since the last call."""
+        acks, self._acks = self._acks, {}
+        for name, ack in acks.items():
+            self.peers.send(name, ack)
+
+    def _dispatch_from_peer(self, name: bytes, peer: Peer, message: protocol.AgentMessage) -> None:
+        now = time.monotonic()
+        self.peers.mark_seen(peer, now)
+        if message["type"] == "alive":
+            self._on_heartbeat(name, peer, message)
+        elif message["type"] == "leaving":
+            self.peers.drop(name)
+            if not self.peers.has_step(peer.replica, peer.step):
+                self.steps.mark_agents_exited(peer.replica, peer.step)
+        elif message["type"] == "progress":
+            self.training.on_progress(peer.replica, message, now)
+        elif message["type"] == "confirm":
+            self.confirmations.request(name, message, now)
+        elif message["type"] == "pong":
+            self.confirmations.pong(name, message, now)
+        elif _is_report(message):
+            verdict = self.deliveries.accept(peer.key, message["n"])
+            if verdict is Verdict.NEXT:
+                self._on_report(peer, message)
+            elif verdict is Verdict.GAP:
+                self.peers.request_hello(name)
+
+    def _on_report(self, peer: Peer, report: protocol.Report) -> None:
+        replica, training = peer.replica, self.training
+        if report["type"] in ("commit", "member", "stepped") and report.get("rank") != 0:
+            return  # all ranks of a replica report the same
+        if report["type"] == "commits":
+            training.on_commit_batch(replica, report, time.monotonic())
+        elif report["type"] == "commit":
+            training.on_commit(replica, report, time.monotonic())
+        elif report["type"] == "phase":
+            training.on_phase(replica, report)
+        elif report["type"] == "member":
+            training.on_member(replica, report)
+        elif report["type"] == "quorum":
+            training.on_quorum(replica, report)
+        elif report["type"] == "stepped":
+            training.on_stepped(replica, report)
+        elif report["type"] == "rank_done" or report["type"] == "rank_failed":
+            training.on_rank_exit(replica, report)
+        elif report["type"] == "weights":
+            self.failures.on_weights(replica, report, time.monotonic())
+        elif report["type"] == "checkpoint":
+            self.checkpoints.on_report(peer, report, training.uses_torchft(replica))
+        else:
+            kind = Kind.AGENT_CLEARED if report["type"] == "cleared" else Kind(report["type"])
+            self.supervisor.record(kind, replica, **protocol.payload(report))
+
+    def _on_heartbeat(self, name: bytes, peer: Peer, message: protocol.Heartbeat) -> None:
+        now = time.monotonic()
+        if message.get("warned") and not self.supervisor.state.stop:  # Slurm signaled the job steps, not the head
+            self.stopper.stop(*SIGNALS[signal.SIGUSR2])
+        self.failures.on_heartbeat(peer, message, now)
+        self.checkpoints.on_heartbeat(peer, message)
+        received = self.deliveries.last(peer.key)
+        # Acknowledge only what is on disk: the agent must resend the rest if this process crashes.
+        if not self.supervisor.pending_phases and self.recorder.writer.flush(0.0):
+            unwritten = self.supervisor.commits.first_message(peer.replica) if peer.index == 0 else None
+            self._on_disk[peer.key] = received if unwritten is None else unwritten - 1
+        replica = self.supervisor.state.replicas[peer.replica]
+        if is_out_of_sync(replica, message, received):
+            self.peers.request_hello(name)
+        else:
+            self.failures.missing_ranks.on_heartbeat(replica, peer.index, message, now)
+            self._acks[name] = {"type": "alive", "got": self._on_disk.get(peer.key, 0)}
+
+    def _on_hello(self, name: bytes, message: protocol.Hello) -> None:
+        peer = Peer(message["replica"], message["step"], message["index"], message["host"], time.monotonic())
+        replica, highest_steps = self.supervisor.state.replicas[peer.replica], self.supervisor.highest_steps
+        highest_steps[peer.replica] = max(peer.step, highest_steps.get(peer.replica, 0))
+        if peer.step != replica.step or replica.state not in STEP_EXISTS:
+            self.peers.send(name, {"type": "shutdown", "grace": self.policy.kill_grace})
+            return
+        self.peers.add(name, peer)
+        self.peers.mark_seen(peer, time.monotonic())
+        if (dropped := message.get("lost", 0)) > self._dropped.get(peer.key, 0):
+            self._dropped[peer.key] = dropped
+            self.supervisor.note(
+                f"agent on {peer.host} dropped {dropped} messages while the controller was unreachable"
+            )
+        self.prober.probe(message.get("address", ""))  # learn whether the node answers probes while it is healthy
+        self.deliveries.skip_to(peer.key, message["first"])
+        self.peers.send(name, {"type": "alive"})
+        if replica.state is State.LAUNCHING:
+            keys = ("step", "index", "host", "address", "port", "step_id", "agent_pid", "gpus")
+            self.supervisor.record(Kind.AGENT_JOINED, peer.replica, **{key: message.get(key) for key in keys})
+        else:
+            self._resynchronize(peer, replica, message["attempt"])
+        self.supervisor.adopt_attempt(peer.replica, message["attempt"], message.get("meet", ("", 0)))
+
+    def _resynchronize(self, peer: Peer, replica: Replica, attempt: int) -> None:
+        """Repeats the command that a reconnecting agent may have missed."""
+        if peer.host in replica.unreachable and replica.state in RANKS_RUN:
+            self.failures.on_reconnected(peer)
+        if replica.state in RANKS_RUN and attempt < replica.attempt:
+            self.supervisor.effects.start_ranks(replica)
+        elif replica.state is State.CLEARING:
+            self.supervisor.effects.clear_ranks(replica)
+        elif replica.state is State.ENDING:
+            self.peers.send_to_replica(replica, {"type": "shutdown", "grace": self.policy.kill_grace})
+
+
+def _is_report(message: protocol.AgentMessage) -> TypeGuard[protocol.Report]:
+    """Returns False for unknown types too, which an agent of a newer release may send."""
+    return message["type"] in REPORT_TYPES
+
+
+def is_out_of_sync(replica: Replica, heartbeat: protocol.Heartbeat, received: int) -> bool:
+    """Returns whether a heartbeat shows that a command, or a report after number `received`, was lost."""
+    ahead = heartbeat.get("attempt", replica.attempt) - replica.attempt
+    return heartbeat.get("told", 0) > received or ahead > 0 or (replica.state in RANKS_RUN and ahead < 0)

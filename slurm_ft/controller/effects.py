@@ -1,0 +1,79 @@
+"""Carries out the Supervisor's decisions by launching job steps and sending commands to agents."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+from slurm_ft import protocol
+from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, NOT_RESPONDING
+from slurm_ft.controller.failure_detector import FailureDetector
+from slurm_ft.controller.liveness import LivenessMonitor
+from slurm_ft.controller.recorder import Recorder
+from slurm_ft.controller.staging import BUSY, Staging
+from slurm_ft.controller.steps import Launched, Steps
+from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import Replica
+from slurm_ft.errors import LaunchError
+from slurm_ft.lease import LeaseHolder
+
+
+@dataclass
+class ClusterEffects:
+    """Implements `loop.Effects` for a real run."""
+
+    policy: Policy
+    lease: LeaseHolder
+    recorder: Recorder
+    peers: Peers
+    steps: Steps
+    staging: Staging
+    training: TrainingTracker
+    failures: FailureDetector
+    liveness: LivenessMonitor
+    cancelled: bool = False
+    """Slurm is about to kill the job, so ranks get at most `kill_grace` to exit."""
+
+    def hold(self) -> str:
+        if self.staging.busy:
+            return BUSY
+        writer = self.recorder.writer
+        if writer.flush(FLUSH_TIMEOUT):
+            return ""
+        backlog = writer.backlog  # still None if a write has only just started to hang
+        disk_full = backlog is not None and backlog.what != NOT_RESPONDING  # a launch needs no disk space
+        return "" if disk_full and not writer.stalled else NOT_RESPONDING
+
+    def launch(self, replica: Replica, step: int) -> Launched:
+        if not self.lease.may_act():
+            raise LaunchError("another head has taken over the run")
+        self.recorder.writer.flush(FLUSH_TIMEOUT)
+        return self.steps.launch(replica, step)
+
+    def start_ranks(self, replica: Replica) -> None:
+        self.training.progress.started(replica.id, replica.attempt)
+        self.failures.on_ranks_started(replica)
+        command: protocol.Start = {
+            "type": "start",
+            "attempt": replica.attempt,
+            "every": self.peers.heartbeat_interval,
+            "checkpoints": True,
+            "fencing": self.recorder.session_info.get("fencing", False),  # off in a job that an older release started
+            "first_host": replica.addresses[0],
+            "port": replica.agents[0],
+            "kept": replica.failure is None or not replica.failure.diverged,
+        }
+        self.peers.send_to_replica(replica, command)
+
+    def clear_ranks(self, replica: Replica) -> None:
+        hung = replica.failure is not None and replica.failure.hung
+        self.peers.send_to_replica(
+            replica, {"type": "clear", "attempt": replica.attempt, "grace": self.policy.kill_grace, "stacks": hung}
+        )
+
+    def end_step(self, replica: Replica, grace: float) -> None:
+        if self.lease.may_act():
+            grace = min(grace, self.policy.kill_grace) if self.cancelled else grace
+            self.steps.end(replica, grace, partial(self.liveness.lost_agents, replica.id))

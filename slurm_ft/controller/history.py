@@ -1,0 +1,60 @@
+"""Rebuilds the state of a run from its event log, for a controller that is starting."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from slurm_ft.controller.deliveries import Deliveries
+from slurm_ft.core.checkpoints import Index
+from slurm_ft.core.commits import join_records
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.progress import RunProgress
+from slurm_ft.core.state import RunState
+from slurm_ft.core.transitions import observe
+from slurm_ft.event_log import Follower
+
+
+@dataclass
+class History:
+    """What the log tells, read in one pass beside the event loop: a log of days has millions of lines, and a controller
+    that reads for a minute must renew its lease meanwhile. `epoch` is the highest that is in the log, `saves` are the
+    checkpoint events of the run; the rest is of the last session, which `started` began. `still`: the last that was
+    heard of the training is that it stands still."""
+
+    epoch: int = 0
+    saves: list[Event] = field(default_factory=list)
+    started: Event | None = None
+    state: RunState = field(default_factory=RunState)
+    training: RunProgress = field(default_factory=RunProgress)
+    keepers: list[Event] = field(default_factory=list)
+    deliveries: Deliveries = field(default_factory=lambda: Deliveries(1))
+    trained: bool = False
+    """Whether any session has made progress."""
+    earlier_step: int = 0
+
+    @property
+    def step_reached(self) -> int:
+        """The training step of the last session that reported one, or 0."""
+        return max((known.step or 0 for known in self.training.replicas.values()), default=0) or self.earlier_step
+
+    def catch_up(self, log: Follower) -> None:
+        """Take in what the log has more by now."""
+        for event in join_records(log.stream()):
+            self.observe(event)
+
+    def observe(self, event: Event) -> None:
+        self.epoch = max(self.epoch, event.epoch)
+        if event.kind in Index.KINDS:
+            self.saves.append(event)
+        self.trained = self.trained or event.kind is Kind.PROGRESSED
+        if event.kind is Kind.RUN_STARTED:
+            self.earlier_step = self.step_reached
+            self.started, self.state, self.training, self.keepers = event, RunState(), RunProgress(), []
+            self.deliveries = Deliveries(int(event.data["ranks_per_host"]))
+        if self.started is None:
+            return
+        self.state = observe(self.state, event)
+        self.training.replay(event)
+        self.deliveries.replay(event)
+        if event.kind is Kind.KEEPER:
+            self.keepers.append(event)

@@ -1,0 +1,184 @@
+"""Starts a new session, or takes over a running one after a controller crash or a failover."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import time
+from dataclasses import dataclass
+from functools import partial
+
+from slurm_ft import __version__
+from slurm_ft.controller import lighthouse
+from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.checkpoint_manager import CheckpointManager
+from slurm_ft.controller.dispatch import Dispatcher
+from slurm_ft.controller.event_writer import FLUSH_TIMEOUT
+from slurm_ft.controller.failure_detector import FailureDetector
+from slurm_ft.controller.history import History
+from slurm_ft.controller.keepers import Keepers
+from slurm_ft.controller.liveness import RECONNECT_TIMEOUT
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.recorder import Recorder
+from slurm_ft.controller.resume import Resume
+from slurm_ft.controller.staging import Staging
+from slurm_ft.controller.steps import Steps
+from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.state import STEP_EXISTS, State
+from slurm_ft.event_log import SNAPSHOT_INTERVAL, Clock, Follower, fold_cached, last_timestamp
+from slurm_ft.io_thread import IOThread
+from slurm_ft.launch.layout import assign
+from slurm_ft.lease import LeaseHolder
+from slurm_ft.paths import RunPaths
+from slurm_ft.storage import retry
+
+log = logging.getLogger("slurm_ft.controller")
+
+
+@dataclass
+class Startup:
+    """Initializes the parts of the controller from the event log."""
+
+    paths: RunPaths
+    spec: RunSpec
+    session: str
+    clock: Clock
+    files: IOThread
+    lease: LeaseHolder
+    supervisor: Supervisor
+    recorder: Recorder
+    peers: Peers
+    dispatcher: Dispatcher
+    steps: Steps
+    keepers: Keepers
+    staging: Staging
+    training: TrainingTracker
+    failures: FailureDetector
+    checkpoints: CheckpointManager
+
+    def __post_init__(self) -> None:
+        self._host = ""
+        self._adopting = False
+
+    async def run(self, hosts: list[str], job_id: str, host: str, endpoint: str) -> None:
+        self._host = host
+        history, follower = await asyncio.to_thread(retry, self._read_log)
+        self.clock.not_before(await asyncio.to_thread(retry, last_timestamp, self.paths.events))
+        self._open_epoch(history.epoch)
+        await asyncio.to_thread(history.catch_up, follower)
+        adopted = self.restore(history)
+        if not adopted:
+            self.start_session(history, hosts, job_id, host)
+            await self._record_resume(history)
+        self.supervisor.record(Kind.CONTROLLER_STARTED, pid=os.getpid(), host=host, endpoint=endpoint, adopted=adopted)
+        self.keepers.start(hosts)
+        if adopted:
+            self.adopt_steps()
+
+    async def refresh_history_cache(self) -> None:
+        """Updates the cached history periodically, so that the next controller reads only the end of the log."""
+        while True:
+            await asyncio.sleep(SNAPSHOT_INTERVAL)
+            with contextlib.suppress(OSError):
+                await self.files.do(self._read_log)
+
+    def restore(self, history: History) -> bool:
+        """Restores the list of checkpoints. If this session has already started, restores it too and returns True."""
+        same_session = history.started is not None and history.started.data.get("session") == self.session
+        for event in history.saves:
+            if same_session and event.t >= history.state.started:
+                self.checkpoints.observe(event)  # the previous controller may have died before it wrote saved.json
+            else:
+                self.checkpoints.catalog.observe(event, publish=False)
+        if history.started is None or not same_session:
+            return False
+        self.supervisor.state = history.state
+        self.recorder.session_info = {**history.started.data, "started": history.started.t, "head_host": self._host}
+        self.training.progress, self.dispatcher.deliveries = history.training, history.deliveries
+        self.keepers.replay(history.keepers)
+        self.supervisor.maybe_launched = {r.id for r in history.state.replicas if r.state is State.PENDING}
+        if (version := history.started.data.get("version", __version__)) != __version__:
+            self.supervisor.note(f"slurm-ft {__version__} now supervises this run, which started with {version}")
+        return True
+
+    def start_session(self, history: History, hosts: list[str], job_id: str, host: str) -> None:
+        spec, previous = self.spec, history.state
+        previous_start = history.started.data if history.started else {}
+        bad_hosts = previous.bad_hosts
+        hosts = sorted(hosts, key=bad_hosts.__contains__)  # if Slurm has allocated them again, they are the last spares
+        layout = assign(hosts, spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
+        self.supervisor.record(
+            Kind.RUN_STARTED,
+            session=self.session,
+            name=spec.name,
+            job_id=job_id,
+            cluster=spec.cluster,
+            head_host=host,
+            replicas=[list(names) for names in layout.replicas],
+            spares=list(layout.spares),
+            ranks_per_host=spec.replica.ranks_per_host,
+            min_replicas=spec.policy.min_replicas,
+            restart=int(os.environ.get("SLURM_RESTART_COUNT") or 0),
+            version=__version__,
+            # Replicas that the last session did not have keep their counters too, so that no log is overwritten.
+            attempts=previous_start.get("attempts", {}) | {str(r.id): r.attempt for r in previous.replicas},
+            steps=previous_start.get("steps", {}) | {str(r.id): r.step for r in previous.replicas},
+            fencing=True,
+            trained=previous.trained,
+            bad_hosts=sorted(bad_hosts),
+        )
+        environ = {**os.environ, **spec.replica.environment}
+        if warning := lighthouse.missing_warning(spec.replica.command, spec.replicas, environ):
+            self.supervisor.note(warning)
+
+    def adopt_steps(self) -> None:
+        """Takes over the job steps that an earlier controller of this session started."""
+        policy = self.spec.policy
+        for replica in self.supervisor.state.replicas:
+            if replica.state not in STEP_EXISTS or replica.pid is None:
+                continue
+            self.steps.adopt(replica, replica.pid)
+            self.failures.on_adopted(replica)
+            # An agent on the failed head node has already had `head_timeout`, so it gets only the time to reconnect.
+            self.peers.expect(replica, self._failed_head_host(), policy.agent_timeout - RECONNECT_TIMEOUT)
+            if replica.state is State.ENDING:
+                self.supervisor.effects.end_step(replica, policy.kill_grace)
+            self.staging.busy = False  # the nodes still have the environment that was staged for this job step
+        self._adopting = True
+
+    def check_adopted(self) -> None:
+        """Records ADOPTED once all agents have reconnected, except those on a failed head node."""
+        if self._adopting and not self.peers.missing - {self._failed_head_host()}:
+            self._adopting = False
+            self.supervisor.record(Kind.ADOPTED, agents=self.peers.connected)
+
+    def _read_log(self) -> tuple[History, Follower]:
+        return fold_cached(History(), self.paths.events, self.paths.history)
+
+    def _open_epoch(self, logged_epoch: int) -> None:
+        """Writes the first event of this epoch, unless an earlier controller of the same head did."""
+        if logged_epoch >= self.lease.epoch:
+            return
+        claim = self.lease.claim
+        head = {"host": claim.host, "pid": claim.pid, "before": claim.before, "silence": claim.silence}
+        age, up = max(0.0, time.time() - claim.at), max(0.0, claim.up - claim.at)
+        self.supervisor.record(Kind.HEAD_STARTED, **head, age=age, up=up)
+        self.recorder.writer.flush(FLUSH_TIMEOUT)
+
+    async def _record_resume(self, history: History) -> None:
+        if history.started is None:
+            return
+        self.training.resume = resume = await asyncio.to_thread(Resume, self.paths, self.spec, history)
+        for note in resume.notes:
+            self.supervisor.note(note, resume=True)
+        remove = partial(self.paths.previous_spec.unlink, missing_ok=True)
+        self.files.post(remove, lambda error: log.warning("cannot remove the previous spec: %s", error))
+
+    def _failed_head_host(self) -> str:
+        """Returns the previous head's node after a failover, which is probably down, or ''."""
+        claim = self.lease.claim
+        return claim.before if claim.silence and claim.before != self._host else ""

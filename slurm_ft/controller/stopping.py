@@ -1,0 +1,61 @@
+"""Saves and stops the run, on a signal or on the user's request."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from dataclasses import dataclass
+
+from slurm_ft.controller.effects import ClusterEffects
+from slurm_ft.controller.exits import SIGNALS
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.save_requests import SaveRequests, save_request
+from slurm_ft.core.events import Kind
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import State
+from slurm_ft.errors import EXIT_TRY_AGAIN
+
+
+@dataclass
+class Stopper:
+    """Records save and stop requests. Arguments named `why` are descriptions for the user."""
+
+    policy: Policy
+    supervisor: Supervisor
+    effects: ClusterEffects
+    save_requests: SaveRequests
+
+    def install_signal_handlers(self) -> None:
+        loop = asyncio.get_running_loop()
+        for signum, (why, code) in SIGNALS.items():
+            loop.add_signal_handler(signum, self._on_signal, why, code)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)  # the head starts this process with them blocked
+
+    def save(self, why: str, timeout: float) -> None:
+        """Requests a checkpoint, unless a request is already pending."""
+        state = self.supervisor.state
+        if state.save is None and state.ended is None:
+            self.supervisor.record(Kind.SAVE_REQUESTED, **save_request(state, why, timeout))
+            self.save_requests.remind(self.supervisor.state, time.monotonic())
+
+    def stop(self, why: str, code: int, reason: Reason = Reason.OTHER) -> None:
+        """Requests a checkpoint, after which the run exits with `code`."""
+        timeout = self.policy.save_within
+        if not self.supervisor.state.stop:
+            self.save(why, timeout)
+        self.supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=reason, code=code, within=timeout)
+
+    def _on_signal(self, why: str, code: int) -> None:
+        # A signal during `slurm-ft stop` is a cancellation. The run must record its end before Slurm kills it.
+        cancelled = code != EXIT_TRY_AGAIN and self.supervisor.state.stop_reason is Reason.USER_STOP
+        if cancelled and not self.effects.cancelled:
+            self.effects.cancelled = True
+            self.supervisor.note(f"{why} while it was stopping: terminating the remaining ranks now")
+            if save := self.supervisor.state.save:
+                self.supervisor.record(Kind.SAVE_ENDED, id=save.id, complete=False, why="the run was cancelled")
+            for replica in self.supervisor.state.replicas:
+                if replica.state is State.ENDING:
+                    self.effects.end_step(replica, self.policy.kill_grace)
+        self.stop(why, code)

@@ -1,0 +1,59 @@
+"""Notifies the surviving replicas of a failed one, so that they abort their collectives with it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from slurm_ft import protocol
+from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.tasks import Spawn
+from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core.events import Kind
+from slurm_ft.core.state import RANKS_RUN, RunState, State
+
+BATCH_SIZE = 50
+BATCH_PAUSE = 0.001
+
+
+def failed_members(state: RunState, members: Collection[int]) -> list[int]:
+    """The replicas whose attempt is over before its time, of those that are in quorums.
+
+    Nobody is told in a run that is being stopped: there is nothing to go on with.
+    """
+    if state.stop or state.ended is not None:
+        return []
+    well = RANKS_RUN | {State.FINISHED, State.DONE}
+    return [
+        r.id
+        for r in state.replicas
+        if r.id in members and r.state not in well and (r.state, r.then) != (State.ENDING, State.DONE)
+    ]
+
+
+class SurvivorNotifier:
+    def __init__(self, supervisor: Supervisor, peers: Peers, training: TrainingTracker, spawn: Spawn) -> None:
+        self._supervisor, self._peers, self._training, self._spawn = supervisor, peers, training, spawn
+        self._unreachable: set[int] = set()  # unreachable replicas that the survivors already know of
+
+    def notify(self) -> None:
+        """Announces the replicas that have failed or become unreachable since the last call."""
+        state, members = self._supervisor.state, self._training.progress.members
+        for replica in failed_members(state, members):
+            self._training.progress.of(replica).member = None
+            self._spawn(self._send_aborts(replica, members[replica], list(state.running)))
+        unreachable = {r.id for r in state.replicas if r.unreachable and r.state in RANKS_RUN and r.id in members}
+        for replica in unreachable - self._unreachable:
+            survivors = [other for other in state.running if other not in unreachable]
+            self._spawn(self._send_aborts(replica, members[replica], survivors, may_return=True))
+        self._unreachable = unreachable
+
+    async def _send_aborts(self, lost: int, member: str, survivors: list[int], **extra: bool) -> None:
+        """Sends in batches, so that notifying a thousand replicas does not delay the restart of the failed one."""
+        command, notified = protocol.Abort(type="abort", member=member), list[int]()
+        for start in range(0, len(survivors), BATCH_SIZE):
+            await asyncio.sleep(BATCH_PAUSE)
+            replicas, batch = self._supervisor.state.replicas, survivors[start : start + BATCH_SIZE]
+            notified += [survivor for survivor in batch if self._peers.send_to_replica(replicas[survivor], command)]
+        self._supervisor.record(Kind.SURVIVORS_TOLD, lost, member=member, told=notified, **extra)

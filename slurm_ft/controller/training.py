@@ -1,0 +1,146 @@
+"""Tracks training progress from the agents' reports, and decides how much of it goes into the event log."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from slurm_ft import protocol
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.recorder import Recorder
+from slurm_ft.controller.resume import Resume
+from slurm_ft.core.commits import Commits, expand_commits
+from slurm_ft.core.divergence import resume_source
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.hangs import HangDetector
+from slurm_ft.core.progress import SAMPLE_INTERVAL, RunProgress, record_interval
+from slurm_ft.core.state import State
+from slurm_ft.event_log import Clock
+
+MIN_COMMIT_INTERVAL = 0.25
+"""Seconds between COMMITS events after an incident. The interval grows while the run is in a steady state."""
+
+
+class TrainingTracker:
+    """Keeps `progress` and the hang detector up to date. Arguments named `now` are from time.monotonic()."""
+
+    def __init__(self, supervisor: Supervisor, recorder: Recorder, hangs: HangDetector, clock: Clock) -> None:
+        self._supervisor, self._recorder, self._hangs, self._clock = supervisor, recorder, hangs, clock
+        self.progress = RunProgress()
+        self.resume: Resume | None = None
+        """Set if this job continues an earlier one, to verify that the program loads its checkpoint."""
+        self._flushed_at = self._sampled_at = 0.0
+
+    def observe(self, event: Event) -> None:
+        if event.kind is Kind.NOTE:
+            self.progress.replay(event)
+
+    def uses_torchft(self, replica: int) -> bool:
+        return self.progress.of(replica).member is not None
+
+    def on_progress(self, replica: int, message: protocol.Progress, now: float) -> None:
+        # Training step 0 only announces a phase, and is not progress.
+        if not self._is_current(replica, message["attempt"]) or not message.get("step"):
+            return
+        self._check_resumed(replica, message["step"])
+        if message["step"] != self.progress.of(replica).step:
+            self._hangs.moved(replica, now)
+        self.progress.progress(replica, message, self._clock() - message.get("age", 0.0))
+        if not self._supervisor.state.collective:  # with torchft, only a commit counts
+            self._mark_training(replica, message["attempt"])
+        self.sample(replica)
+
+    def on_phase(self, replica: int, report: protocol.Phase) -> None:
+        training = self._supervisor.state.replicas[replica].state is State.TRAINING
+        if training and self._is_current(replica, report["attempt"]) and not report.get("source"):
+            self._supervisor.queue_phase(replica, report["rank"], str(report["phase"]))
+        else:
+            self._supervisor.record(Kind.PHASE, replica, **protocol.payload(report))
+
+    def on_member(self, replica: int, report: protocol.Member) -> None:
+        if self._is_current(replica, report["attempt"]):
+            self.progress.joined(replica, report)
+        self._supervisor.record(Kind.MEMBER, replica, **protocol.payload(report))
+
+    def on_quorum(self, replica: int, report: protocol.Quorum) -> None:
+        if self._is_current(replica, report["attempt"]):
+            self.progress.of(replica).quorum_id = report.get("quorum_id")
+        self._supervisor.record(Kind.QUORUM, replica, **protocol.payload(report))
+
+    def on_commit(self, replica: int, report: protocol.Commit, now: float) -> None:
+        self.progress.commit(replica, report, self._clock() - report.get("age", 0.0))
+        if self._is_current(replica, report["attempt"]):
+            self._hangs.moved(replica, now)
+        self._supervisor.record(Kind.COMMIT, replica, **protocol.payload(report))
+        if report.get("committed"):
+            self._check_resumed(replica, report.get("train_step") or None)
+            self._mark_training(replica, report["attempt"])
+
+    def on_commit_batch(self, replica: int, report: protocol.CommitBatch, now: float) -> None:
+        """Skips commits that are already logged. The log has no sequence numbers for them, so votes are counted."""
+        progress, attempt = self.progress.of(replica), report["attempt"]
+        ended = self._clock() - report["age"]
+        batch = Commits.of(report, ended - report["seconds"], ended)
+        _, new = batch.cut(batch.last - (report["votes"] - progress.votes.get(attempt, 0)))
+        if new is None:
+            return
+        if attempt != progress.attempt:  # the previous controller died before it had written them
+            for event in expand_commits(replica, attempt, new):
+                self.progress.commit(replica, event.data, event.t)
+                self._supervisor.record(Kind.COMMIT, replica, **event.data, age=self._clock() - event.t)
+            return
+        self._supervisor.commits.add(replica, report["n"], new)
+        self.progress.commits(replica, new)
+        self._hangs.moved(replica, now, len(new), new.step_seconds)
+
+    def on_stepped(self, replica: int, report: protocol.Stepped) -> None:
+        self._check_independent(replica, report.get("world") or 1)
+        self._check_resumed(replica, None, report.get("loaded"))
+        if self._is_current(replica, report["attempt"]) and not self.uses_torchft(replica):
+            restarted = self._supervisor.state.replicas[replica].ever_joined
+            self._mark_training(replica, report["attempt"], **(resume_source(report) if restarted else {}))
+
+    def on_rank_exit(self, replica: int, report: protocol.RankDone | protocol.RankFailed) -> None:
+        self.sample(replica, last=True)
+        data = protocol.payload(report)
+        if report["type"] == "rank_failed" and self._is_current(replica, report["attempt"]):
+            data["train_step"] = self.progress.of(replica).step
+        self._supervisor.record(Kind(report["type"]), replica, **data)
+
+    def sample(self, replica: int, last: bool = False) -> None:
+        """Records a replica's progress if a sample is due, or is the `last` of its attempt.
+
+        Replicas that train one model share the interval, so one sample stands for all of them.
+        """
+        now = self._clock()
+        interval = 0.0 if last else record_interval(SAMPLE_INTERVAL, now - self._recorder.steady_since)
+        if not last and self._supervisor.state.collective and now - self._sampled_at < interval:
+            return
+        if sample := self.progress.sample(replica, now, interval):
+            self._sampled_at = now
+            self._supervisor.record(Kind.PROGRESS, replica, **sample)
+
+    def flush_commits_if_due(self) -> None:
+        now = self._clock()
+        if now - self._flushed_at >= record_interval(MIN_COMMIT_INTERVAL, now - self._recorder.steady_since):
+            self._flushed_at = now
+            self._supervisor.flush_commits()
+
+    def _is_current(self, replica: int, attempt: int) -> bool:
+        return attempt == self._supervisor.state.replicas[replica].attempt
+
+    def _mark_training(self, replica: int, attempt: int, **source: Any) -> None:
+        """Records the first progress of an attempt. `source` says where it restored its state from, if known."""
+        if self._supervisor.state.replicas[replica].state is State.RUNNING:
+            self._supervisor.record(Kind.PROGRESSED, replica, attempt=attempt, **source)
+
+    def _check_independent(self, replica: int, world_size: int) -> None:
+        """Records once that the replicas train separate models, if neither torchft nor a process group links them."""
+        state = self._supervisor.state
+        independent = not self.uses_torchft(replica) and world_size <= state.replicas[replica].ranks
+        if independent and len(state.replicas) > 1 and not state.collective and not state.separate:
+            hosts = sum(len(r.hosts) for r in state.replicas)
+            self._supervisor.record(Kind.SEPARATE, replicas=len(state.replicas), hosts=hosts)
+
+    def _check_resumed(self, replica: int, step: int | None, loaded: bool | None = None) -> None:
+        if self.resume and (warning := self.resume.check_start(replica, step, loaded)):
+            self._supervisor.note(warning, resume=True)

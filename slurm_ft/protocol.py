@@ -1,0 +1,477 @@
+"""The messages between the controller and its agents, and the commands that an agent passes on to its ranks.
+
+Every message is a JSON object with a `type`. The unions at the end of each section are tagged by it, so mypy checks
+both senders and receivers. `channel.py` is the transport.
+
+Keys and type tags are a wire format. The installation may be upgraded during a job, so a controller and its agents may
+be of different releases: add keys as `NotRequired`, and never rename one.
+
+Common keys: `index` is the position of a node in its replica, `attempt` counts the starts of a replica's ranks, and
+`age` is the number of seconds between an occurrence and the sending of its message.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Literal, NotRequired, TypedDict
+
+VERSION = 1
+"""Sent as `v` in every message. Receivers drop messages of another version."""
+
+Packet = dict[str, Any]
+"""Unvalidated JSON that the user's program has sent to its agent (see `slurm_ft.train.progress`)."""
+
+
+class _Message(TypedDict):
+    epoch: NotRequired[int]  # the highest lease epoch that the sender knows
+
+
+# --- Agent to controller: reports ------------------------------------------------------------------------------------
+
+
+class _Report(_Message):
+    n: NotRequired[int]  # sequence number from 1, added by the agent's outbox
+    age: NotRequired[float]
+
+
+class RankOrigin(TypedDict):
+    """Identifies the rank that a message is about, and when it happened."""
+
+    attempt: int
+    rank: int
+    age: float
+
+
+class _RankReport(_Report):
+    attempt: int
+    rank: int
+
+
+class Phase(_RankReport):
+    """A rank has entered a phase such as `train` or `checkpoint`."""
+
+    type: Literal["phase"]
+    phase: str | None
+    source: NotRequired[str]  # where the rank has restored its state from
+    source_step: NotRequired[int | None]
+    donor: NotRequired[str]
+
+
+class Member(_RankReport):
+    """A rank has created a torchft Manager with the replica ID `id`."""
+
+    type: Literal["member"]
+    id: str | None
+    timeouts: dict[str, float] | None
+
+
+class Quorum(_RankReport):
+    """The replica has joined a quorum at sync step `step`."""
+
+    type: Literal["quorum"]
+    quorum_id: int | None
+    step: int | None
+
+
+class Commit(_RankReport):
+    """The result of the commit vote on sync step `step`."""
+
+    type: Literal["commit"]
+    step: int | None
+    committed: bool | None
+    quorum_id: int | None
+    train_step: int | None
+    loss: float | None
+    tokens: int | None
+    lost: int  # training steps that are lost if the vote fails
+    again: NotRequired[bool]  # the vote retries the work of the previous one
+
+
+class CommitRange(TypedDict):
+    """Consecutive commits, as `slurm_ft.core.commits.Commits` serializes them."""
+
+    steps: list[int]  # the first and the last sync step
+    quorum_id: int | None
+    committed: NotRequired[bool]
+    train: NotRequired[Sequence[int]]  # the first and the last training step
+    lost: NotRequired[int]
+    loss: NotRequired[float]
+    tokens: NotRequired[int]
+    waited: NotRequired[float]
+    error: NotRequired[str]
+
+
+class CommitBatch(_RankReport, CommitRange):
+    """Several commits in one message."""
+
+    type: Literal["commits"]
+    votes: int  # commit votes of the attempt so far, including these
+    seconds: float  # from the first commit to the last
+
+
+class TorchftError(_RankReport):
+    type: Literal["torchft_error"]
+    error: str | None
+
+
+class Stepped(_RankReport):
+    """A rank's optimizer has started to step."""
+
+    type: Literal["stepped"]
+    world: int | None  # size of the default process group
+    loaded: bool | None  # whether the program has called torch.load
+    saved: float | None  # when the loaded file was written
+
+
+class Weights(_Report):
+    """Summaries of the weights at sync step `step`, by rank, for detecting divergence."""
+
+    type: Literal["weights"]
+    attempt: int
+    quorum_id: int
+    step: int
+    ranks: NotRequired[dict[int, Packet]]  # an older controller gets one flat message per rank instead
+
+
+class RankDone(_RankReport):
+    """A rank has exited with code 0."""
+
+    type: Literal["rank_done"]
+
+
+class RankFailed(_RankReport):
+    """A rank has exited with another code, or was killed."""
+
+    type: Literal["rank_failed"]
+    host: str
+    what: str  # description for the user
+    code: int | None
+    signal: str | None
+    log: str
+    traceback: str
+    gpu: NotRequired[str]  # PCI bus ID
+    oom: NotRequired[bool]
+    injected: NotRequired[bool]
+
+
+class Cleared(_Report):
+    """The reply to `Clear`. `port` is free for the next rendezvous."""
+
+    type: Literal["cleared"]
+    attempt: int
+    index: int
+    port: int
+    leftovers: NotRequired[str]
+
+
+class FaultRequest(TypedDict):
+    """A fault to inject. `kind` is one of `slurm_ft.faults`."""
+
+    id: str
+    rank: int
+    kind: str
+    seconds: float | None
+
+
+class Injected(_Report, FaultRequest):
+    """The reply to `Inject`. `error` is empty on success."""
+
+    type: Literal["injected"]
+    error: str
+
+
+class SaveAsked(_Report):
+    """The reply to `Save`: which ranks have received the request."""
+
+    type: Literal["save_asked"]
+    id: str
+    attempt: int
+    index: int
+    able: list[int]  # ranks that got a command, and will reply with `Saved`
+    signalled: list[int]  # ranks that got the save signal
+
+
+class Saved(_RankReport):
+    """A rank has handled the `Save` with this `id`."""
+
+    type: Literal["saved"]
+    id: str
+    step: int | None
+    wrote: bool | None
+    path: str | None
+    error: str | None
+
+
+class CheckpointReport(_Report):
+    """The ranks of a node have started a checkpoint or, with `results`, finished it."""
+
+    type: Literal["checkpoint"]
+    attempt: int
+    id: str
+    step: int | None
+    all_ranks: bool | None  # every rank must report, not only those that accept save requests
+    final: bool | None
+    files: list[str] | None
+    timed: bool  # `age` refers to the start of the write, not to its end
+    results: NotRequired[list[Packet]]
+
+
+Report = (
+    Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
+    | Cleared | Injected | SaveAsked | Saved | CheckpointReport
+)  # fmt: skip
+"""Messages that an agent numbers and resends until a controller has written them to the event log."""
+
+
+def payload(report: Report) -> dict[str, Any]:
+    """Returns a report without its envelope, as the data of an event."""
+    return {key: value for key, value in report.items() if key not in ("v", "type", "epoch")}
+
+
+# --- Agent to controller: messages that may be lost ------------------------------------------------------------------
+
+
+class AgentIdentity(TypedDict):
+    replica: int
+    step: int  # counts the job steps of the replica
+    index: int
+    host: str
+
+
+class Hello(_Message, AgentIdentity):
+    """Identifies an agent, when it starts and in reply to `Identify`."""
+
+    type: Literal["hello"]
+    address: str
+    port: int  # free for the next rendezvous
+    step_id: str  # SLURM_STEP_ID
+    agent_pid: int
+    attempt: int
+    meet: tuple[str, int]  # rendezvous address and port of the attempt; a list after decoding
+    gpus: list[str]
+    first: int  # sequence number of the oldest report that the agent can resend
+    lost: NotRequired[int]  # reports dropped because the outbox was full
+
+
+class SaverDefaults(TypedDict):
+    """The program's own defaults for `--save-every` and `--keep-saves`."""
+
+    every: str
+    keep: int
+
+
+class RankActivity(TypedDict):
+    """The part of a heartbeat that summarizes the node's ranks."""
+
+    waits: int  # ranks that are waiting for a quorum
+    pace: Packet  # fractions of the step time, for detecting stragglers
+    optimizer_steps: NotRequired[int]
+    report_seconds: NotRequired[float]  # median time between progress reports
+
+
+class Heartbeat(_Message, RankActivity):
+    type: Literal["alive"]
+    attempt: int
+    told: int  # sequence number of the last report sent
+    ranks: int | None  # running ranks; None while they are being started
+    warned: bool  # Slurm has sent the time limit warning to this job step
+    saver: NotRequired[SaverDefaults]  # present if a rank accepts save requests
+
+
+class Progress(_Message, RankOrigin):
+    """The latest training step. The next sample replaces one that is lost."""
+
+    type: Literal["progress"]
+    step: int | None
+    loss: float | None
+    tokens: int | None
+
+
+class Unhealthy(_Message, AgentIdentity):
+    """The node has failed its health check, and the agent is exiting."""
+
+    type: Literal["unfit"]
+    what: str
+
+
+class Leaving(_Message):
+    """The agent is about to exit with `code`."""
+
+    type: Literal["leaving"]
+    code: int
+
+
+class StandbyReady(_Message):
+    """The heartbeat of a standby agent."""
+
+    type: Literal["ready"]
+    host: str
+    number: str  # the ID that the controller has launched it with
+
+
+class Confirm(_Message):
+    """Asks the controller to confirm a minority quorum."""
+
+    type: Literal["confirm"]
+    id: str
+    received: float  # when the rank got the quorum, by the node's clock
+
+
+class Pong(_Message):
+    type: Literal["pong"]
+    round: float
+
+
+class Superseded(_Message):
+    """Informs a controller that a head with the higher `epoch` has taken over."""
+
+    type: Literal["deposed"]
+
+
+class Disconnected(_Message):
+    """Never sent: the server yields it when a peer's connection closes."""
+
+    type: Literal["disconnected"]
+
+
+AgentMessage = Report | Hello | Heartbeat | Progress | Unhealthy | Leaving | StandbyReady | Confirm | Pong | Superseded
+
+
+# --- Controller to agent ---------------------------------------------------------------------------------------------
+
+
+class Ack(_Message):
+    """The reply to a heartbeat or a `Hello`."""
+
+    type: Literal["alive"]
+    got: NotRequired[int]  # reports up to this sequence number are on disk
+
+
+class Identify(_Message):
+    """Asks for a `Hello`, followed by all unacknowledged reports."""
+
+    type: Literal["who"]
+
+
+class Start(_Message):
+    """Starts the ranks of an attempt, with their rendezvous at `first_host` and `port`."""
+
+    type: Literal["start"]
+    attempt: int
+    first_host: str
+    port: int
+    every: NotRequired[float]  # heartbeat interval in seconds; also implies that the controller accepts batches
+    checkpoints: NotRequired[bool]  # the controller accepts `CheckpointReport`
+    fencing: NotRequired[bool]  # ranks must have minority quorums confirmed
+    kept: NotRequired[bool]  # ranks may restore their state from the keeper
+
+
+class Clear(_Message):
+    """Terminates the remaining ranks of an attempt, with SIGKILL after `grace` seconds."""
+
+    type: Literal["clear"]
+    attempt: int
+    grace: float
+    stacks: bool  # dump their stack traces first
+
+
+class Shutdown(_Message):
+    """Terminates the ranks, then the agent."""
+
+    type: Literal["shutdown"]
+    grace: NotRequired[float]  # omitted for a standby agent, which has no ranks
+
+
+class Inject(_Message, FaultRequest):
+    type: Literal["inject"]
+
+
+class Abort(_Message):
+    """Aborts collectives with a failed replica. `member` is its torchft replica ID."""
+
+    type: Literal["abort"]
+    member: str
+
+
+class Save(_Message):
+    """Requests a checkpoint. Repeating the same `id` only repeats the replies."""
+
+    type: Literal["save"]
+    id: str
+    attempt: int
+
+
+class PeriodicSave(_Message):
+    """Requests a checkpoint, without expecting a reply."""
+
+    type: Literal["periodic_save"]
+    id: str
+    signal: bool  # send the save signal to ranks that accept no save requests
+
+
+class Ping(_Message):
+    type: Literal["ping"]
+    round: float
+
+
+class Confirmed(_Message):
+    """The reply to `Confirm`."""
+
+    type: Literal["confirmed"]
+    id: str
+    received: float
+
+
+class Assign(_Message):
+    """Turns a standby agent into an agent of job step `step` of a replica."""
+
+    type: Literal["take"]
+    replica: int
+    step: int
+    hosts: NotRequired[str]  # the replica's nodes, as a hostlist
+
+
+Command = Ack | Identify | Start | Clear | Shutdown | Inject | Abort | Save | PeriodicSave | Ping | Confirmed | Assign
+
+
+# --- Agent to rank ---------------------------------------------------------------------------------------------------
+
+
+class RankSave(TypedDict):
+    type: Literal["save"]
+    id: str
+    periodic: NotRequired[bool]
+
+
+class RankConfirmed(TypedDict):
+    type: Literal["confirmed"]
+    id: str
+    granted: bool
+
+
+InProcessFault = Literal["exit", "hang", "gil-deadlock", "oom", "comm-abort"]
+
+
+class RankFault(TypedDict):
+    """A fault that the rank injects into its own process."""
+
+    type: InProcessFault
+    code: NotRequired[int]  # for `exit`
+
+
+RankCommand = Abort | RankSave | RankConfirmed | RankFault
+
+
+# --- Monarch workers, which use the same channel ---------------------------------------------------------------------
+
+
+class WorkerHello(TypedDict):
+    """The heartbeat of a Monarch worker that listens at `address`."""
+
+    type: Literal["hello"]
+    address: str
+    pid: int
+
+
+class WorkerCommand(TypedDict):
+    """Acknowledges a `WorkerHello` (`alive`), or makes the worker exit (`leave`)."""
+
+    type: Literal["alive", "leave"]

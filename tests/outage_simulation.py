@@ -209,14 +209,14 @@ class OutageSimulation(Simulation):
         elif agent.name not in self.saving:
             self.saving.add(agent.name)
             about = {"id": message["id"], "attempt": agent.attempt}
-            agent.outbox.tell({"type": "save_asked", **about, "index": agent.index, "able": [agent.index]})
+            agent.outbox.send({"type": "save_asked", **about, "index": agent.index, "able": [agent.index]})
             self.after(self.policy.save_within + 10, partial(self._save, agent, about))
 
     def _save(self, agent, about):
         """A rank that waits for a quorum cannot save."""
         if agent.rank == "runs" and (agent.replica not in self.arrived or self.arrivals.lowered):
             self.saved = True
-            agent.outbox.tell({"type": "saved", **about, "rank": agent.index, "step": self.committed})
+            agent.outbox.send({"type": "saved", **about, "rank": agent.index, "step": self.committed})
 
     # --- the invariants ------------------------------------------------------------------------------------------
 

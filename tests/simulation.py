@@ -26,7 +26,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from slurm_ft.agent import news, observed
+from slurm_ft.agent import aggregator, outbox
 from slurm_ft.controller import agents, dispatch, failure_detector, liveness, stopping
 from slurm_ft.controller import controller as controllers
 from slurm_ft.controller.history import History
@@ -72,7 +72,7 @@ class Agent:
     left: bool = False
     """In order, with all told to a controller."""
     outbox: Any = None
-    observed: Any = None
+    aggregator: Any = None
     last_up: float = 0.0
     last_down: float = 0.0
 
@@ -214,9 +214,9 @@ class Simulation:
             mock.patch.object(failure_detector, "time", clock),
             mock.patch.object(liveness, "time", clock),
             mock.patch.object(stopping, "time", clock),
-            mock.patch.object(news, "time", clock),
-            mock.patch.object(observed, "time", clock),
-            mock.patch.object(observed, "UNBATCHED_COMMITS", 3),
+            mock.patch.object(outbox, "time", clock),
+            mock.patch.object(aggregator, "time", clock),
+            mock.patch.object(aggregator, "UNBATCHED_COMMITS", 3),
         ):
             yield
 
@@ -302,7 +302,7 @@ class Simulation:
             self.after(self.late(0.1, 1.0), lambda: self._exited(step, ended))
         else:
             for agent in agents:
-                agent.outbox = news.Outbox(lambda message, agent=agent: self._up(agent, message))
+                agent.outbox = outbox.Outbox(lambda message, agent=agent: self._up(agent, message))
                 self.after(self.late(0.5, 3.0), lambda agent=agent: self._come_up(agent))
         return step.pid, ""
 
@@ -391,14 +391,14 @@ class Simulation:
             return
         kind = message["type"]
         if kind == "alive":
-            agent.outbox.acknowledged(int(message.get("got", 0)))
+            agent.outbox.acknowledge(int(message.get("got", 0)))
         elif kind == "who":
             self._hello(agent)
-            agent.outbox.again()
+            agent.outbox.resend()
         elif kind == "start" and message["attempt"] > agent.attempt:
             agent.attempt, agent.begun, agent.rank = message["attempt"], False, ""
             agent.meet = message["first_host"], message["port"]
-            agent.observed = observed.Observed(agent.attempt, agent.outbox.tell, agent.outbox.join)
+            agent.aggregator = aggregator.ReportAggregator(agent.attempt, agent.outbox.send, agent.outbox.add_commits)
             self.after(self.late(0.01, 0.2), lambda attempt=agent.attempt: self._begin_ranks(agent, attempt))
         elif kind == "clear":
             agent.to_clear = max(agent.to_clear, message["attempt"])
@@ -408,7 +408,7 @@ class Simulation:
             self.after(self.late(0.1, 1.0), lambda: self._leave(agent))
         elif kind == "save":
             data = {"id": message["id"], "attempt": agent.attempt, "index": agent.index, "able": [], "signalled": []}
-            agent.outbox.tell({"type": "save_asked", **data})
+            agent.outbox.send({"type": "save_asked", **data})
 
     def _begin_ranks(self, agent: Agent, attempt: int) -> None:
         if agent.lives and attempt == agent.attempt:
@@ -421,7 +421,7 @@ class Simulation:
         if agent.lives and attempt >= agent.attempt:
             agent.rank = ""
             port = 20_000 + self.dice.randrange(9999)
-            agent.outbox.tell({"type": "cleared", "attempt": attempt, "index": agent.index, "port": port})
+            agent.outbox.send({"type": "cleared", "attempt": attempt, "index": agent.index, "port": port})
 
     def _leave(self, agent: Agent) -> None:
         if agent.lives:
@@ -461,7 +461,7 @@ class Simulation:
 
     def _say(self, step: Step, news: dict[str, Any]) -> None:
         first = step.agents[0]
-        first.outbox.tell({"attempt": first.attempt, "rank": 0, "age": 0.0, **news})
+        first.outbox.send({"attempt": first.attempt, "rank": 0, "age": 0.0, **news})
 
     def _work(self, step: Step, attempt: int) -> None:
         seconds = self.dice.uniform(0.9, 1.3) * min(self.load, SLOWEST) * self.interval
@@ -521,9 +521,9 @@ class Simulation:
             self.quorum = members, self.quorum[1] + 1
         for replica, step in there.items():
             first, common = step.agents[0], {"step": self.committed, "quorum_id": self.quorum[1], "m": self.now}
-            first.observed.packet(0, {"type": "quorum", **common})
-            first.observed.packet(0, {"type": "progress", "step": 10 * self.committed})
-            first.observed.packet(0, {"type": "commit", "committed": True, **common})
+            first.aggregator.handle_packet(0, {"type": "quorum", **common})
+            first.aggregator.handle_packet(0, {"type": "progress", "step": 10 * self.committed})
+            first.aggregator.handle_packet(0, {"type": "commit", "committed": True, **common})
             self.votes[replica, first.attempt, self.committed] = first
             self._go_on(step, first.attempt, self.committed >= self.last_step)
 
@@ -540,7 +540,7 @@ class Simulation:
         if self._runs(step, attempt):
             for agent in step.agents:
                 agent.rank = ""
-                agent.outbox.tell({"type": "rank_done", "attempt": attempt, "rank": agent.index})
+                agent.outbox.send({"type": "rank_done", "attempt": attempt, "rank": agent.index})
 
     # --- faults --------------------------------------------------------------------------------------------------
 
@@ -581,7 +581,7 @@ class Simulation:
     def _fail(self, agent: Agent, words: str, **how: Any) -> None:
         agent.rank = ""
         news = {"type": "rank_failed", "attempt": agent.attempt, "rank": agent.index, "host": agent.host, "age": 0.0}
-        agent.outbox.tell({**news, "what": f"rank {agent.index} {words}", **how})
+        agent.outbox.send({**news, "what": f"rank {agent.index} {words}", **how})
 
     def _hurt(self, kind: str, agent: Agent, step: Step) -> None:
         if kind == "rank" and agent.rank:

@@ -34,7 +34,7 @@ class HostWrites:
         self._attempt, self._ranks, self._able, self._send = attempt, ranks, able, send
         self._writes: dict[str, _Write] = {}
 
-    def packet(self, rank: int, packet: Packet) -> None:
+    def handle_packet(self, rank: int, packet: Packet) -> None:
         write = self._writes.setdefault(packet["id"], _Write(packet))
         if write.ended:
             return

@@ -22,15 +22,17 @@ from functools import partial
 from typing import Any
 
 from slurm_ft import env, log_level
+from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.checkpoints import HostWrites
 from slurm_ft.agent.failover import HeadFailover
 from slurm_ft.agent.leftovers import Cleaner
 from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
 from slurm_ft.agent.network import free_port
-from slurm_ft.agent.news import Outbox, RankSocket, Saves
-from slurm_ft.agent.observed import Observed
+from slurm_ft.agent.outbox import Outbox
 from slurm_ft.agent.planner import Planner, RankPlan
+from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks
+from slurm_ft.agent.save_requests import SaveRequests
 from slurm_ft.agent.stacks import dump_stacks
 from slurm_ft.channel import AgentClient
 from slurm_ft.core.spec import RunSpec
@@ -105,9 +107,9 @@ class Agent:
         self._cleared = self._to_clear = 0
         self._injected: set[int] = set()  # ranks of this attempt that were hurt on purpose
         self._outbox = Outbox(self._client.send)
-        self._observed = Observed(0, self._tell)
+        self._aggregator = ReportAggregator(0, self._tell)
         save_signal = self._spec.replica.save_signal
-        self._saves = Saves(self._index, save_signal, self._socket.send, self._signal_rank, self._tell)
+        self._saves = SaveRequests(self._index, save_signal, self._socket.send, self._signal_rank, self._tell)
         self._writes = HostWrites(0, (), (), self._tell)
         self._files = IOThread("files")  # the run folder's file system may be away
         self._housekeeping = Cleaner(
@@ -235,13 +237,13 @@ class Agent:
             self._outbox.flush()
             self._client.send(message)
         else:
-            self._outbox.tell(message)
+            self._outbox.send(message)
 
     def _exited(self, end: Exit) -> None:
         self._socket.drain(end.rank)
         if end.code == 0 and not self._ranks.numbers:
             self._writes.close()
-        self._observed.flush(last=True)
+        self._aggregator.flush(last=True)
         self._do(self._tell_end(end, self._attempt))
 
     async def _tell_end(self, end: Exit, attempt: int) -> None:
@@ -283,13 +285,13 @@ class Agent:
 
     def _packet(self, rank: int, packet: Packet) -> None:
         if packet.get("type") == "checkpoint":
-            self._writes.packet(rank, packet)
+            self._writes.handle_packet(rank, packet)
         elif packet.get("type") == "crashed":
             self._ranks.crashed(rank, packet["code"], packet["m"])
         elif packet.get("type") == "confirm":
             self._client.send({"type": "confirm", "id": packet["id"], "received": packet["received"]})
-        elif not self._saves.packet(rank, packet, self._attempt):
-            self._observed.packet(rank, packet)
+        elif not self._saves.handle_packet(rank, packet, self._attempt):
+            self._aggregator.handle_packet(rank, packet)
         if packet.get("type") in ("waits", "can_save"):
             self._to_say.set()
 
@@ -320,8 +322,8 @@ class Agent:
         while True:
             await asyncio.sleep(PROGRESS_INTERVAL * self._every)
             self._writes.announce()
-            if not self._observed.settled:
-                self._observed.flush()
+            if not self._aggregator.settled:
+                self._aggregator.flush()
 
     async def _call_again(self) -> None:
         """A controller that has taken the place of another one hears of us at once."""
@@ -332,7 +334,7 @@ class Agent:
     async def _live(self) -> None:
         while True:
             self._to_say.clear()
-            self._observed.flush()
+            self._aggregator.flush()
             self._outbox.flush()
             ranks = len(self._ranks.numbers) if self._begun.is_set() else None
             heartbeat: Heartbeat = {
@@ -342,7 +344,7 @@ class Agent:
                 "epoch": self._epoch,
                 "ranks": ranks,
                 "warned": self._warned,
-                **self._observed.sign(),
+                **self._aggregator.heartbeat_fields(),
             }
             if self._saves.able:
                 heartbeat["saver"] = self._saves.able[min(self._saves.able)]
@@ -389,7 +391,7 @@ class Agent:
     def _obey(self, message: Command) -> None:
         if message["type"] == "alive":
             self._forwarder.fenced = False  # the controller still counts on us
-            self._outbox.acknowledged(int(message.get("got", 0)))
+            self._outbox.acknowledge(int(message.get("got", 0)))
         elif message["type"] == "start":
             self._start(message)
         elif message["type"] == "clear":
@@ -412,7 +414,7 @@ class Agent:
             self._do(self._confirm(message))
         elif message["type"] == "who":  # asks a controller that was started again, or has missed something
             self._hello()
-            self._outbox.again()
+            self._outbox.resend()
             self._writes.repeat()
 
     async def _confirm(self, message: Confirmed) -> None:
@@ -430,8 +432,8 @@ class Agent:
         # A controller that began under an older installation knows neither longer intervals nor what is joined.
         self._every = float(message.get("every", 1.0))
         self._client.batching = "every" in message
-        join = self._outbox.join if "every" in message else None
-        self._observed = Observed(
+        join = self._outbox.add_commits if "every" in message else None
+        self._aggregator = ReportAggregator(
             attempt, self._tell, join, self._every, self._index * self._spec.replica.ranks_per_host
         )
         count = self._spec.replica.ranks_per_host

@@ -17,7 +17,7 @@ class Verdict(Enum):
 
 
 class Deliveries:
-    """The number of the last news (agent/news.py) of each agent. What counts is what the log holds: a controller that
+    """The number of the last news (agent/outbox.py) of each agent. What counts is what the log holds: a controller that
     takes over learns from it which it has."""
 
     def __init__(self, ranks_per_host: int) -> None:

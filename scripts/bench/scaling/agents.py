@@ -16,8 +16,8 @@ from typing import Any
 
 import zmq
 
-from slurm_ft.agent.news import Outbox
-from slurm_ft.agent.observed import Observed
+from slurm_ft.agent.aggregator import ReportAggregator
+from slurm_ft.agent.outbox import Outbox
 from slurm_ft.channel import Keys, agent_socket
 from slurm_ft.core.timeouts import until_heartbeat
 from slurm_ft.paths import RunPaths
@@ -49,7 +49,7 @@ class Agent:
         self._welcomes = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
         self._every, self.due, self._next_step = 1.0, 0.0, 0.0
         self._outbox = Outbox(self._send)
-        self._observed = Observed(0, self._tell)
+        self._aggregator = ReportAggregator(0, self._tell)
         self._waiting: list[bytes] = []
         self._trained = 0
         self._link = f"10.0.{replica // 256}.{replica % 256}>10.0.{(replica + 1) // 256}.{(replica + 1) % 256}"
@@ -67,7 +67,7 @@ class Agent:
             self._waiting.clear()
 
     def _tell(self, message: dict) -> None:
-        (self._send if message["type"] == "progress" else self._outbox.tell)(message)
+        (self._send if message["type"] == "progress" else self._outbox.send)(message)
 
     def hello(self) -> None:
         about = {"replica": self._replica, "step": self._step, "index": 0, "host": f"node{self._replica:05d}"}
@@ -87,28 +87,28 @@ class Agent:
             return
         self.due = time.monotonic() + until_heartbeat(time.time(), self._every, self._replica)
         self._tell_pace()
-        self._observed.flush()
+        self._aggregator.flush()
         self._outbox.flush()
         told = {"attempt": self.attempt, "told": self._outbox.last, "epoch": 1, "ranks": RANKS if self.trains else 0}
-        self._send({"type": "alive", **told, "warned": False, **self._observed.sign()})
+        self._send({"type": "alive", **told, "warned": False, **self._aggregator.heartbeat_fields()})
 
     def commit(self) -> None:
         """A step of all ranks, of which one speaks for the others. Their weights are compared now and then."""
         self._trained += 1
         step, at = {"step": self._trained}, {"m": time.monotonic()}
         told = {"loss": 2.0 + random.random(), "tokens": self._trained * TOKENS}
-        self._observed.packet(0, {"type": "commit", **step, "committed": True, "quorum_id": 1, **at})
-        self._observed.packet(0, {"type": "progress", **step, **told, **at})
+        self._aggregator.handle_packet(0, {"type": "commit", **step, "committed": True, "quorum_id": 1, **at})
+        self._aggregator.handle_packet(0, {"type": "progress", **step, **told, **at})
         if self._trained % COMPARED in (0, 1):
             for rank in range(RANKS):
                 look = {**WEIGHTS, "sums": [rank + 1 / 3] * SUMS}
-                self._observed.packet(rank, {"type": "weights", **step, "quorum_id": 1, **look, **at})
+                self._aggregator.handle_packet(rank, {"type": "weights", **step, "quorum_id": 1, **look, **at})
 
     def _tell_pace(self) -> None:
         links = {self._link: round(random.uniform(0.2, 0.3), 4)}
         for rank in range(RANKS):
             shares = {name: round(random.uniform(least, 1.0), 4) for name, least in SHARES.items()}
-            self._observed.packet(rank, {"type": "pace", "m": time.monotonic(), **shares, "links": links})
+            self._aggregator.handle_packet(rank, {"type": "pace", "m": time.monotonic(), **shares, "links": links})
 
     def fail(self) -> None:
         self.trains = False
@@ -137,21 +137,21 @@ class Agent:
         match message["type"]:
             case "alive":
                 self.welcome = True
-                self._outbox.acknowledged(int(message.get("got", 0)))
+                self._outbox.acknowledge(int(message.get("got", 0)))
             case "start" if message["attempt"] > self.attempt:
                 self.attempt, self.trains, self._every = message["attempt"], True, message["every"]
                 self.due = time.monotonic() + until_heartbeat(time.time(), self._every, self._replica)
-                self._observed = Observed(self.attempt, self._tell, self._outbox.join, self._every)
+                self._aggregator = ReportAggregator(self.attempt, self._tell, self._outbox.add_commits, self._every)
                 at = {"m": time.monotonic()}
                 name = f"replica_{self._replica}:{'0' * 36}"
-                self._observed.packet(0, {"type": "member", "id": name, "timeouts": {"timeout": 60.0}, **at})
-                self._observed.packet(0, {"type": "quorum", "quorum_id": 1, "step": self._trained, **at})
+                self._aggregator.handle_packet(0, {"type": "member", "id": name, "timeouts": {"timeout": 60.0}, **at})
+                self._aggregator.handle_packet(0, {"type": "quorum", "quorum_id": 1, "step": self._trained, **at})
                 self.commit()
             case "clear":
                 self._tell({"type": "cleared", "attempt": message["attempt"], "index": 0, "port": 20_001})
             case "who":
                 self.hello()
-                self._outbox.again()
+                self._outbox.resend()
 
 
 class Agents:

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.agent.news import RankSocket
+from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.train import progress
 from tests.waiting import run, until
 

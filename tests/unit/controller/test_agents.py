@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slurm_ft.agent.news import Outbox
+from slurm_ft.agent.outbox import Outbox
 from slurm_ft.controller import agents, host_probe
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.deliveries import Deliveries, Verdict
@@ -91,13 +91,13 @@ def test_each_piece_of_news_is_written_once_and_in_order(story: list[str]) -> No
         nonlocal known
         known = True
         controller.skip_to(WHO, outbox.first)
-        outbox.again()
+        outbox.resend()
         assert not deliver()
 
     for move in [*story, "alive"]:
         if move.startswith("tell"):
             told += 1
-            outbox.tell({"type": "commit", "told": told})
+            outbox.send({"type": "commit", "told": told})
         elif move == "controller dies":
             controller, known = Deliveries(1), False
             for event in log:
@@ -108,7 +108,7 @@ def test_each_piece_of_news_is_written_once_and_in_order(story: list[str]) -> No
         if move == "alive":
             asked = asked or not known or outbox.last > controller.last(WHO)
             if not asked:
-                outbox.acknowledged(controller.last(WHO))
+                outbox.acknowledge(controller.last(WHO))
         if asked:
             who()
     written = [event.data["n"] for event in log if "n" in event.data]
@@ -118,12 +118,12 @@ def test_each_piece_of_news_is_written_once_and_in_order(story: list[str]) -> No
 def test_what_is_told_again_is_older_by_the_time_that_has_passed() -> None:
     sent: list[dict[str, Any]] = []
     outbox = Outbox(sent.append)
-    outbox.tell({"type": "commit", "age": 0.5})
-    outbox.tell({"type": "cleared"})
-    outbox.again()
+    outbox.send({"type": "commit", "age": 0.5})
+    outbox.send({"type": "cleared"})
+    outbox.resend()
     assert sent[2]["age"] > sent[0]["age"] == 0.5
     assert sent[3] == sent[1]
-    outbox.acknowledged(1)
+    outbox.acknowledge(1)
     assert outbox.first == 2
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from slurm_ft import env
+from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.environ import RankContext, rank_environment
-from slurm_ft.agent.observed import Observed
 from slurm_ft.agent.planner import Planner
 from slurm_ft.agent.preload import modules_to_preload
 from slurm_ft.controller.agents import Peer
@@ -93,10 +93,10 @@ def test_a_script_that_keeps_its_state_has_that_imported_ahead(tmp_path: Path) -
 
 def test_a_second_word_on_where_the_state_came_from_is_passed_on() -> None:
     sent: list[dict[str, Any]] = []
-    news = Observed(2, sent.append)
+    news = ReportAggregator(2, sent.append)
     for source, step, donor in (("live", 16, None), ("peer", 24, "replica_1:x")):
         about = {"phase": "healed", "source": source, "source_step": step, "donor": donor}
-        news.packet(0, {"type": "progress", "m": 0.0, **about})
+        news.handle_packet(0, {"type": "progress", "m": 0.0, **about})
     assert [(message["source"], message["source_step"]) for message in sent] == [("live", 16), ("peer", 24)]
     assert [message.get("donor") for message in sent] == [None, "replica_1:x"]
 

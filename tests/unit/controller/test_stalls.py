@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.agent.observed import Observed
+from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.controller import loop
 from slurm_ft.controller.agents import Peer
 from slurm_ft.controller.controller import Controller
@@ -28,7 +28,7 @@ class Training:
         self.events[0] = replace(self.events[0], data={**self.events[0].data, "session": "s"})
         self.now = self.events[-1].t
         clock = SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.now)
-        for module in ("controller.dispatch", "controller.failure_detector", "event_log", "agent.observed"):
+        for module in ("controller.dispatch", "controller.failure_detector", "event_log", "agent.aggregator"):
             monkeypatch.setattr(f"slurm_ft.{module}.time", clock)
         log = SimpleNamespace(append=self.events.append, flush=lambda seconds: True)
         monkeypatch.setattr("slurm_ft.controller.controller.EventWriter", lambda _: log)
@@ -37,7 +37,7 @@ class Training:
         self.spec = RunSpec("run", ReplicaSpec(("true",)), replicas, cluster="local", policy=Policy(**policy))
         self.peers = [Peer(n, 1, 0, "node", 0.0) for n in range(replicas)]
         self.agents = [
-            Observed(1, lambda message, p=p: self.controller.training.on_progress(p.replica, message, self.now))
+            ReportAggregator(1, lambda message, p=p: self.controller.training.on_progress(p.replica, message, self.now))
             for p in self.peers
         ]
         self.step = 0
@@ -57,12 +57,14 @@ class Training:
         for _ in range(seconds // 10):
             self.now, self.step = self.now + 10, self.step + 1
             if loss is not None:
-                self.agents[0].packet(0, {"type": "progress", "m": self.now, "step": self.step, "loss": loss})
+                self.agents[0].handle_packet(0, {"type": "progress", "m": self.now, "step": self.step, "loss": loss})
             for peer, agent in zip(self.peers, self.agents, strict=True):
                 if peer.replica in stepping:
-                    agent.packet(0, {"type": "optimizer_steps", "count": 1})
+                    agent.handle_packet(0, {"type": "optimizer_steps", "count": 1})
                 agent.flush()
-                self.controller.dispatcher._on_heartbeat(b"agent", peer, {"attempt": 1, "ranks": 1, **agent.sign()})
+                self.controller.dispatcher._on_heartbeat(
+                    b"agent", peer, {"attempt": 1, "ranks": 1, **agent.heartbeat_fields()}
+                )
             self.controller.scan_replicas(self.now)
 
     def count(self, flag):

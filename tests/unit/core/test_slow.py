@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.agent.observed import Observed
+from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.core.decide import EndStep, LaunchStep, TakeSpare, decide
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy
@@ -273,8 +273,8 @@ def test_links_count_by_the_time_in_which_they_are_used_and_those_that_carry_lit
 
 
 def test_an_agent_tells_the_most_of_its_ranks_once() -> None:
-    observed = Observed(1, lambda message: None)
-    observed.packet(0, {"type": "pace", "m": 0, "work": 0.2, "runs": 0.9, "links": {"a>b": 0.1}})
-    observed.packet(1, {"type": "pace", "m": 0, "work": 0.3, "runs": 0.5, "links": {"a>b": 0.4, "a>c": 0.2}})
-    assert observed.sign()["pace"] == {"work": 0.3, "runs": 0.9, "links": {"a>b": 0.4, "a>c": 0.2}}
-    assert observed.sign()["pace"] == {}
+    observed = ReportAggregator(1, lambda message: None)
+    observed.handle_packet(0, {"type": "pace", "m": 0, "work": 0.2, "runs": 0.9, "links": {"a>b": 0.1}})
+    observed.handle_packet(1, {"type": "pace", "m": 0, "work": 0.3, "runs": 0.5, "links": {"a>b": 0.4, "a>c": 0.2}})
+    assert observed.heartbeat_fields()["pace"] == {"work": 0.3, "runs": 0.9, "links": {"a>b": 0.4, "a>c": 0.2}}
+    assert observed.heartbeat_fields()["pace"] == {}

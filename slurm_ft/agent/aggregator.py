@@ -28,12 +28,12 @@ from slurm_ft.protocol import (
 )
 
 Send = Callable[[Report | Progress], None]
-SIGNS = 3
+HEARTBEATS_PER_WEIGHT_REPORT = 3
 """Signs of life of which one tells of weights, about."""
 
 
 @dataclass
-class _RankNews:
+class _RankState:
     step: int | None = None
     loss: float | None = None
     tokens: int | None = None
@@ -55,7 +55,7 @@ class _RankNews:
 
 
 @dataclass
-class Observed:
+class ReportAggregator:
     """The news of one attempt's ranks. Progress is kept and sent at most a few times a second, all else at once.
 
     A commit carries the rank's last progress, and how many training steps it covers: those are lost if it is not
@@ -73,7 +73,7 @@ class Observed:
     """The ranks that have waited for a quorum for a while."""
     paces: dict[int, Packet] = field(default_factory=dict)
     """What each rank has told of its pace since the last sign of life."""
-    _ranks: dict[int, _RankNews] = field(default_factory=dict)
+    _ranks: dict[int, _RankState] = field(default_factory=dict)
     _votes: int = 0
     _first_vote: float = 0.0
     _samples: int = 0
@@ -93,9 +93,9 @@ class Observed:
         """Has it trained for a while? Then progress waits for the next sign of life, too."""
         return self.joins or self._samples > UNBATCHED_COMMITS
 
-    def packet(self, rank: int, packet: Packet) -> None:
+    def handle_packet(self, rank: int, packet: Packet) -> None:
         """Take in one packet of a rank; its `m` is the sender's monotonic clock, the same as ours."""
-        news = self._ranks.setdefault(rank, _RankNews())
+        news = self._ranks.setdefault(rank, _RankState())
         kind = packet.get("type")
         (self.waiting.add if kind == "waits" else self.waiting.discard)(rank)
         common: RankOrigin = {
@@ -131,7 +131,7 @@ class Observed:
         else:
             self.send(error)
 
-    def sign(self) -> RankActivity:
+    def heartbeat_fields(self) -> RankActivity:
         """What a sign of life says of the ranks."""
         ranks = self._ranks.values()
         usual = next((news.pace.usual for news in ranks if news.pace), None)
@@ -164,10 +164,15 @@ class Observed:
         train/weights.py, so that hosts which choose differently meet again and again."""
         if not self.joins:
             return 1
-        steps = SIGNS * self.every * self._votes / max(time.monotonic() - self._first_vote, self.every)
+        steps = (
+            HEARTBEATS_PER_WEIGHT_REPORT
+            * self.every
+            * self._votes
+            / max(time.monotonic() - self._first_vote, self.every)
+        )
         return 1 << (max(1, round(steps)) - 1).bit_length()
 
-    def _progress(self, news: _RankNews, packet: Packet, common: RankOrigin) -> None:
+    def _progress(self, news: _RankState, packet: Packet, common: RankOrigin) -> None:
         phase = packet.get("phase")
         source = packet.get("source")
         if phase and source:
@@ -199,14 +204,14 @@ class Observed:
                 setattr(news, name, packet[name])
                 news.reported = news.step is None  # without a step there is nothing to show it for
 
-    def _host_is_in(self, newest: _RankNews) -> bool:
+    def _host_is_in(self, newest: _RankState) -> bool:
         """Is the host in another phase, by the newest word of a rank? While one of its ranks does something in which no
         step ends, that is what the host does: a thousand of them say so once for each checkpoint."""
         standing = (news.phase for news in self._ranks.values() if news.phase in STEPLESS_PHASES)
         before, self._phase = self._phase, next(standing, newest.phase)
         return self._phase != before
 
-    def _commit(self, news: _RankNews, packet: Packet, common: RankOrigin) -> None:
+    def _commit(self, news: _RankState, packet: Packet, common: RankOrigin) -> None:
         if not news.again:
             news.steps_voted_on = max(1, news.steps_since_commit)
         again, lost = news.again, news.steps_voted_on
@@ -239,7 +244,7 @@ class Observed:
             vote["again"] = True
         self.send(vote)
 
-    def _alone(self, news: _RankNews, packet: Packet, at: float, lost: int) -> Commits:
+    def _alone(self, news: _RankState, packet: Packet, at: float, lost: int) -> Commits:
         """One commit, to be joined with others. It tells the progress, too."""
         committed, step = packet.get("committed") is True, packet["step"]
         error = "" if committed or self._error is None else str(self._error["error"])
@@ -259,7 +264,7 @@ class Observed:
             error=error,
         )
 
-    def _any(self, name: str, first: _RankNews) -> Any:
+    def _any(self, name: str, first: _RankState) -> Any:
         """What this rank says, or else another one: in a pipeline the last has the loss."""
         told = (getattr(news, name) for news in (first, *self._ranks.values()))
         return next((value for value in told if value is not None), None)

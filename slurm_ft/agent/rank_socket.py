@@ -1,0 +1,115 @@
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import secrets
+import select
+import socket
+import struct
+from collections.abc import Callable
+
+from slurm_ft.protocol import (
+    Packet,
+    RankCommand,
+)
+from slurm_ft.train.progress import MAX_QUEUED_PACKETS, PACKET_BYTES
+
+
+class RankSocket:
+    """The socket on which ranks report (see slurm_ft.train.progress).
+
+    It is in the abstract namespace, so there is no file to leave behind; only processes of the same user
+    are let in. A program that a rank starts may report too, as the rank that it has inherited; what is sent to a
+    rank goes to the one that came first, which is the rank itself.
+    """
+
+    def __init__(self, on_packet: Callable[[int, Packet], None]) -> None:
+        self.name = f"@slurm-ft-{secrets.token_hex(12)}"
+        self._on_packet = on_packet
+        self._connections: dict[int, list[socket.socket]] = {}  # of each rank, the oldest first
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+        self._socket.bind("\0" + self.name[1:])
+        self._socket.listen(128)
+        asyncio.get_running_loop().add_reader(self._socket, self._accept)
+
+    def _accept(self) -> None:
+        connection, _ = self._socket.accept()
+        connection.setblocking(False)
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
+        _, user, _ = struct.unpack("3i", credentials)
+        if user != os.getuid():
+            connection.close()
+            return
+        asyncio.get_running_loop().add_reader(connection, self._read, connection, {"rank": -1})
+
+    def _read(self, connection: socket.socket, who: dict[str, int]) -> None:
+        try:
+            data = connection.recv(PACKET_BYTES)
+            packet = json.loads(data) if data else None
+        except BlockingIOError:
+            return
+        except ConnectionResetError:  # reported once, ahead of the packets that are still queued
+            self._read(connection, who)
+            return
+        except (OSError, ValueError):
+            packet = None
+        hello = isinstance(packet, dict) and packet.get("type") == "hello"
+        if not isinstance(packet, dict) or (hello and not isinstance(packet.get("rank"), int)):
+            self._drop(connection, who["rank"])
+        elif hello:
+            who["rank"] = packet["rank"]
+            self._connections.setdefault(who["rank"], []).append(connection)
+        elif packet.get("type") == "crashed":
+            asyncio.get_running_loop().call_later(packet["grace"], self._if_connected, connection, who["rank"], packet)
+        else:
+            self._on_packet(who["rank"], packet)
+
+    def _if_connected(self, connection: socket.socket, rank: int, packet: Packet) -> None:
+        """Once the process has exited, its exit code counts, or that of the script which started it."""
+        if connection.fileno() >= 0:
+            self._on_packet(rank, packet)
+
+    def drain(self, rank: int) -> None:
+        """Reads the last packets of a rank that has exited, so that they are reported before its exit."""
+        for connection in list(self._connections.get(rank, ())):
+            poller = select.poll()
+            poller.register(connection, select.POLLIN)
+            for _ in range(MAX_QUEUED_PACKETS):  # bounded: a child of the rank may still be sending
+                if connection.fileno() < 0 or not poller.poll(0):
+                    break
+                self._read(connection, {"rank": rank})
+
+    def _drop(self, connection: socket.socket, rank: int) -> None:
+        asyncio.get_running_loop().remove_reader(connection)
+        connection.close()
+        left = [other for other in self._connections.pop(rank, []) if other is not connection]
+        if left:
+            self._connections[rank] = left
+
+    def ranks(self) -> list[int]:
+        return sorted(self._connections)
+
+    def send(self, rank: int, packet: RankCommand) -> bool:
+        """Send a packet to a rank; False when it is not connected (its program is not observed)."""
+        if rank not in self._connections:
+            return False
+        try:
+            self._connections[rank][0].send(json.dumps(packet).encode())
+        except OSError:
+            return False
+        return True
+
+    def broadcast(self, packet: RankCommand) -> None:
+        """Send a packet to every connected process, including those that a rank has started."""
+        for connection in itertools.chain(*self._connections.values()):
+            with contextlib.suppress(OSError):
+                connection.send(json.dumps(packet).encode())
+
+    def close(self) -> None:
+        loop = asyncio.get_running_loop()
+        for connection in [*itertools.chain(*self._connections.values()), self._socket]:
+            loop.remove_reader(connection)
+            connection.close()

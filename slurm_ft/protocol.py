@@ -8,10 +8,13 @@ be of different releases: add keys as `NotRequired`, and never rename one.
 
 Common keys: `index` is the position of a node in its replica, `attempt` counts the starts of a replica's ranks, and
 `age` is the number of seconds between an occurrence and the sending of its message.
+
+The `@final` classes are fragments that senders unpack into a message with `**`. mypy allows that only for final
+classes, so messages repeat their keys instead of inheriting them.
 """
 
 from collections.abc import Sequence
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict, final
 
 VERSION = 1
 """Sent as `v` in every message. Receivers drop messages of another version."""
@@ -32,6 +35,7 @@ class _Report(_Message):
     age: NotRequired[float]
 
 
+@final
 class RankOrigin(TypedDict):
     """Identifies the rank that a message is about, and when it happened."""
 
@@ -85,6 +89,7 @@ class Commit(_RankReport):
     again: NotRequired[bool]  # the vote retries the work of the previous one
 
 
+@final
 class CommitRange(TypedDict):
     """Consecutive commits, as `slurm_ft.core.commits.Commits` serializes them."""
 
@@ -99,10 +104,19 @@ class CommitRange(TypedDict):
     error: NotRequired[str]
 
 
-class CommitBatch(_RankReport, CommitRange):
+class CommitBatch(_RankReport):
     """Several commits in one message."""
 
     type: Literal["commits"]
+    steps: list[int]
+    quorum_id: int | None
+    committed: NotRequired[bool]
+    train: NotRequired[Sequence[int]]
+    lost: NotRequired[int]
+    loss: NotRequired[float]
+    tokens: NotRequired[int]
+    waited: NotRequired[float]
+    error: NotRequired[str]
     votes: int  # commit votes of the attempt so far, including these
     seconds: float  # from the first commit to the last
 
@@ -162,6 +176,7 @@ class Cleared(_Report):
     leftovers: NotRequired[str]
 
 
+@final
 class FaultRequest(TypedDict):
     """A fault to inject. `kind` is one of `slurm_ft.faults`."""
 
@@ -171,10 +186,14 @@ class FaultRequest(TypedDict):
     seconds: float | None
 
 
-class Injected(_Report, FaultRequest):
+class Injected(_Report):
     """The reply to `Inject`. `error` is empty on success."""
 
     type: Literal["injected"]
+    id: str
+    rank: int
+    kind: str
+    seconds: float | None
     error: str
 
 
@@ -229,6 +248,7 @@ def payload(report: Report) -> dict[str, Any]:
 # --- Agent to controller: messages that may be lost ------------------------------------------------------------------
 
 
+@final
 class AgentIdentity(TypedDict):
     replica: int
     step: int  # counts the job steps of the replica
@@ -236,10 +256,14 @@ class AgentIdentity(TypedDict):
     host: str
 
 
-class Hello(_Message, AgentIdentity):
+class Hello(_Message):
     """Identifies an agent, when it starts and in reply to `Identify`."""
 
     type: Literal["hello"]
+    replica: int
+    step: int
+    index: int
+    host: str
     address: str
     port: int  # free for the next rendezvous
     step_id: str  # SLURM_STEP_ID
@@ -258,6 +282,7 @@ class SaverDefaults(TypedDict):
     keep: int
 
 
+@final
 class RankActivity(TypedDict):
     """The part of a heartbeat that summarizes the node's ranks."""
 
@@ -267,8 +292,12 @@ class RankActivity(TypedDict):
     report_seconds: NotRequired[float]  # median time between progress reports
 
 
-class Heartbeat(_Message, RankActivity):
+class Heartbeat(_Message):
     type: Literal["alive"]
+    waits: int
+    pace: Packet
+    optimizer_steps: NotRequired[int]
+    report_seconds: NotRequired[float]
     attempt: int
     told: int  # sequence number of the last report sent
     ranks: int | None  # running ranks; None while they are being started
@@ -276,19 +305,26 @@ class Heartbeat(_Message, RankActivity):
     saver: NotRequired[SaverDefaults]  # present if a rank accepts save requests
 
 
-class Progress(_Message, RankOrigin):
+class Progress(_Message):
     """The latest training step. The next sample replaces one that is lost."""
 
     type: Literal["progress"]
+    attempt: int
+    rank: int
+    age: float
     step: int | None
     loss: float | None
     tokens: int | None
 
 
-class Unhealthy(_Message, AgentIdentity):
+class Unhealthy(_Message):
     """The node has failed its health check, and the agent is exiting."""
 
     type: Literal["unfit"]
+    replica: int
+    step: int
+    index: int
+    host: str
     what: str
 
 
@@ -380,8 +416,12 @@ class Shutdown(_Message):
     grace: NotRequired[float]  # omitted for a standby agent, which has no ranks
 
 
-class Inject(_Message, FaultRequest):
+class Inject(_Message):
     type: Literal["inject"]
+    id: str
+    rank: int
+    kind: str
+    seconds: float | None
 
 
 class Abort(_Message):

@@ -39,7 +39,7 @@ def test_nobody_finds_the_last_lighthouse_while_the_next_one_starts_on_its_port(
     paths: RunPaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started = list[list[str]]()
-    monkeypatch.setattr(head.Child, "start", lambda child: started.append(list(child._argv())))
+    monkeypatch.setattr(children.Child, "start", lambda child: started.append(list(child._argv())))
     one = new_head(paths)
     one._start_lighthouse()
     one._lighthouse_address = ADDRESS
@@ -160,14 +160,14 @@ def test_the_first_new_controller_comes_at_once_and_the_next_ones_after_longer_a
 
 def failing(monkeypatch: pytest.MonkeyPatch, *fails: bool) -> None:
     """Starting a child fails, as in a run folder that is away, or does not."""
-    left, start = list(fails), head.Child.start
+    left, start = list(fails), children.Child.start
 
-    def tried(child: head.Child) -> None:
+    def tried(child: children.Child) -> None:
         if left.pop(0):
             raise OSError(5, "Input/output error")
         start(child)
 
-    monkeypatch.setattr(head.Child, "start", tried)
+    monkeypatch.setattr(children.Child, "start", tried)
 
 
 def test_a_controller_that_cannot_be_started_again_yet_is_tried_again(

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.agent.aggregator import ReportAggregator
-from slurm_ft.controller import loop
 from slurm_ft.controller.agents import Peer
 from slurm_ft.controller.controller import Controller
+from slurm_ft.controller.history import History as ControllerHistory
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.launch.local import LocalLauncher
@@ -44,7 +44,7 @@ class Training:
         self.new_controller()
 
     def new_controller(self):
-        history = loop.History()
+        history = ControllerHistory()
         for event in self.events:
             history.observe(event)
         self.controller = Controller(self.paths, self.spec, LocalLauncher(), SimpleNamespace(send=print), "s")

@@ -1,4 +1,7 @@
-"""Reads and writes `events.jsonl`, the append-only event log of a run."""
+"""Reads and writes `events.jsonl`, the append-only event log of a run.
+
+A line that a crash has truncated stays in the file: the next writer starts a new line, and readers skip invalid JSON.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,13 @@ from slurm_ft.storage import LineFile
 
 
 class Clock:
-    """Seconds since the epoch that never run backwards: the wall clock once, the monotonic one since."""
+    """Unix time that never runs backwards: reads the wall clock once and then follows the monotonic clock."""
 
     def __init__(self) -> None:
         self._offset = time.time() - time.monotonic()
 
     def not_before(self, t: float) -> None:
-        """Go on from `t` at least: the wall clock may have gone back since then, or be another host's."""
+        """Advances the clock to at least `t`, which may come from another node or from before a clock adjustment."""
         self._offset = max(self._offset, t - time.monotonic())
 
     def __call__(self) -> float:
@@ -36,10 +39,10 @@ class Clock:
 
 
 class EventLog:
-    """The one writer of an event log.
+    """The single writer of an event log.
 
-    What cannot be written is kept in memory and written later, in order. A write may block: the controller
-    writes in a thread (controller/event_writer.py).
+    Lines that cannot be written stay in memory and are retried in order. A write may block, so the controller writes
+    from a thread (controller/event_writer.py). Fault injection sets `before_write` to fail or block writes.
     """
 
     def __init__(self, path: Path) -> None:
@@ -50,7 +53,7 @@ class EventLog:
         return self.extend(event.to_line() for event in events)
 
     def extend(self, lines: Iterable[str]) -> OSError | None:
-        """Write these after what still waits; gives the error that kept some of it from being written."""
+        """Writes any pending lines and then these. Returns the error if some data remains unwritten."""
         self._file.pending += "".join(lines).encode()
         try:
             if self._file.pending:
@@ -62,7 +65,7 @@ class EventLog:
 
     @property
     def flushed(self) -> bool:
-        """Is everything written, to the end of the last line?"""
+        """Whether all lines have been written completely."""
         return self._file.pending in (b"", b"\n")
 
     def close(self) -> None:
@@ -71,7 +74,7 @@ class EventLog:
 
 
 def read(path: Path) -> Iterator[Event]:
-    """The events of a log, in order. A missing file is an empty log."""
+    """Yields the events of a log in order. A missing file counts as empty."""
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             yield from parse(file)
@@ -85,7 +88,7 @@ def read_expanded(path: Path) -> Iterator[Event]:
 
 
 def log_size(path: Path) -> int:
-    """How many bytes of a log are there, 0 where there is none."""
+    """Returns the size of a log in bytes, or 0 if it is missing."""
     try:
         return path.stat().st_size
     except OSError:
@@ -96,15 +99,14 @@ def _is_an_object(line: bytes) -> bool:
     try:
         return isinstance(json.loads(line), dict)
     except ValueError:
-        return not line.strip()  # a writer ends the line that the one before it has left unfinished
+        return not line.strip()  # a new writer may leave an empty line
 
 
 CHUNK_BYTES = 1 << 20
-"""Bytes of a log that are read at once, about."""
 
 
 def read_before(path: Path, position: int) -> list[Event]:
-    """The last events that stand before this position, those of one PIECE."""
+    """Returns the events in the CHUNK_BYTES before this byte offset."""
     try:
         with open(path, "rb") as file:
             file.seek(max(0, position - CHUNK_BYTES))
@@ -114,40 +116,40 @@ def read_before(path: Path, position: int) -> list[Event]:
 
 
 def last_timestamp(path: Path) -> float:
-    """The time of the newest event that a log ends with; 0 for an empty one."""
+    """Returns the latest timestamp near the end of a log, or 0 if the log is empty."""
     return max((event.t for event in Follower(path, max(0, log_size(path) - CHUNK_BYTES)).stream()), default=0.0)
 
 
 class Follower:
-    """Reads what was added to a growing log since the last call; keeps a half-written line for later."""
+    """Reads a growing log incrementally. An incomplete last line is left for the next read."""
 
     def __init__(self, path: Path, position: int = 0, epoch: int = 0, damaged: int = 0) -> None:
-        """`position` in bytes: what stands before it is passed over. `epoch` is the highest there, and `damaged` how
-        many lines could not be read."""
+        """Starts at byte offset `position`. `epoch` is the highest epoch before it, and `damaged` the number of corrupt
+        lines before it."""
         self._path = path
         self.position, self.damaged = position, damaged
         self._fence = Fence(epoch)
 
     @property
     def epoch(self) -> int:
-        """The highest so far."""
+        """The highest epoch read so far."""
         return self._fence.epoch
 
     @staticmethod
     def from_now(path: Path) -> Follower:
-        """One that passes over what is there already. A log of days takes a minute to read."""
+        """Returns a follower that skips the existing events, which can take a minute to read."""
         return Follower(path, log_size(path))
 
     def poll(self) -> list[Event]:
         return list(self.stream())
 
     def stream(self) -> Iterator[Event]:
-        """The same, read in pieces: a log of days is not held in memory."""
+        """Yields the events added since the last read, with only one chunk in memory at a time."""
         while lines := self._lines():
             for line in lines:
                 event = Event.from_line(line.decode("utf-8", errors="replace"))
                 if event is None:
-                    self.damaged += not _is_an_object(line)  # or it is of a newer version's kind
+                    self.damaged += not _is_an_object(line)  # an unknown kind of event is not corruption
                 elif self._fence.admits(event):
                     yield event
 
@@ -164,59 +166,59 @@ class Follower:
         return lines
 
 
-# --- a long log, and what was made of it ---------------------------------------------------------------------------
+# --- Snapshots, which avoid replaying a long log --------------------------------------------------------------------
 
 
 SNAPSHOT_MIN_BYTES = 1 << 20
-"""Bytes of a log that are rather kept than read again."""
+"""A reader writes a new snapshot if it had to replay at least this many bytes."""
 SNAPSHOT_INTERVAL = 3600.0
-"""Seconds between two readings of a log that grows, on behalf of those who will read it."""
+"""Seconds between snapshot updates during a run."""
 
 
 class Fold(Protocol):
-    """Something that is made of events, one after the other."""
+    """State that is built by applying events in order."""
 
     def catch_up(self, log: Follower) -> None:
-        """Take in what the log has more by now."""
+        """Applies the events added since the last call."""
 
 
 F = TypeVar("F", bound=Fold)
 
 
-def fold_cached(fold: F, log: Path, kept: Path) -> tuple[F, Follower]:
-    """A new fold once it has read this log, by the snapshot `kept` as far as there is one; and what reads on.
+def fold_cached(fold: F, log: Path, snapshot: Path) -> tuple[F, Follower]:
+    """Replays a log, starting from `snapshot` if that is valid. Returns the fold and a follower at the log's end.
 
-    A snapshot counts for the very log and the very code that it was made from: it names a checksum of both. It is a
-    pickle, so it lies in the run's secret folder, where its owner alone can write, and one that is not ours is not
-    opened. Whatever is wrong with it, the log is read from its beginning.
+    A snapshot is valid only if its checksums match both the log and the current code. Because it is a pickle, it is
+    stored in the run's secret directory and loaded only if this user owns it and nobody else can write to it. Without a
+    valid snapshot, the whole log is replayed into `fold`, which must be empty.
     """
-    code = _code_of(fold)
-    found, follower = _load(log, kept, code) or (fold, Follower(log))
-    assert isinstance(found, type(fold))
-    known = follower.position
-    found.catch_up(follower)
-    if follower.position - known >= SNAPSHOT_MIN_BYTES:
-        with contextlib.suppress(OSError):  # no such folder, or a full disk
-            if kept.parent.stat().st_uid == os.getuid():
-                _store(found, follower, log, kept, code)
-    return found, follower
+    code = _source_hash(fold)
+    result, follower = _load(log, snapshot, code) or (fold, Follower(log))
+    assert isinstance(result, type(fold))
+    start = follower.position
+    result.catch_up(follower)
+    if follower.position - start >= SNAPSHOT_MIN_BYTES:
+        with contextlib.suppress(OSError):  # missing directory or full disk
+            if snapshot.parent.stat().st_uid == os.getuid():
+                _store(result, follower, log, snapshot, code)
+    return result, follower
 
 
-def _store(fold: Fold, follower: Follower, log: Path, kept: Path, code: str) -> None:
+def _store(fold: Fold, follower: Follower, log: Path, snapshot: Path, code: str) -> None:
     where = follower.position, _checksum(log, follower.position), follower.epoch, follower.damaged
-    about = " ".join(map(str, (code, *where))) + "\n"
-    write_atomic(kept, about.encode() + pickle.dumps(fold, pickle.HIGHEST_PROTOCOL), 0o600)
+    header = " ".join(map(str, (code, *where))) + "\n"
+    write_atomic(snapshot, header.encode() + pickle.dumps(fold, pickle.HIGHEST_PROTOCOL), 0o600)
 
 
-def _load(log: Path, kept: Path, code: str) -> tuple[Fold, Follower] | None:
+def _load(log: Path, snapshot: Path, code: str) -> tuple[Fold, Follower] | None:
     try:
-        with open(kept, "rb") as file:
-            about = os.fstat(file.fileno())
-            if about.st_uid != os.getuid() or about.st_mode & 0o022:
+        with open(snapshot, "rb") as file:
+            stat = os.fstat(file.fileno())
+            if stat.st_uid != os.getuid() or stat.st_mode & 0o022:
                 return None
-            made_by, *numbers = file.readline().decode().split()
+            stored_code, *numbers = file.readline().decode().split()
             position, checksum, epoch, damaged = map(int, numbers)
-            if made_by != code or checksum != _checksum(log, position):
+            if stored_code != code or checksum != _checksum(log, position):
                 return None
             return pickle.load(file), Follower(log, position, epoch, damaged)
     except Exception:  # a damaged pickle may raise anything
@@ -224,18 +226,18 @@ def _load(log: Path, kept: Path, code: str) -> tuple[Fold, Follower] | None:
 
 
 def _checksum(log: Path, size: int) -> int:
-    """Of the first so many bytes; -1 where there are fewer."""
-    found = 0
+    """Returns the CRC-32 of the first `size` bytes, or -1 if the file is shorter."""
+    crc = 0
     with open(log, "rb") as file:
-        while size and (piece := file.read(min(size, 1 << 20))):
-            found, size = zlib.crc32(piece, found), size - len(piece)
-    return -1 if size else found
+        while size and (chunk := file.read(min(size, 1 << 20))):
+            crc, size = zlib.crc32(chunk, crc), size - len(chunk)
+    return -1 if size else crc
 
 
-def _code_of(fold: Fold) -> str:
-    """Stands for the code that makes a fold: that of this package, and of its own."""
-    folders = {Path(core.__file__).parent, Path(str(sys.modules[type(fold).__module__].__file__)).parent}
-    found = hashlib.sha256(sys.version.encode() + Path(__file__).read_bytes())
-    for file in sorted(file for folder in folders for file in folder.glob("*.py")):
-        found.update(file.read_bytes())
-    return found.hexdigest()
+def _source_hash(fold: Fold) -> str:
+    """Returns a hash of the Python version and the source of this module, the core and the fold's package."""
+    directories = {Path(core.__file__).parent, Path(str(sys.modules[type(fold).__module__].__file__)).parent}
+    digest = hashlib.sha256(sys.version.encode() + Path(__file__).read_bytes())
+    for file in sorted(file for directory in directories for file in directory.glob("*.py")):
+        digest.update(file.read_bytes())
+    return digest.hexdigest()

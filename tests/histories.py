@@ -77,7 +77,7 @@ class History:
 
     def done(self, t: float, replica: int, attempt: int = 1) -> History:
         self.at(t, Kind.RANK_DONE, replica, attempt=attempt, rank=0)
-        self.at(t + 0.1, Kind.STEP_ENDING, replica, step=1, then="DONE", why="all its ranks ended well")
+        self.at(t + 0.1, Kind.STEP_ENDING, replica, step=1, then="DONE", why="all ranks exited with code 0")
         return self.at(t + 0.3, Kind.STEP_EXITED, replica, step=1, code=0, what="step 1 ended", age=0.0)
 
     def ended(self, t: float, code: int = 0, why: str = "2 of 2 replicas finished") -> History:

@@ -48,17 +48,17 @@ class Copy:
 
 
 class OutageSimulation(Simulation):
-    """`faults` strike one after the other. `shape` is (replicas, nodes of each, spares, min_replicas). With the fault
+    """`faults` are injected in sequence. `shape` is (replicas, nodes of each, spares, min_replicas). With the fault
     `rare` the program reports no progress."""
 
     def __init__(self, seed, faults=(), shape=None, **policy):
         super().__init__(seed, plan=[(FIRST_FAULT, "next", 0)])
-        dice = self.dice
-        replicas, hosts = dice.choice([(1, 4), (3, 1), (4, 1), (3, 2)])
-        shape = shape or (replicas, hosts, dice.randint(0, 2), dice.randint(1, replicas))
-        self.replicas, self.hosts, self.spares, least = shape
-        self.faults = list(faults or [*dice.choices(TRANSIENT, k=2), dice.choice(TRANSIENT + FATAL)])
-        self.policy = Policy(min_replicas=least, **policy)
+        rng = self.rng
+        replicas, hosts = rng.choice([(1, 4), (3, 1), (4, 1), (3, 2)])
+        shape = shape or (replicas, hosts, rng.randint(0, 2), rng.randint(1, replicas))
+        self.replicas, self.hosts, self.spares, minimum = shape
+        self.faults = list(faults or [*rng.choices(TRANSIENT, k=2), rng.choice(TRANSIENT + FATAL)])
+        self.policy = Policy(min_replicas=minimum, **policy)
         self.collective, self.silent = self.replicas > 1, "rare" in self.faults
         self.interval, self.last_step, self.flaky = 5.0, math.inf, {}
         self.alone = dict.fromkeys(range(self.replicas), 0)
@@ -67,9 +67,9 @@ class OutageSimulation(Simulation):
         self.fault, self.fault_at, self.saved, self.saving = "", 0.0, False, set()
 
     def _new_controller(self):
-        made = super()._new_controller()
-        made.liveness.prober = SimpleNamespace(probe=lambda host: None, is_unreachable=self._unreachable)
-        return made
+        controller = super()._new_controller()
+        controller.liveness.prober = SimpleNamespace(probe=lambda host: None, is_unreachable=self._unreachable)
+        return controller
 
     def _unreachable(self, host):
         return host in self.cut or host in self.dead
@@ -81,51 +81,51 @@ class OutageSimulation(Simulation):
     # --- faults --------------------------------------------------------------------------------------------------
 
     def _fault(self, kind, replica):
-        """Strikes with the next fault, or lets the training finish."""
+        """Injects the next fault, or lets the training finish."""
         if not self.faults:
             self.last_step = max(self.committed, *self.alone.values()) + 8
             return
         self.fault, self.fault_at = self.faults.pop(0), self.now
-        self.trouble = dict.fromkeys(range(self.replicas), self.now)
-        self.tell(f"fault: {self.fault}")
+        self.last_fault = dict.fromkeys(range(self.replicas), self.now)
+        self.trace(f"fault: {self.fault}")
         seconds = self._inject(self.fault, [host for r in self.state.replicas for host in r.hosts])
         if self.fault in FATAL:
             self.expected_code = 93 if self.fault == "bug" else 1
         else:
-            self.after(seconds, self._repaired)
+            self.after(seconds, self._end_fault)
 
     def _inject(self, kind, nodes):
-        """Returns how long the fault lasts."""
-        dice, spares = self.dice, len(self.state.spares)
+        """Injects a fault and returns its duration in seconds."""
+        rng, spares = self.rng, len(self.state.spares)
         if "gpu" in kind and spares:
-            self.errors[dice.choice(nodes)] = kind
+            self.errors[rng.choice(nodes)] = kind
         elif kind == "rack":
-            self.dead.update(dice.sample(nodes, min(spares, len(nodes) // 2)))
+            self.dead.update(rng.sample(nodes, min(spares, len(nodes) // 2)))
         elif kind == "rare":
             self.after(ASSUME_PROGRESS_AFTER + 10, lambda: self._raise(self.steps[0][-1].agents[0], kind))
             return ASSUME_PROGRESS_AFTER + 20
         elif kind in ("storage", "endless storage", "bug"):
             self.errors |= dict.fromkeys([*nodes, *self.state.spares], kind.removeprefix("endless "))
-            return dice.choice([45.0, 200.0])
+            return rng.choice([45.0, 200.0])
         elif kind == "endless switch":
             self.cut |= dict.fromkeys([*nodes[(self.policy.min_replicas - 1) * self.hosts :], *self.state.spares], 0)
         elif kind in ("blip", "switch"):
-            self.cut |= dict.fromkeys(dice.sample(nodes, dice.randint(1, len(nodes))), self.now)
-            return dice.uniform(5.0, 15.0) if kind == "blip" else dice.choice([60.0, 200.0])
+            self.cut |= dict.fromkeys(rng.sample(nodes, rng.randint(1, len(nodes))), self.now)
+            return rng.uniform(5.0, 15.0) if kind == "blip" else rng.choice([60.0, 200.0])
         elif kind == "head":
             self._isolate_head()
             return 18.0
         return 30.0
 
-    def _repaired(self):
+    def _end_fault(self):
         self.cut.clear()
         self.errors = {host: kind for host, kind in self.errors.items() if "gpu" in kind}
-        self.after(2.0, self._draw)
+        self.after(2.0, self._form_quorum)
         self.after(100.0, self._check_recovery)
 
     def _isolate_head(self):
         """Replica 0 stays with the old head and its Lighthouse; the others elect a new head."""
-        step, names = self._whole(0), set(self.controller.peers.names)
+        step, names = self._intact_step(0), set(self.controller.peers.names)
         self.cut |= dict.fromkeys(self.state.replicas[0].hosts if self.collective else [step.agents[0].host], self.now)
         self._crash()
         if self.collective and self.policy.min_replicas == 1:
@@ -147,14 +147,14 @@ class OutageSimulation(Simulation):
 
     def _work(self, step, attempt):
         if failing := [agent for agent in step.agents if agent.host in self.errors]:
-            agent = self.dice.choice(failing)
+            agent = self.rng.choice(failing)
             self._raise(agent, self.errors[agent.host])
         else:
             super()._work(step, attempt)
 
-    def _up(self, agent, message):
+    def _send_to_controller(self, agent, message):
         if not (self.silent and message["type"] == "progress"):
-            super()._up(agent, message)
+            super()._send_to_controller(agent, message)
 
     def _worked(self, step, attempt):
         """Collectives block while a node is unreachable."""
@@ -163,25 +163,25 @@ class OutageSimulation(Simulation):
         else:
             super()._worked(step, attempt)
 
-    def _draw(self):
+    def _form_quorum(self):
         for replica in self.arrived:
-            if (step := self._whole(replica)) and not self._member(replica):  # it asks again later
+            if (step := self._intact_step(replica)) and not self._member(replica):  # it asks again later
                 self.after(1.0, partial(self._worked, step, step.agents[0].attempt))
-        super()._draw()
+        super()._form_quorum()
 
     def _leave(self, agent):
         super()._leave(agent)
         if self.controller is not None and self.controller.peers.get(agent.name) is None:
             agent.left = False  # it was dropped during a partition, with the commits that it had not delivered
 
-    def _come_up(self, agent):
+    def _start_agent(self, agent):
         if agent.host in self.cut:
             self.after(10.0, partial(self._kill, self._step_of(agent)))
         else:
-            super()._come_up(agent)
+            super()._start_agent(agent)
 
     def _member(self, replica):
-        step = self._whole(replica)
+        step = self._intact_step(replica)
         return step if step and not any(agent.host in self.cut for agent in step.agents) else None
 
     def _vote(self, members, confirm=lambda *_: True):
@@ -203,20 +203,20 @@ class OutageSimulation(Simulation):
                     if self.results.setdefault(copy.step, copy.result) != copy.result:
                         self.broken(f"invariant 1: step {copy.step} has two results")
 
-    def _obey(self, agent, message):
-        if message["type"] != "save" or not agent.lives:
-            super()._obey(agent, message)
+    def _handle_command(self, agent, message):
+        if message["type"] != "save" or not agent.alive:
+            super()._handle_command(agent, message)
         elif agent.name not in self.saving:
             self.saving.add(agent.name)
-            about = {"id": message["id"], "attempt": agent.attempt}
-            agent.outbox.send({"type": "save_asked", **about, "index": agent.index, "able": [agent.index]})
-            self.after(self.policy.save_within + 10, partial(self._save, agent, about))
+            fields = {"id": message["id"], "attempt": agent.attempt}
+            agent.outbox.send({"type": "save_asked", **fields, "index": agent.index, "able": [agent.index]})
+            self.after(self.policy.save_within + 10, partial(self._save, agent, fields))
 
-    def _save(self, agent, about):
+    def _save(self, agent, fields):
         """A rank that waits for a quorum cannot save."""
         if agent.rank == "runs" and (agent.replica not in self.arrived or self.arrivals.lowered):
             self.saved = True
-            agent.outbox.send({"type": "saved", **about, "rank": agent.index, "step": self.committed})
+            agent.outbox.send({"type": "saved", **fields, "rank": agent.index, "step": self.committed})
 
     # --- the invariants ------------------------------------------------------------------------------------------
 
@@ -243,7 +243,7 @@ class OutageSimulation(Simulation):
     def _check_ending(self, replica, then):
         if self.fault == "rare":
             self.broken("invariant 6: rare failures have used up a budget")
-        step = self._whole(replica)
+        step = self._intact_step(replica)
         if step is None or any(agent.rank != "runs" or agent.host in self.errors for agent in step.agents):
             return
         if then == "STOPPED" and self._member(replica) and not self.saved:

@@ -1,16 +1,14 @@
-"""A pretended cluster for the real controller: hosts, steps, agents and a training that go their own way.
+"""A discrete-event simulation of nodes, job steps, agents and training, for the real controller.
 
-`tests/world.py` lets one thing happen at a time and asks what the Supervisor does. Here everything takes its time, and
-messages are on their way: a `Simulation` is drawn from a seed, with load that makes all of it late, and up to three
-faults within a minute, again and again. The controller is slurm_ft's own, with its messages; only its files, processes
-and clocks are pretended. The run goes to its end, and two rules are checked at every event:
+Unlike in tests/world.py, actions and messages take time. The seed determines the size of the run, periods of load, and
+repeated bursts of up to three faults. Only the controller's files, processes and clocks are simulated. The invariants
+are:
 
-  - a replica that is said to run has processes that live;
-  - no healthy replica is ended for what others did;
+- a replica that is recorded as running has live processes;
+- no healthy replica is stopped because of another replica;
+- at the end, the log contains each commit exactly once.
 
-and at its end that the log holds each commit once.
-
-`Broken` says which one was broken, and by which history.
+A violation raises `Broken` with a trace of the recent events.
 """
 
 from __future__ import annotations
@@ -39,24 +37,24 @@ from slurm_ft.launch.base import Ended
 from slurm_ft.paths import RunPaths
 
 START = 1_000_000.0
-LONGEST = 4 * 3600.0
-"""Seconds of pretended time in which every run must have ended."""
-NOTICED = 90.0
-"""Seconds within which a replica without processes is to be noticed; while there is a controller."""
+TIME_LIMIT = 4 * 3600.0
+"""Simulated seconds within which every run must end."""
+DETECTION_LIMIT = 90.0
+"""Seconds within which a running controller must notice a replica without processes."""
 FAULTS = ("rank", "rank", "rank", "agent", "host", "cut", "controller", "controller", "disk", "disk", "load", "load",
           "slurm", "hang")  # fmt: skip
-MOST_AT_ONCE = 3
-SLOWEST = 3.0
-"""How much longer training takes under load, at most; all else takes up to 15 times as long."""
+MAX_BURST = 3
+MAX_SLOWDOWN = 3.0
+"""The largest slowdown of training under load. Everything else slows down by up to 15 times."""
 
 
 class Broken(AssertionError):
-    """A rule does not hold."""
+    """An invariant is violated."""
 
 
 @dataclass
 class Agent:
-    """What slurm_ft.agent.main does, as far as the controller can tell. `ranks` are the attempts of those that live."""
+    """A model of an agent with one rank."""
 
     replica: int
     step: int
@@ -66,11 +64,11 @@ class Agent:
     to_clear: int = 0
     meet: tuple[str, int] = ("", 0)
     rank: str = ""
-    """What its one rank does: '', starts, runs, hangs, waits, writes."""
+    """The state of the rank: '' (none), starts, runs or hangs."""
     begun: bool = True
-    lives: bool = True
+    alive: bool = True
     left: bool = False
-    """In order, with all told to a controller."""
+    """Whether the agent exited cleanly after delivering all its messages."""
     outbox: Any = None
     aggregator: Any = None
     last_up: float = 0.0
@@ -82,19 +80,19 @@ class Agent:
 
 @dataclass
 class Step:
-    """One step of a replica, and its agents."""
+    """A job step and its agents."""
 
     replica: int
     number: int
     agents: list[Agent]
     pid: int
     over: bool = False
-    told: bool = False
+    reported: bool = False
 
 
 @dataclass
-class Memory:
-    """The log of a run: what is on the disk, and what waits for it."""
+class MemoryLog:
+    """An in-memory event log, with written and pending events."""
 
     disk: list[Event] = field(default_factory=list)
     waiting: list[Event] = field(default_factory=list)
@@ -115,27 +113,27 @@ class Memory:
 
 
 class Simulation:
-    """One run, drawn from a seed. `events` counts all that has happened in it."""
+    """One simulated run. `events` counts the simulation events so far."""
 
     def __init__(self, seed: int, longest: float = 3000.0, plan: Sequence[tuple[float, str, int]] = ()) -> None:
-        """`longest` is how many seconds it trains at most. `plan` has the faults, each with its time and replica, where
-        they are not to be drawn."""
-        self.dice = random.Random(seed)
+        """`longest` limits the training time in seconds. `plan` replaces the random faults with a list of (time, fault,
+        replica)."""
+        self.rng = random.Random(seed)
         self.seed, self.plan = seed, plan
-        self.now, self.events, self.story = START, 0, list[str]()
+        self.now, self.events, self.history = START, 0, list[str]()
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = itertools.count()
-        self.replicas = self.dice.randint(2, 4)
-        self.hosts = self.dice.choice([1, 1, 2])
-        self.spares = self.dice.randint(0, 2)
-        self.collective = self.dice.random() < 0.7
-        self.interval = self.dice.choice([2.0, 10.0, 40.0])
-        self.last_step = round(self.dice.uniform(min(100.0, longest), longest) / self.interval)
-        self.flaky = {self.dice.randrange(self.replicas): self.dice.choice([0, 3])}  # starts that fail at first
+        self.replicas = self.rng.randint(2, 4)
+        self.hosts = self.rng.choice([1, 1, 2])
+        self.spares = self.rng.randint(0, 2)
+        self.collective = self.rng.random() < 0.7
+        self.interval = self.rng.choice([2.0, 10.0, 40.0])
+        self.last_step = round(self.rng.uniform(min(100.0, longest), longest) / self.interval)
+        self.flaky = {self.rng.randrange(self.replicas): self.rng.choice([0, 3])}  # starts that fail at first
         self.arrivals = JoinTimeout(5.0, 480.0, between=True)
-        self.policy = Policy(min_replicas=self.dice.randint(1, self.replicas - 1))
+        self.policy = Policy(min_replicas=self.rng.randint(1, self.replicas - 1))
         self.load, self.slurm_away, self.about_to_act = 1.0, False, False
-        self.log = Memory()
+        self.log = MemoryLog()
         self.crash_after: Kind | None = None  # the controller dies once it has logged this event
         self.crashing, self.expected_code = False, 0
         self.steps: dict[int, list[Step]] = {}
@@ -144,42 +142,42 @@ class Simulation:
         self.cut: dict[str, float] = {}
         self.controller: Any = None
         self.gone_since: dict[int, float] = {}
-        self.trouble: dict[int, float] = {}  # when something was last done to a replica
+        self.last_fault: dict[int, float] = {}  # the time of each replica's last fault
         self.committed = 0
-        self.quorum: tuple[dict[int, int], int] = {}, 0  # the attempts of its members, and its number
-        self.votes: dict[tuple[int, int, int], Agent] = {}  # who told that an attempt of a replica committed a step
+        self.quorum: tuple[dict[int, int], int] = {}, 0  # (attempts of the members, quorum ID)
+        self.votes: dict[tuple[int, int, int], Agent] = {}  # the reporting agent, by (replica, attempt, sync step)
         self.arrived: dict[int, float] = {}
-        self.alone = dict.fromkeys(range(self.replicas), 0)  # the steps of those that train each for itself, and save
+        self.alone = dict.fromkeys(range(self.replicas), 0)  # checkpointed steps of independent replicas
 
     # --- time ----------------------------------------------------------------------------------------------------
 
-    def after(self, seconds: float, what: Callable[[], None]) -> None:
-        heapq.heappush(self._queue, (self.now + seconds, next(self._numbers), what))
+    def after(self, seconds: float, callback: Callable[[], None]) -> None:
+        heapq.heappush(self._queue, (self.now + seconds, next(self._numbers), callback))
 
-    def late(self, least: float, most: float) -> float:
-        """A duration between these, longer under load."""
-        return self.dice.uniform(least, most) * self.load
+    def duration(self, low: float, high: float) -> float:
+        """Returns a random duration in this range, multiplied by the load."""
+        return self.rng.uniform(low, high) * self.load
 
-    def broken(self, words: str) -> None:
-        raise Broken(f"seed {self.seed}, {self.now - START:.1f} s: {words}\n  " + "\n  ".join(self.story[-60:]))
+    def broken(self, text: str) -> None:
+        raise Broken(f"seed {self.seed}, {self.now - START:.1f} s: {text}\n  " + "\n  ".join(self.history[-60:]))
 
-    def tell(self, words: str) -> None:
-        self.story.append(f"{self.now - START:8.1f} {words}")
+    def trace(self, text: str) -> None:
+        self.history.append(f"{self.now - START:8.1f} {text}")
 
     def run(self) -> int:
-        """Let it go to its end; gives the run's exit code."""
-        with self._pretended():
+        """Simulates the whole run and returns its exit code."""
+        with self._patched():
             self._begin()
             for t, kind, replica in self.plan:
                 self.after(t, lambda kind=kind, replica=replica: self._fault(kind, replica))
             if not self.plan:
-                self.after(self.dice.uniform(0, 300), self._strike)
+                self.after(self.rng.uniform(0, 300), self._schedule_burst)
             while self.code is None:
-                self.now, _, what = heapq.heappop(self._queue)
+                self.now, _, callback = heapq.heappop(self._queue)
                 self.events += 1
-                if self.now - START > LONGEST:
+                if self.now - START > TIME_LIMIT:
                     self.broken(f"the run does not end: {self.controller.supervisor.reasons}")
-                what()
+                callback()
                 self._check_processes()
         self._check_the_end()
         return self.code
@@ -192,7 +190,7 @@ class Simulation:
         return None if self.controller is None else self.controller.supervisor.state.ended
 
     @contextmanager
-    def _pretended(self) -> Iterator[None]:
+    def _patched(self) -> Iterator[None]:
         clock = SimpleNamespace(monotonic=lambda: self.now, time=lambda: self.now)
         quiet = SimpleNamespace(post=lambda *_: None)
         with (
@@ -225,8 +223,8 @@ class Simulation:
     def _new_controller(self) -> Any:
         spec = RunSpec("run", ReplicaSpec(("true",), self.hosts), self.replicas, self.spares, policy=self.policy)
         self.log.seen = self._recorded
-        made = controllers.Controller(RunPaths("/nowhere"), spec, mock.Mock(), self, "session")  # type: ignore[arg-type]
-        return made
+        controller = controllers.Controller(RunPaths("/nowhere"), spec, mock.Mock(), self, "session")  # type: ignore[arg-type]
+        return controller
 
     def _begin(self) -> None:
         self.controller = self._new_controller()
@@ -235,15 +233,15 @@ class Simulation:
         self.controller.startup.start_session(History(), names, "7", "head")
         self._tick(self.controller)
 
-    def _tick(self, mine: Any) -> None:
-        if self.controller is mine:
-            mine.scan_replicas(self.now)
-            mine.check_timers(self.now)
-            for host, about in mine.supervisor.state.lost.items():
-                if about.away and self.now - about.t > 30.0 and host not in self.dead and host not in self.cut:
-                    mine.supervisor.record(Kind.HOST_RETURNED, host=host)
+    def _tick(self, controller: Any) -> None:
+        if self.controller is controller:
+            controller.scan_replicas(self.now)
+            controller.check_timers(self.now)
+            for host, lost in controller.supervisor.state.lost.items():
+                if lost.away and self.now - lost.t > 30.0 and host not in self.dead and host not in self.cut:
+                    controller.supervisor.record(Kind.HOST_RETURNED, host=host)
             self._act()
-            self.after(1.0, lambda: self._tick(mine))
+            self.after(1.0, lambda: self._tick(controller))
 
     def _act(self) -> None:
         self.about_to_act = False
@@ -254,33 +252,33 @@ class Simulation:
                 self.crashing = False
                 self.log.flush(0.0)
                 self._crash()
-            elif not self.log.full and self.dice.random() < 0.9:
+            elif not self.log.full and self.rng.random() < 0.9:
                 self.log.flush(0.0)
 
     def _crash(self) -> None:
-        """The controller dies, with what is not on the disk; the head starts another one."""
+        """Crashes the controller, losing unwritten events, and schedules its restart."""
         if self.controller is None:
             return
-        self.tell(f"the controller dies, {len(self.log.waiting)} events are lost")
+        self.trace(f"the controller dies, {len(self.log.waiting)} events are lost")
         self.controller = None
         for agent in self.votes.values() if self.log.waiting else ():
-            agent.left = False  # nobody is left who could tell it again
+            agent.left = False  # an agent that has exited cannot resend its commits
         self.log.waiting.clear()
         self.gone_since.clear()
-        self.after(self.late(0.3, 2.0), self._come_back)
+        self.after(self.duration(0.3, 2.0), self._restart_controller)
 
-    def _come_back(self) -> None:
+    def _restart_controller(self) -> None:
         if self.controller is not None:
             return
         history = History()
         for event in self.log.disk:
             history.observe(event)
-        mine = self._new_controller()
-        if not mine.startup.restore(history):
+        controller = self._new_controller()
+        if not controller.startup.restore(history):
             self.broken("a controller finds no run")
-        self.controller = mine
-        mine.startup.adopt_steps()
-        self._tick(mine)
+        self.controller = controller
+        controller.startup.adopt_steps()
+        self._tick(controller)
 
     # --- Steps, as the controller calls them ---------------------------------------------------------------------
 
@@ -289,35 +287,35 @@ class Simulation:
         step = Step(replica.id, number, agents, pid=next(self._numbers) + 1)
         self.steps.setdefault(replica.id, []).append(step)
         self.agents |= {agent.name: agent for agent in agents}
-        self.tell(f"step {replica.id}.{number} on {','.join(replica.hosts)}")
+        self.trace(f"step {replica.id}.{number} on {','.join(replica.hosts)}")
         if self.slurm_away:
             for agent in agents:
-                agent.lives = False
+                agent.alive = False
             ended = Ended(97, "srun exited with code 97: srun: error: Unable to contact slurm controller", True)
-            self.after(self.late(1.0, 3.0), lambda: self._exited(step, ended))
+            self.after(self.duration(1.0, 3.0), lambda: self._exited(step, ended))
         elif not self.dead.isdisjoint(replica.hosts):
             for agent in agents:
-                agent.lives = False
+                agent.alive = False
             ended = Ended(97, "srun exited with code 97: srun: error: Requested node configuration is not available")
-            self.after(self.late(0.1, 1.0), lambda: self._exited(step, ended))
+            self.after(self.duration(0.1, 1.0), lambda: self._exited(step, ended))
         else:
             for agent in agents:
-                agent.outbox = outbox.Outbox(lambda message, agent=agent: self._up(agent, message))
-                self.after(self.late(0.5, 3.0), lambda agent=agent: self._come_up(agent))
+                agent.outbox = outbox.Outbox(lambda message, agent=agent: self._send_to_controller(agent, message))
+                self.after(self.duration(0.5, 3.0), lambda agent=agent: self._start_agent(agent))
         return step.pid, ""
 
     def adopt(self, replica: Replica, pid: int) -> None:
         for step in self.steps.get(replica.id, ()):
             if step.pid == pid and step.over:
-                step.told = False
+                step.reported = False
                 self.after(0.0, lambda step=step: self._exited(step, Ended(None, "the step ended")))
                 return
 
     def end(self, replica: Replica, grace: float, lost: Callable[[], list[bool]]) -> None:
-        told = self.controller.peers.send_to_replica(replica, {"type": "shutdown", "grace": grace})
+        sent = self.controller.peers.send_to_replica(replica, {"type": "shutdown", "grace": grace})
         for step in self.steps[replica.id]:
             if step.number == replica.step:
-                self.after(grace + 20.0 if told else self.late(0.1, 1.0), lambda step=step: self._kill(step))
+                self.after(grace + 20.0 if sent else self.duration(0.1, 1.0), lambda step=step: self._kill(step))
 
     def mark_agents_exited(self, replica: int, step: int) -> None:
         pass
@@ -325,13 +323,13 @@ class Simulation:
     def _kill(self, step: Step, what: str = "the step was ended") -> None:
         if not step.over:
             for agent in step.agents:
-                agent.lives, agent.rank = False, ""
-            self.after(self.late(0.01, 0.5), lambda: self._exited(step, Ended(137, what)))
+                agent.alive, agent.rank = False, ""
+            self.after(self.duration(0.01, 0.5), lambda: self._exited(step, Ended(137, what)))
 
     def _exited(self, step: Step, ended: Ended) -> None:
         step.over = True
-        if self.controller is not None and not step.told:
-            step.told = True
+        if self.controller is not None and not step.reported:
+            step.reported = True
             self.controller.failures.on_step_exit(step.replica, step.number, ended)
             self._act()
 
@@ -340,54 +338,54 @@ class Simulation:
     endpoint = "tcp://head:1"
 
     def _delay(self) -> float:
-        return min(self.late(0.0005, 0.05), 4.0)
+        return min(self.duration(0.0005, 0.05), 4.0)
 
     def send(self, name: bytes, message: dict[str, Any]) -> None:
-        """A message of the controller to an agent."""
-        agent = self.agents.get(name)  # nobody, for one that has not called yet
-        if agent is not None and agent.lives and agent.host not in self.cut and not self.crashing:
+        """Sends a message from the controller to an agent."""
+        agent = self.agents.get(name)  # None if it has not connected yet
+        if agent is not None and agent.alive and agent.host not in self.cut and not self.crashing:
             agent.last_down = max(agent.last_down + 1e-6, self.now + self._delay())
-            self.after(agent.last_down - self.now, lambda: self._obey(agent, message))
+            self.after(agent.last_down - self.now, lambda: self._handle_command(agent, message))
 
-    def _up(self, agent: Agent, message: dict[str, Any]) -> None:
-        """A message of an agent to whatever controller is there when it comes."""
+    def _send_to_controller(self, agent: Agent, message: dict[str, Any]) -> None:
+        """Sends a message from an agent to the controller that is running when it arrives."""
         if agent.host in self.cut or agent.host in self.dead:
             return
         agent.last_up = max(agent.last_up + 1e-6, self.now + self._delay())
-        self.after(agent.last_up - self.now, lambda: self._heard(agent, message))
+        self.after(agent.last_up - self.now, lambda: self._deliver(agent, message))
 
-    def _heard(self, agent: Agent, message: dict[str, Any]) -> None:
+    def _deliver(self, agent: Agent, message: dict[str, Any]) -> None:
         if self.controller is not None and self.code is None:
             before = self.controller.supervisor.state
             self.controller.dispatcher.dispatch(agent.name, message)
             if self.controller.supervisor.state is not before and not self.about_to_act:
-                self.about_to_act = True  # what comes until then is heard before
-                self.after(self.dice.choice([0.0, 0.001, 0.01]), self._act)
+                self.about_to_act = True  # messages that arrive meanwhile are handled first
+                self.after(self.rng.choice([0.0, 0.001, 0.01]), self._act)
 
     # --- the agents ----------------------------------------------------------------------------------------------
 
-    def _come_up(self, agent: Agent) -> None:
+    def _start_agent(self, agent: Agent) -> None:
         self._hello(agent)
-        self._live(agent)
+        self._heartbeat(agent)
 
     def _hello(self, agent: Agent) -> None:
-        if agent.lives:
+        if agent.alive:
             names = {"replica": agent.replica, "step": agent.step, "index": agent.index, "host": agent.host}
-            port = 20_000 + self.dice.randrange(9999)
+            port = 20_000 + self.rng.randrange(9999)
             more = {"attempt": agent.attempt, "meet": agent.meet, "first": agent.outbox.first}
-            self._up(agent, {"type": "hello", **names, "address": agent.host, "port": port, **more})
+            self._send_to_controller(agent, {"type": "hello", **names, "address": agent.host, "port": port, **more})
 
-    def _live(self, agent: Agent) -> None:
-        if agent.lives and agent.host not in self.dead:
+    def _heartbeat(self, agent: Agent) -> None:
+        if agent.alive and agent.host not in self.dead:
             ranks = None if not agent.begun else int(agent.rank != "")
             agent.outbox.flush()
-            told = {"attempt": agent.attempt, "told": agent.outbox.last, "ranks": ranks}
-            told["waits"] = int(agent.replica in self.arrived and agent.rank == "runs")
-            self._up(agent, {"type": "alive", **told})
-            self.after(min(self.late(0.9, 1.1), 3.0), lambda: self._live(agent))
+            status = {"attempt": agent.attempt, "told": agent.outbox.last, "ranks": ranks}
+            status["waits"] = int(agent.replica in self.arrived and agent.rank == "runs")
+            self._send_to_controller(agent, {"type": "alive", **status})
+            self.after(min(self.duration(0.9, 1.1), 3.0), lambda: self._heartbeat(agent))
 
-    def _obey(self, agent: Agent, message: dict[str, Any]) -> None:
-        if not agent.lives or agent.host in self.dead:
+    def _handle_command(self, agent: Agent, message: dict[str, Any]) -> None:
+        if not agent.alive or agent.host in self.dead:
             return
         kind = message["type"]
         if kind == "alive":
@@ -399,142 +397,146 @@ class Simulation:
             agent.attempt, agent.begun, agent.rank = message["attempt"], False, ""
             agent.meet = message["first_host"], message["port"]
             agent.aggregator = aggregator.ReportAggregator(agent.attempt, agent.outbox.send, agent.outbox.add_commits)
-            self.after(self.late(0.01, 0.2), lambda attempt=agent.attempt: self._begin_ranks(agent, attempt))
+            self.after(self.duration(0.01, 0.2), lambda attempt=agent.attempt: self._begin_ranks(agent, attempt))
         elif kind == "clear":
             agent.to_clear = max(agent.to_clear, message["attempt"])
             if message["attempt"] >= agent.attempt:
-                self.after(self.late(0.01, 1.0), lambda: self._cleared(agent, message["attempt"]))
+                self.after(self.duration(0.01, 1.0), lambda: self._cleared(agent, message["attempt"]))
         elif kind == "shutdown":
-            self.after(self.late(0.1, 1.0), lambda: self._leave(agent))
+            self.after(self.duration(0.1, 1.0), lambda: self._leave(agent))
         elif kind == "save":
             data = {"id": message["id"], "attempt": agent.attempt, "index": agent.index, "able": [], "signalled": []}
             agent.outbox.send({"type": "save_asked", **data})
 
     def _begin_ranks(self, agent: Agent, attempt: int) -> None:
-        if agent.lives and attempt == agent.attempt:
+        if agent.alive and attempt == agent.attempt:
             agent.begun = True
             if agent.to_clear < attempt:
                 agent.rank = "starts"
-                self.after(self.late(0.5, 8.0), lambda: self._train(agent, attempt))
+                self.after(self.duration(0.5, 8.0), lambda: self._train(agent, attempt))
 
     def _cleared(self, agent: Agent, attempt: int) -> None:
-        if agent.lives and attempt >= agent.attempt:
+        if agent.alive and attempt >= agent.attempt:
             agent.rank = ""
-            port = 20_000 + self.dice.randrange(9999)
+            port = 20_000 + self.rng.randrange(9999)
             agent.outbox.send({"type": "cleared", "attempt": attempt, "index": agent.index, "port": port})
 
     def _leave(self, agent: Agent) -> None:
-        if agent.lives:
-            self._up(agent, {"type": "leaving", "code": 0})
-            agent.lives, agent.rank, agent.left = False, "", self.controller is not None
+        if agent.alive:
+            self._send_to_controller(agent, {"type": "leaving", "code": 0})
+            agent.alive, agent.rank, agent.left = False, "", self.controller is not None
             step = self._step_of(agent)
-            if not any(other.lives for other in step.agents):
-                self.after(self.late(0.01, 0.5), lambda: self._exited(step, Ended(0, "the step exited with code 0")))
+            if not any(other.alive for other in step.agents):
+                self.after(
+                    self.duration(0.01, 0.5), lambda: self._exited(step, Ended(0, "the step exited with code 0"))
+                )
 
     def _step_of(self, agent: Agent) -> Step:
         return next(step for step in self.steps[agent.replica] if step.number == agent.step)
 
     # --- the training --------------------------------------------------------------------------------------------
 
-    def _whole(self, replica: int) -> Step | None:
-        """The step of a replica all of whose ranks live and are of one attempt."""
+    def _intact_step(self, replica: int) -> Step | None:
+        """Returns the replica's job step if all its ranks are alive and in the same attempt."""
         for step in reversed(self.steps.get(replica, ())):
-            if all(a.lives and a.rank and a.host not in self.dead for a in step.agents):
+            if all(a.alive and a.rank and a.host not in self.dead for a in step.agents):
                 return step if len({agent.attempt for agent in step.agents}) == 1 else None
         return None
 
     def _train(self, agent: Agent, attempt: int) -> None:
-        """A rank has done its imports. The replica goes on once all its ranks have."""
-        if agent.lives and agent.attempt == attempt and agent.rank == "starts":
+        """Finishes a rank's imports. The replica starts training when all ranks have finished theirs."""
+        if agent.alive and agent.attempt == attempt and agent.rank == "starts":
             if agent.index == 0 and self.flaky.get(agent.replica):
                 self.flaky[agent.replica] -= 1
-                self.trouble[agent.replica] = self.now
+                self.last_fault[agent.replica] = self.now
                 self._fail(agent, "exited with code 1", code=1)
                 return
             agent.rank = "runs"
             step = self._step_of(agent)
             if all(a.rank == "runs" and a.attempt == attempt for a in step.agents):
                 if self.collective:
-                    self._say(step, {"type": "member", "id": f"{agent.replica}:{attempt}", "timeouts": {}})
-                self._say(step, {"type": "phase", "phase": "train"})
+                    self._report(step, {"type": "member", "id": f"{agent.replica}:{attempt}", "timeouts": {}})
+                self._report(step, {"type": "phase", "phase": "train"})
                 self._work(step, attempt)
 
-    def _say(self, step: Step, news: dict[str, Any]) -> None:
+    def _report(self, step: Step, message: dict[str, Any]) -> None:
         first = step.agents[0]
-        first.outbox.send({"attempt": first.attempt, "rank": 0, "age": 0.0, **news})
+        first.outbox.send({"attempt": first.attempt, "rank": 0, "age": 0.0, **message})
 
     def _work(self, step: Step, attempt: int) -> None:
-        seconds = self.dice.uniform(0.9, 1.3) * min(self.load, SLOWEST) * self.interval
+        seconds = self.rng.uniform(0.9, 1.3) * min(self.load, MAX_SLOWDOWN) * self.interval
         for part in (0.3, 0.6, 0.9):
-            self.after(part * seconds, lambda part=part: self._get_on(step, attempt, part))
+            self.after(part * seconds, lambda part=part: self._report_progress(step, attempt, part))
         self.after(seconds, lambda: self._worked(step, attempt))
 
     def _runs(self, step: Step, attempt: int) -> bool:
-        return all(a.lives and a.rank == "runs" and a.attempt == attempt for a in step.agents)
+        return all(a.alive and a.rank == "runs" and a.attempt == attempt for a in step.agents)
 
-    def _get_on(self, step: Step, attempt: int, part: float) -> None:
+    def _report_progress(self, step: Step, attempt: int, part: float) -> None:
         if self._runs(step, attempt):
             done = round(10 * ((self.committed if self.collective else self.alone[step.replica]) + part))
-            self._up(step.agents[0], {"type": "progress", "attempt": attempt, "rank": 0, "step": done})
+            self._send_to_controller(step.agents[0], {"type": "progress", "attempt": attempt, "rank": 0, "step": done})
 
     def _worked(self, step: Step, attempt: int) -> None:
-        """An interval of training is done: synchronise, or go on alone."""
+        """Ends a training interval: asks for a quorum, or continues if the replicas are independent."""
         if not self._runs(step, attempt):
             return
         replica = step.replica
         if self.collective:
             self.arrived[replica] = self.now
-            self._draw()
-            self.after(self.arrivals.seconds + 1e-3, self._draw)
+            self._form_quorum()
+            self.after(self.arrivals.seconds + 1e-3, self._form_quorum)
             return
         self.alone[replica] += 1
         first = step.agents[0]
-        self._up(first, {"type": "progress", "attempt": attempt, "rank": 0, "step": 10 * self.alone[replica]})
-        self._go_on(step, attempt, self.alone[replica] >= self.last_step)
+        self._send_to_controller(
+            first, {"type": "progress", "attempt": attempt, "rank": 0, "step": 10 * self.alone[replica]}
+        )
+        self._continue(step, attempt, self.alone[replica] >= self.last_step)
 
     def _member(self, replica: int) -> Step | None:
         """Returns the step of a replica that can join a quorum."""
-        return self._whole(replica)
+        return self._intact_step(replica)
 
     def _vote(self, members: dict[int, Step]) -> None:
         """Called before each commit."""
 
-    def _draw(self) -> None:
-        """torchft's Lighthouse: a quorum of all who live, or of who is there after the join time-out."""
-        there = {
+    def _form_quorum(self) -> None:
+        """Models the Lighthouse: forms a quorum of all live replicas, or of those present after the join timeout."""
+        present = {
             r: step for r in self.arrived if (step := self._member(r)) and self._runs(step, step.agents[0].attempt)
         }
-        self.arrived = {r: t for r, t in self.arrived.items() if r in there}
+        self.arrived = {r: t for r, t in self.arrived.items() if r in present}
         living = [r for r in range(self.replicas) if (s := self._member(r)) and all(a.rank == "runs" for a in s.agents)]
         waited = self.now - min(self.arrived.values(), default=self.now)
-        in_time = all(r in there for r in living) or waited >= self.arrivals.seconds
-        if not there or not in_time or len(there) < self.policy.min_replicas or 2 * len(there) <= len(living):
+        in_time = all(r in present for r in living) or waited >= self.arrivals.seconds
+        if not present or not in_time or len(present) < self.policy.min_replicas or 2 * len(present) <= len(living):
             return
-        for late in set(living) - set(there):
-            if self.now - self.trouble.get(late, 0.0) > 600.0:
-                self.broken(f"replica {late} lives and is late, and the others go on without it after {waited:.0f} s")
+        for absent in set(living) - set(present):
+            if self.now - self.last_fault.get(absent, 0.0) > 600.0:
+                self.broken(f"replica {absent} is alive but was left out of the quorum after {waited:.0f} s")
         self.arrived.clear()
-        self._vote(there)
+        self._vote(present)
         self.committed += 1
-        members = {replica: step.agents[0].attempt for replica, step in there.items()}
+        members = {replica: step.agents[0].attempt for replica, step in present.items()}
         if self.quorum[0] != members:
             self.quorum = members, self.quorum[1] + 1
-        for replica, step in there.items():
+        for replica, step in present.items():
             first, common = step.agents[0], {"step": self.committed, "quorum_id": self.quorum[1], "m": self.now}
             first.aggregator.handle_packet(0, {"type": "quorum", **common})
             first.aggregator.handle_packet(0, {"type": "progress", "step": 10 * self.committed})
             first.aggregator.handle_packet(0, {"type": "commit", "committed": True, **common})
             self.votes[replica, first.attempt, self.committed] = first
-            self._go_on(step, first.attempt, self.committed >= self.last_step)
+            self._continue(step, first.attempt, self.committed >= self.last_step)
 
-    def _go_on(self, step: Step, attempt: int, finished: bool) -> None:
+    def _continue(self, step: Step, attempt: int, finished: bool) -> None:
         if not finished:
             self._work(step, attempt)
             return
-        writes = self.dice.random() < 0.5
+        writes = self.rng.random() < 0.5
         if writes:
-            self._say(step, {"type": "phase", "phase": "checkpoint"})
-        self.after(self.late(5.0, 60.0) if writes else self.late(0.1, 2.0), lambda: self._finish(step, attempt))
+            self._report(step, {"type": "phase", "phase": "checkpoint"})
+        self.after(self.duration(5.0, 60.0) if writes else self.duration(0.1, 2.0), lambda: self._finish(step, attempt))
 
     def _finish(self, step: Step, attempt: int) -> None:
         if self._runs(step, attempt):
@@ -544,19 +546,19 @@ class Simulation:
 
     # --- faults --------------------------------------------------------------------------------------------------
 
-    def _strike(self) -> None:
-        """Some faults at once or soon after each other, and again when the run has had time to get over them."""
-        within, victim = self.dice.choice([0.0, 3.0, 30.0]), self.dice.randrange(self.replicas)
-        for _ in range(self.dice.randint(1, MOST_AT_ONCE)):
-            kind, replica = self.dice.choice(FAULTS), self.dice.choice([victim, self.dice.randrange(self.replicas)])
-            self.after(within * self.dice.random(), lambda kind=kind, replica=replica: self._fault(kind, replica))
-        self.after(self.dice.uniform(700.0, 1500.0), self._strike)
+    def _schedule_burst(self) -> None:
+        """Schedules a burst of faults, and the next burst after enough time to recover."""
+        within, victim = self.rng.choice([0.0, 3.0, 30.0]), self.rng.randrange(self.replicas)
+        for _ in range(self.rng.randint(1, MAX_BURST)):
+            kind, replica = self.rng.choice(FAULTS), self.rng.choice([victim, self.rng.randrange(self.replicas)])
+            self.after(within * self.rng.random(), lambda kind=kind, replica=replica: self._fault(kind, replica))
+        self.after(self.rng.uniform(700.0, 1500.0), self._schedule_burst)
 
     def _fault(self, kind: str, replica: int) -> None:
         step = self.steps.get(replica, [None])[-1]
-        agents = [agent for agent in step.agents if agent.lives] if step else []
-        agent = self.dice.choice(agents) if agents else None
-        self.tell(f"fault: {kind} {'' if agent is None else agent.host + ' of replica ' + str(replica)}")
+        agents = [agent for agent in step.agents if agent.alive] if step else []
+        agent = self.rng.choice(agents) if agents else None
+        self.trace(f"fault: {kind} {'' if agent is None else agent.host + ' of replica ' + str(replica)}")
         if kind == "controller":
             self._crash()
         elif kind == "stop":
@@ -564,26 +566,26 @@ class Simulation:
             self.controller.stopper.stop("it got SIGTERM", self.expected_code)
         elif kind == "disk":
             self.log.full = True
-            self.after(self.dice.uniform(5.0, 120.0), lambda: self._fault("free", replica))
-            self.after(self.dice.uniform(1.0, 150.0), self._crash)
+            self.after(self.rng.uniform(5.0, 120.0), lambda: self._fault("free", replica))
+            self.after(self.rng.uniform(1.0, 150.0), self._crash)
         elif kind in ("full", "free"):
             self.log.full = kind == "full"
         elif kind == "load":
-            self.load = self.dice.uniform(2.0, 15.0)
-            self.after(self.dice.uniform(10.0, 300.0), lambda: setattr(self, "load", 1.0))
+            self.load = self.rng.uniform(2.0, 15.0)
+            self.after(self.rng.uniform(10.0, 300.0), lambda: setattr(self, "load", 1.0))
         elif kind == "slurm":
             self.slurm_away = True
-            self.after(self.dice.uniform(5.0, 200.0), lambda: setattr(self, "slurm_away", False))
+            self.after(self.rng.uniform(5.0, 200.0), lambda: setattr(self, "slurm_away", False))
         elif agent is not None and step is not None:
-            self.trouble[replica] = self.now
-            self._hurt(kind, agent, step)
+            self.last_fault[replica] = self.now
+            self._inject_into_agent(kind, agent, step)
 
-    def _fail(self, agent: Agent, words: str, **how: Any) -> None:
+    def _fail(self, agent: Agent, text: str, **how: Any) -> None:
         agent.rank = ""
-        news = {"type": "rank_failed", "attempt": agent.attempt, "rank": agent.index, "host": agent.host, "age": 0.0}
-        agent.outbox.send({**news, "what": f"rank {agent.index} {words}", **how})
+        message = {"type": "rank_failed", "attempt": agent.attempt, "rank": agent.index, "host": agent.host, "age": 0.0}
+        agent.outbox.send({**message, "what": f"rank {agent.index} {text}", **how})
 
-    def _hurt(self, kind: str, agent: Agent, step: Step) -> None:
+    def _inject_into_agent(self, kind: str, agent: Agent, step: Step) -> None:
         if kind == "rank" and agent.rank:
             self._fail(agent, "was killed by SIGKILL", signal="SIGKILL")
         elif kind == "hang" and agent.rank == "runs":
@@ -591,28 +593,28 @@ class Simulation:
         elif kind == "agent":
             self._kill(step, f"srun exited with code 137: srun: error: {agent.host}: task {agent.index}: Killed")
         elif kind == "freeze":  # It sends nothing more, but its step does not exit.
-            agent.lives, agent.rank = False, ""
+            agent.alive, agent.rank = False, ""
         elif kind == "cut":
             self.cut[agent.host] = self.now
-            self.after(self.dice.choice([3.0, 60.0]), lambda: self.cut.pop(agent.host, None))
+            self.after(self.rng.choice([3.0, 60.0]), lambda: self.cut.pop(agent.host, None))
         elif kind == "host" and len(self.dead) < self.spares:
             self.dead.add(agent.host)
-            agent.lives, agent.rank = False, ""
-            words = f"srun exited with code 0: srun: error: Node failure on {agent.host}"
-            self.after(self.dice.uniform(20.0, 60.0), lambda: self._kill(step, words))
+            agent.alive, agent.rank = False, ""
+            text = f"srun exited with code 0: srun: error: Node failure on {agent.host}"
+            self.after(self.rng.uniform(20.0, 60.0), lambda: self._kill(step, text))
 
-    # --- the rules -----------------------------------------------------------------------------------------------
+    # --- invariants -------------------------------------------------------------------------------------------------
 
     def _check_processes(self) -> None:
-        """A replica that is said to run has processes that live."""
+        """Checks that each replica recorded as running has live processes."""
         if self.controller is None:
             return
         for replica in self.controller.supervisor.state.replicas:
             steps = self.steps.get(replica.id)
-            lives = steps and all(a.rank or a.index in replica.done_ranks or not a.begun for a in steps[-1].agents)
-            if replica.state not in RANKS_RUN or lives:
+            alive = steps and all(a.rank or a.index in replica.done_ranks or not a.begun for a in steps[-1].agents)
+            if replica.state not in RANKS_RUN or alive:
                 self.gone_since.pop(replica.id, None)
-            elif self.now - self.gone_since.setdefault(replica.id, self.now) > NOTICED:
+            elif self.now - self.gone_since.setdefault(replica.id, self.now) > DETECTION_LIMIT:
                 self.broken(f"replica {replica.id} is {replica.state} and has no process")
 
     def _recorded(self, event: Event) -> None:
@@ -624,36 +626,38 @@ class Simulation:
         if event.kind is self.crash_after:
             self.crash_after, self.crashing = None, True  # and the commands that follow from it are lost
         if event.kind not in (Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS, Kind.QUORUM, Kind.PHASE, Kind.SAVE_ASKED):
-            self.tell(f"{event.kind} {'' if event.replica is None else event.replica} {_short(event)}")
+            self.trace(f"{event.kind} {'' if event.replica is None else event.replica} {_short(event)}")
 
     def _check_healthy(self, event: Event) -> None:
-        """No healthy replica is ended for what others did."""
+        """Checks that no healthy replica is stopped because of another replica."""
         ends = event.kind is Kind.CLEARING or (event.kind is Kind.STEP_ENDING and event.data["then"] != "DONE")
         if not ends or event.replica is None or self.controller is None:
             return
         state = self.controller.supervisor.state
-        replica, step = state.replicas[event.replica], self._whole(event.replica)
-        well = step is not None and all(a.rank in ("runs", "starts") for a in step.agents)
-        left_alone = self.now - self.trouble.get(event.replica, 0.0) > 2 * NOTICED + self.policy.hang_after * 4
-        if not well or not left_alone or state.stop:
+        replica, step = state.replicas[event.replica], self._intact_step(event.replica)
+        healthy = step is not None and all(a.rank in ("runs", "starts") for a in step.agents)
+        left_alone = (
+            self.now - self.last_fault.get(event.replica, 0.0) > 2 * DETECTION_LIMIT + self.policy.hang_after * 4
+        )
+        if not healthy or not left_alone or state.stop:
             return
         if state.collective and state.first_done is not None and self.committed >= self.last_step:
             if (replica.id, replica.attempt, self.last_step) not in self.votes:
                 return
-            self.broken(f"replica {replica.id} had a part in the end, and is ended: {event.data.get('why')}")
-        self.broken(f"replica {replica.id} is healthy and is ended: {event.data.get('why')}")
+            self.broken(f"replica {replica.id} committed the last step but is stopped: {event.data.get('why')}")
+        self.broken(f"replica {replica.id} is healthy but is stopped: {event.data.get('why')}")
 
     def _check_the_end(self) -> None:
-        told = Counter[tuple[int | None, int, int]]()
+        counts = Counter[tuple[int | None, int, int]]()
         for event in commits.expand(self.log.disk + self.log.waiting):
             if event.kind is Kind.COMMIT:
-                told[event.replica, event.data["attempt"], event.data["step"]] += 1
-        if twice := [vote for vote, count in told.items() if count > 1 or vote not in self.votes]:
-            self.broken(f"commits are in the log that were not made, or twice: {twice[:3]}")
-        if lost := [vote for vote, agent in self.votes.items() if agent.left and vote not in told]:
+                counts[event.replica, event.data["attempt"], event.data["step"]] += 1
+        if twice := [vote for vote, count in counts.items() if count > 1 or vote not in self.votes]:
+            self.broken(f"the log has duplicate or spurious commits: {twice[:3]}")
+        if lost := [vote for vote, agent in self.votes.items() if agent.left and vote not in counts]:
             self.broken(f"commits are not in the log: {lost[:3]}")
         why = (self.log.disk + self.log.waiting)[-1].data["why"]
-        writer_was_hit = "did not write the last checkpoint" in why and self.trouble
+        writer_was_hit = "did not finish writing the last checkpoint" in why and self.last_fault
         if self.code != self.expected_code and not writer_was_hit:
             self.broken(f"the run ended with exit code {self.code}: {why}")
 

@@ -1,7 +1,7 @@
-"""A pretended world for the real Supervisor: steps, agents and ranks that do what a test tells them to.
+"""A scripted cluster for the real Supervisor.
 
-`World` is the Supervisor's Effects and its clock. Each method lets one thing happen and then lets the
-Supervisor act. What must never happen, two steps of one replica or new ranks beside old ones, fails at once.
+`World` is the Supervisor's Effects and clock. Each method delivers an event and lets the Supervisor act. It fails at
+once if a replica gets two job steps, or new ranks while old ones are running.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from slurm_ft.errors import LaunchError
 
 
 class World:
-    """`replicas` replicas of `hosts` hosts with `ranks` ranks each. Time passes when a test lets it."""
+    """`replicas` replicas of `hosts` nodes with `ranks` ranks each. Only the test advances the clock."""
 
     def __init__(
         self,
@@ -43,8 +43,8 @@ class World:
         self.hosts, self.ranks = hosts, ranks
         self.steps: dict[int, int] = {}
         self.joined: dict[int, set[int]] = {}
-        self.running: dict[int, set[int]] = {}  # the hosts on which ranks of a replica run
-        self.asked: dict[int, str] = {}  # what the agents or the step were told last: clear or end
+        self.running: dict[int, set[int]] = {}  # the nodes with running ranks, by replica
+        self.asked: dict[int, str] = {}  # the last command to each replica: clear or end
         self._pids = count(100)
         self.supervisor = Supervisor(self.policy, self, record or self.recorded.append, lambda: self.now)
         names = [[f"node{r * hosts + h}" for h in range(hosts)] for r in range(replicas)]
@@ -62,7 +62,7 @@ class World:
     # --- Effects -------------------------------------------------------------------------------------------
 
     def launch(self, replica: Replica, step: int) -> tuple[int, str]:
-        assert replica.id not in self.steps, "two steps of one replica"
+        assert replica.id not in self.steps, "two job steps of one replica"
         if not self.launcher_works:
             self.effects.append(f"launch {replica.id}.{step} fails")
             raise LaunchError("no such node")
@@ -77,7 +77,7 @@ class World:
         self.effects.append(f"start {replica.id}.{replica.attempt}")
         assert self.joined[replica.id] == set(range(self.hosts)), "ranks are started before all agents are there"
         assert not self.running.get(replica.id), "ranks are started beside older ones"
-        assert replica.addresses[0] and replica.agents[0], "nobody knows where the ranks meet"
+        assert replica.addresses[0] and replica.agents[0], "no rendezvous address"
         self.running[replica.id] = set(range(self.hosts))
         self.asked.pop(replica.id, None)
 
@@ -93,7 +93,7 @@ class World:
         self.effects.append(f"end {replica.id}.{replica.step} grace {grace:g}")
         self.asked[replica.id] = "end"
 
-    # --- what happens --------------------------------------------------------------------------------------
+    # --- Events -----------------------------------------------------------------------------------------------------
 
     @property
     def code(self) -> int | None:
@@ -103,7 +103,7 @@ class World:
         return self.supervisor.state.replicas[number]
 
     def take(self, kind: Kind, replica: int | None = None, /, **data: Any) -> None:
-        """An event, a millisecond after the last one; the Supervisor acts on it and comes to rest."""
+        """Delivers an event 1 ms after the last one, and checks that the Supervisor leaves no action pending."""
         self.now = round(self.now + 0.001, 3)
         self.supervisor.record(kind, replica, **data)
         self.supervisor.act()
@@ -114,7 +114,7 @@ class World:
         self.supervisor.act()
 
     def join(self, replica: int, *indexes: int) -> None:
-        """Agents report: all of the replica's, or those with these indexes."""
+        """Connects the agents with these indexes, by default all."""
         for index in indexes or range(self.hosts):
             self.joined[replica].add(index)
             self.take(Kind.AGENT_JOINED, replica, step=self.steps[replica], index=index, port=20_000 + index,
@@ -131,14 +131,14 @@ class World:
         self.progress(replica)
 
     def phase(self, replica: int, phase: str) -> None:
-        """Rank 0 says what it does."""
+        """Reports a phase from rank 0."""
         self.take(Kind.PHASE, replica, attempt=self.replica(replica).attempt, rank=0, phase=phase)
 
     def fail(self, replica: int, what: str = "rank 0 was killed by SIGKILL", rank: int = 0) -> None:
         self.take(Kind.RANK_FAILED, replica, attempt=self.replica(replica).attempt, rank=rank, what=what)
 
     def crash(self, replica: int, step: int | None = None) -> None:
-        """The program fails in the same way as always, at this training step or before the first; and is cleared."""
+        """Fails rank 0 with exit code 1 at this training step, and clears the other ranks."""
         attempt = self.replica(replica).attempt
         data = {"attempt": attempt, "rank": 0, "host": self.replica(replica).hosts[0], "train_step": step}
         self.take(Kind.RANK_FAILED, replica, what="rank 0 exited with code 1", code=1, **data)
@@ -146,19 +146,19 @@ class World:
             self.cleared(replica)
 
     def reach(self, replica: int, step: int) -> None:
-        """A replica gets to a training step."""
+        """Reports that a replica has reached a training step."""
         self.progress(replica)
         self.take(Kind.PROGRESS, replica, attempt=self.replica(replica).attempt, step=step)
 
     def done(self, replica: int, *ranks: int) -> None:
-        """Ranks end well: all of the replica's, or these."""
+        """Exits these ranks with code 0, by default all."""
         for rank in ranks or range(self.hosts * self.ranks):
             if not ranks or len(self.replica(replica).done_ranks) + 1 == self.hosts * self.ranks:
                 self.running[replica] = set()
             self.take(Kind.RANK_DONE, replica, attempt=self.replica(replica).attempt, rank=rank)
 
     def cleared(self, replica: int, *indexes: int) -> None:
-        """Agents have ended what was left of the ranks."""
+        """Reports that agents have stopped the remaining ranks."""
         for index in indexes or range(self.hosts):
             assert self.asked.get(replica) == "clear"
             self.running.get(replica, set()).discard(index)
@@ -166,7 +166,7 @@ class World:
             self.take(Kind.AGENT_CLEARED, replica, attempt=attempt, index=index, port=21_000 + attempt)
 
     def silent(self, replica: int, index: int = 0) -> None:
-        """An agent is not heard of any more. Its ranks may well go on."""
+        """Times out an agent's heartbeat. Its ranks may still be running."""
         host = self.replica(replica).hosts[index]
         self.take(
             Kind.AGENT_LOST,
@@ -178,29 +178,29 @@ class World:
             age=15.0,
         )
 
-    def unfit(self, replica: int, index: int = 0, what: str = "0 of 8 GPUs are there") -> None:
-        """A host of the replica fails its check; its agent leaves."""
+    def unhealthy(self, replica: int, index: int = 0, what: str = "0 of 8 GPUs are there") -> None:
+        """Fails a node's health check, which makes its agent exit."""
         host = self.replica(replica).hosts[index]
         self.joined.get(replica, set()).discard(index)
         self.take(Kind.HOST_UNFIT, replica, step=self.steps[replica], index=index, host=host, what=what)
 
-    def spare(self, host: str, word: str) -> None:
-        """A waiting spare is found to be `fit` or `unfit`."""
-        self.take(Kind.HOST_FIT if word == "fit" else Kind.HOST_UNFIT, host=host, what="its file server is away")
+    def spare(self, host: str, status: str) -> None:
+        """Reports an idle spare as `healthy` or `unhealthy`."""
+        self.take(Kind.HOST_FIT if status == "healthy" else Kind.HOST_UNFIT, host=host, what="its file server is away")
 
     def exit(self, replica: int, what: str = "the step exited with code 137") -> None:
-        """The step is gone, and with it all its processes."""
+        """Exits the job step and all its processes."""
         step = self.steps.pop(replica)
         self.running.pop(replica, None)
         self.asked.pop(replica, None)
         self.take(Kind.STEP_EXITED, replica, step=step, code=137, what=what)
 
     def away(self, replica: int) -> None:
-        """The step was not started, because Slurm did not answer."""
+        """Fails the launch because Slurm did not respond."""
         self._not_started(replica, unanswered=True)
 
     def refused(self, replica: int) -> None:
-        """The step was not started, because Slurm refused it."""
+        """Fails the launch because Slurm refused it."""
         self._not_started(replica)
 
     def _not_started(self, replica: int, **data: Any) -> None:
@@ -208,13 +208,13 @@ class World:
         self.take(Kind.STEP_EXITED, replica, step=step, code=97, what=what, **data)
 
     def up(self, replica: int) -> None:
-        """All goes well until the replica trains."""
+        """Connects the replica's agents and reports progress."""
         self.join(replica)
         self.progress(replica)
 
-    def launcher(self, word: str) -> None:
-        """The launcher is `broken` or `mended`."""
-        self.launcher_works = word == "mended"
+    def launcher(self, status: str) -> None:
+        """Sets the launcher to `broken` or `fixed`."""
+        self.launcher_works = status == "fixed"
 
     def stop(self, code: int = 143, why: str = "") -> None:
         """Stops the run for `why`, or else at the user's request."""
@@ -222,7 +222,7 @@ class World:
         self.take(Kind.STOP_REQUESTED, why=why or "the user requested a stop", reason_code=reason, code=code)
 
     def restart(self) -> None:
-        """The controller dies and another one takes over from the log."""
+        """Replaces the controller with one that replays the log."""
         lines = "".join(event.to_line() for event in self.recorded).splitlines()
         events = [event for event in map(Event.from_line, lines) if event is not None]
         assert events == self.recorded
@@ -233,7 +233,7 @@ class World:
         self.supervisor.act()
 
     def settle(self, rounds: int = 200) -> None:
-        """Everybody does what was asked of them, and time passes, until the run has ended."""
+        """Completes pending commands and advances the clock until the run has ended."""
         for _ in range(rounds):
             if self.code is not None:
                 return

@@ -30,7 +30,8 @@ def remedy(now: float, r: Replica, state: RunState, policy: Policy) -> tuple[Rem
 
 
 def node_is_missing(r: Replica, policy: Policy) -> bool:
-    """A single failed launch does not prove it: a busy Slurm may refuse a step once."""
+    """Returns whether a node of the replica is down. One failed launch does not prove it: a busy Slurm may refuse a job
+    step once."""
     refused_once = r.failure and r.failure.launch and not r.failure.unhealthy and r.streak == 1 and policy.step.restarts
     return bool(r.suspects) and not refused_once
 
@@ -40,9 +41,9 @@ def _bad_node(now: float, r: Replica, state: RunState, policy: Policy) -> str:
         return r.suspects[0]
     if r.failure and r.failure.cause == known_errors.GPU and r.failure.host in r.hosts:
         return r.failure.host
-    worn = repeated_failures.failing_hosts(state.marks, now, policy.host)
+    failing = repeated_failures.failing_hosts(state.failures, now, policy.host)
     deaths = [host for t, host in r.deaths if now - t < policy.step.seconds or t > r.progressed]
-    return next((host for host in r.hosts if host in worn or deaths.count(host) > 1), "")
+    return next((host for host in r.hosts if host in failing or deaths.count(host) > 1), "")
 
 
 def _suspect(r: Replica, state: RunState) -> tuple[str, int]:
@@ -50,32 +51,34 @@ def _suspect(r: Replica, state: RunState) -> tuple[str, int]:
     host = r.failure.host if r.failure else ""
     if host not in r.hosts:
         return "", 0
-    last = next((mark for mark in reversed(state.marks) if mark.replica == r.id), None)
+    last = next((record for record in reversed(state.failures) if record.replica == r.id), None)
     if last is None or not last.signature:
         return host if r.ever_joined else "", 0
-    same = [mark for mark in state.marks if mark.signature == last.signature and not state.has_overcome(mark)]
+    same = [
+        record for record in state.failures if record.signature == last.signature and not state.has_overcome(record)
+    ]
     # While a peer trains, the program and the shared services work, and each failing replica may have a bad node.
     if healthy_since := [peer.since for peer in _unaffected(same, state) if peer.state is State.TRAINING]:
         since = min(healthy_since)
-        same = [mark for mark in same if mark.replica == r.id and (mark.t > since or not mark.cause)]
-    return (host, len(same)) if all(mark.host == host for mark in same) else ("", 0)
+        same = [record for record in same if record.replica == r.id and (record.t > since or not record.cause)]
+    return (host, len(same)) if all(record.host == host for record in same) else ("", 0)
 
 
-def _unaffected(marks: list[PastFailure], state: RunState) -> list[Replica]:
-    hit = {mark.replica for mark in marks}
-    return [r for r in state.replicas if r.id not in hit]
+def _unaffected(failures: list[PastFailure], state: RunState) -> list[Replica]:
+    affected = {record.replica for record in failures}
+    return [r for r in state.replicas if r.id not in affected]
 
 
 def persistent_failure(now: float, state: RunState, policy: Policy) -> str:
     """Describes a failure that keeps recurring in most replicas and that neither a spare nor waiting can cure; or
     returns ''. While enough other replicas train, those that fail are restarted or given up one by one."""
-    if not state.marks or state.has_overcome(last := state.marks[-1]):
+    if not state.failures or state.has_overcome(last := state.failures[-1]):
         return ""
-    marks = [mark for mark in state.marks if not state.has_overcome(mark)]
-    healthy = [r.state for r in _unaffected(marks, state) if r.state in (State.TRAINING, State.FINISHED, State.DONE)]
+    failures = [record for record in state.failures if not state.has_overcome(record)]
+    healthy = [r.state for r in _unaffected(failures, state) if r.state in (State.TRAINING, State.FINISHED, State.DONE)]
     if State.TRAINING in healthy and len(healthy) >= policy.min_replicas:
         return ""
-    why = repeated_failures.crash_loop(marks, [r.id for r in state.replicas], policy.same_failures)
+    why = repeated_failures.crash_loop(failures, [r.id for r in state.replicas], policy.same_failures)
     r = state.replicas[last.replica]
     if not why or (last.host and last.host not in r.hosts):  # a spare is being tried
         return ""

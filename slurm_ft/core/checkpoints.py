@@ -3,7 +3,7 @@
     CHECKPOINT_STARTED  a replica writes a checkpoint (omitted for some short writes)
     CHECKPOINT_ENDED    all its ranks have finished: it is `complete`, has an `error`, or was left to another replica
 
-These cover every write, whatever caused it. saves.py tracks the requests that somebody waits for.
+These cover every write, whatever caused it. saves.py tracks the explicit checkpoint requests.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from slurm_ft.core.events import Event, Kind
 SHARED = -1
 """The owner of a checkpoint that is valid for all replicas. Others are owned by the replica that wrote them."""
 LISTED = 10
-"""Checkpoints per owner in `saved.json`."""
+"""The number of checkpoints per owner that are listed in `saved.json`."""
 MAX_OPEN = 8
 """A checkpoint that some ranks have not reported is given up after this many later ones."""
 UNREPORTED = "it did not report this checkpoint (every rank of the replica must call saved())"
@@ -142,9 +142,9 @@ class Index:
         later = list(
             takewhile(lambda c: c.since > checkpoint.since and c.step > checkpoint.step, reversed(known.values()))
         )
-        for each in (checkpoint, *reversed(later)):
-            known.pop(each.path or each.step, None)
-            known[each.path or each.step] = each
+        for entry in (checkpoint, *reversed(later)):
+            known.pop(entry.path or entry.step, None)
+            known[entry.path or entry.step] = entry
 
     def discard(self, owner: int, checkpoint: Checkpoint) -> None:
         if self.owners[owner].get(checkpoint.path) == checkpoint:
@@ -155,13 +155,13 @@ class Index:
 
     def results(self) -> dict[int, Checkpoint]:
         """Returns each owner's final checkpoint, or its newest one if there is none or training continued after it."""
-        found = {}
+        result = {}
         for owner, known in sorted(self.owners.items()):
             if newest := self.newest(owner):
-                found[owner] = next((c for c in reversed(known.values()) if c.final and c.step == newest.step), newest)
+                result[owner] = next((c for c in reversed(known.values()) if c.final and c.step == newest.step), newest)
         # A run that was resumed with another number of replicas may have both kinds. The newer one counts.
-        shared = found.pop(SHARED, None)
-        return {SHARED: shared} if shared and all(shared.t >= other.t for other in found.values()) else found
+        shared = result.pop(SHARED, None)
+        return {SHARED: shared} if shared and all(shared.t >= other.t for other in result.values()) else result
 
     def to_json(self) -> dict[str, Any]:
         """Returns `saved.json`. The n-th newest checkpoints of independent replicas are the `parts` of one entry."""

@@ -1,11 +1,11 @@
-"""Commits that followed each other, told as one: a run in which all goes well says little, however long it goes on.
+"""Batches consecutive commits, so that the event log of a healthy run stays small.
 
-A replica's first commits of an attempt are told one by one, and so is each that is again. After that an agent joins
-what follows on each other to `Commits`, and the controller joins those again, replica with replica, to one `commits`
-record of the whole run. A record says exactly who committed which steps; of times, losses and tokens it has what a
-report needs: first, last, mean and what was waited. Readers that want each commit get it back (`each`).
+The first commits of an attempt, and retried commits, are logged individually. The agent merges the others into
+`Commits`, and the controller merges those of all replicas into one `commits` event. That event records exactly which
+replicas committed which sync steps, but only aggregates of times, losses and tokens. `expand` restores one event per
+commit.
 
-Times are in seconds on any one clock.
+Times are in seconds.
 """
 
 from __future__ import annotations
@@ -22,18 +22,28 @@ from slurm_ft.core.events import Event, Kind, fast_replace, get_float, get_int, 
 from slurm_ft.core.ranges import from_ranges, to_ranges
 
 UNBATCHED_COMMITS = 16
-"""Commits of an attempt."""
+"""The number of commits that are logged individually at the start of an attempt."""
 WAIT_FACTOR = 2.0
-"""A step that takes so many times as long as usual has waited for something: see observe/goodput.py."""
+"""Time beyond this multiple of the typical step time counts as waiting; see observe/goodput.py."""
 
 
 @dataclass(frozen=True)
 class Commits:
-    """The votes on steps `first` to `last`, at the times `began` to `ended`.
+    """A batch of commit votes on consecutive sync steps.
 
-    `train` are the training steps at the first and the last of them, `lost` is how many each covers at most. `loss` is
-    the mean, `tokens` the number at the end. `waited` is what single steps took beyond twice the usual time. One that
-    was not `committed` stands alone, and `error` says why.
+    Attributes:
+        first: The first sync step.
+        last: The last sync step.
+        began: The time of the first vote.
+        ended: The time of the last vote.
+        quorum_id: The torchft quorum that voted.
+        committed: False for a failed vote, which is never merged with others.
+        train: The training steps at the first and the last vote.
+        lost: The most training steps that one vote covers, and would discard if it failed.
+        loss: The mean loss.
+        tokens: The token count at the last vote.
+        waited: The total time by which sync steps exceeded WAIT_FACTOR times the typical step time.
+        error: Why the vote failed.
     """
 
     first: int
@@ -54,12 +64,12 @@ class Commits:
 
     @property
     def step_seconds(self) -> float:
-        """The usual time of a step; 0 where there was one only."""
+        """The mean time of a sync step, without waiting. 0 for a single vote."""
         return max(0.0, self.ended - self.began - self.waited) / max(1, len(self) - 1)
 
     def joined(self, other: Commits, usual: float = 0.0) -> Commits | None:
-        """This with the next ones, or None where they do not follow on it. `usual` is the time of a step where neither
-        of them tells it."""
+        """Returns this batch merged with `other`, or None if `other` does not continue it. `usual` is the step time to
+        assume if both batches are too short to have one."""
         if not (self.committed and other.committed):
             return None
         if (other.first, other.quorum_id) != (self.last + 1, self.quorum_id):
@@ -82,20 +92,20 @@ class Commits:
         )
 
     def within(self, start: float, end: float) -> int:
-        """How many of them were between these times, as if all had taken the same."""
+        """Returns the number of votes between two times, assuming that they are evenly spaced."""
         if start <= self.began and self.ended <= end:
             return len(self)
         step_seconds = (self.ended - self.began) / max(1, len(self) - 1)
         return max(0, int((min(end, self.ended) - max(start, self.began)) / step_seconds + 1)) if step_seconds else 0
 
     def at(self, step: int) -> tuple[float, int | None]:
-        """When this step was committed, and the training step then, as if all had taken the same time."""
+        """Returns the time and the training step of a sync step, by linear interpolation."""
         part = (step - self.first) / max(1, len(self) - 1)
         train = None if self.train is None else round(self.train[0] + part * (self.train[1] - self.train[0]))
         return self.began + part * (self.ended - self.began), train
 
     def cut(self, last: int) -> tuple[Commits | None, Commits | None]:
-        """What there is up to step `last`, and what comes after it; each None where there is nothing."""
+        """Splits the batch after sync step `last`. An empty half is None."""
         if last >= self.last:
             return self, None
         if last < self.first:
@@ -110,19 +120,19 @@ class Commits:
         return before, after
 
     def to_data(self) -> dict[str, Any]:
-        """Its fields but for the times. What is as usual is left out."""
-        found: dict[str, Any] = {"steps": [self.first, self.last], "quorum_id": self.quorum_id}
-        for name, usual in DEFAULTS.items():
-            if (value := getattr(self, name)) != usual:
-                found[name] = value
-        return found
+        """Returns the fields as JSON data, without the times and without default values."""
+        data: dict[str, Any] = {"steps": [self.first, self.last], "quorum_id": self.quorum_id}
+        for name, default in DEFAULTS.items():
+            if (value := getattr(self, name)) != default:
+                data[name] = value
+        return data
 
     @staticmethod
     def of(data: Mapping[str, Any], began: float, ended: float) -> Commits:
-        """From `to_data`. Raises KeyError, ValueError or TypeError for what is none."""
+        """Parses the result of `to_data`. Raises KeyError, ValueError or TypeError for malformed data."""
         first, last = map(int, data["steps"])
-        told = {name: PARSERS[name](data[name]) for name in DEFAULTS if data.get(name) is not None}
-        return Commits(first, max(first, last), began, max(began, ended), get_int(data, "quorum_id"), **told)
+        fields = {name: PARSERS[name](data[name]) for name in DEFAULTS if data.get(name) is not None}
+        return Commits(first, max(first, last), began, max(began, ended), get_int(data, "quorum_id"), **fields)
 
 
 DEFAULTS: Mapping[str, object] = {
@@ -140,7 +150,7 @@ PARSERS: Mapping[str, Callable[[Any], Any]] = {
 
 
 def from_event(event: Event) -> Commits:
-    """What a `commit` event tells."""
+    """Converts a `commit` event to a batch of one vote."""
     data, t, step = event.data, occurred_at(event), get_int(event.data, "step") or 0
     train_step = get_int(data, "train_step")
     return Commits(
@@ -157,14 +167,14 @@ def from_event(event: Event) -> Commits:
     )
 
 
-def _mean_loss(one: Commits, other: Commits) -> float | None:
-    if one.loss is None or other.loss is None:
-        return one.loss if other.loss is None else other.loss
-    return (one.loss * len(one) + other.loss * len(other)) / (len(one) + len(other))
+def _mean_loss(first: Commits, second: Commits) -> float | None:
+    if first.loss is None or second.loss is None:
+        return first.loss if second.loss is None else second.loss
+    return (first.loss * len(first) + second.loss * len(second)) / (len(first) + len(second))
 
 
 def mean(values: Iterable[tuple[float | None, int]]) -> float | None:
-    """Of those that there are, each with its weight."""
+    """Returns the weighted mean of (value, weight) pairs, ignoring values that are None."""
     known = [(value, weight) for value, weight in values if value is not None]
     return sum(value * weight for value, weight in known) / sum(weight for _, weight in known) if known else None
 
@@ -173,16 +183,16 @@ def mean(values: Iterable[tuple[float | None, int]]) -> float | None:
 
 
 Group = tuple[tuple[int, ...], Commits]
-"""Replicas that committed the same steps, and what is true of each of them."""
+"""Replicas that committed the same sync steps, and their common batch."""
 
 
 def to_groups(commits: Iterable[tuple[int, Commits]]) -> list[Group]:
-    """Replicas with the same steps together. Their times, losses and tokens are means."""
-    alike: dict[tuple[object, ...], dict[int, Commits]] = {}
+    """Groups replicas that committed the same sync steps, and averages their times, losses and tokens."""
+    groups: dict[tuple[object, ...], dict[int, Commits]] = {}
     for replica, item in commits:
         key = item.first, item.last, item.quorum_id, item.committed, item.train, item.lost, item.error
-        alike.setdefault(key, {})[replica] = item
-    return [(tuple(sorted(items)), _mean(list(items.values()))) for items in alike.values()]
+        groups.setdefault(key, {})[replica] = item
+    return [(tuple(sorted(items)), _mean(list(items.values()))) for items in groups.values()]
 
 
 def _mean(items: Sequence[Commits]) -> Commits:
@@ -199,7 +209,7 @@ def _mean(items: Sequence[Commits]) -> Commits:
 
 
 class OpenCommits:
-    """Commits that are not in the log yet, by replica, each with the number of the news that told it."""
+    """Batches that are not logged yet, by replica, each with the sequence number of its first agent message."""
 
     def __init__(self) -> None:
         self._open: dict[int, list[tuple[int, Commits]]] = {}
@@ -210,31 +220,32 @@ class OpenCommits:
 
     def add(self, replica: int, n: int, commits: Commits) -> None:
         items = self._open.setdefault(replica, [])
-        together = items[-1][1].joined(commits, self._usual.get(replica, 0.0)) if items else None
-        if together is None:
+        merged = items[-1][1].joined(commits, self._usual.get(replica, 0.0)) if items else None
+        if merged is None:
             items.append((n, commits))
         else:
-            items[-1] = items[-1][0], together
-            self._usual[replica] = together.step_seconds
+            items[-1] = items[-1][0], merged
+            self._usual[replica] = merged.step_seconds
 
     def first_message(self, replica: int) -> int | None:
-        """The number of the first news that is not in the log, or None."""
+        """Returns the sequence number of the replica's oldest message whose commits are not logged yet, or None."""
         return self._open[replica][0][0] if replica in self._open else None
 
     def take(self, replica: int | None = None) -> list[Group]:
-        """What there is of this replica, or of all."""
+        """Removes and returns the batches of one replica, or of all."""
         taken = [replica] if replica is not None else list(self._open)
         return to_groups((r, commits) for r in taken for _, commits in self._open.pop(r, ()))
 
     def take_common(self) -> list[Group]:
-        """What there is of all, up to the last step that all members of a quorum have told: so they stay together."""
-        told: dict[int | None, int] = {}
+        """Removes and returns the commits up to the last sync step that every member of a quorum has reported, so that
+        the members form one group."""
+        reported: dict[int | None, int] = {}
         for *_, (_, newest) in self._open.values():
-            told[newest.quorum_id] = min(newest.last, told.get(newest.quorum_id, newest.last))
+            reported[newest.quorum_id] = min(newest.last, reported.get(newest.quorum_id, newest.last))
         taken, left = [], dict[int, list[tuple[int, Commits]]]()
         for replica, (*before, (n, newest)) in self._open.items():
             taken += [(replica, commits) for _, commits in before]
-            common, rest = newest.cut(told[newest.quorum_id])
+            common, rest = newest.cut(reported[newest.quorum_id])
             taken += [(replica, common)] if common else []
             if rest:
                 left[replica] = [(n, rest)]
@@ -243,7 +254,7 @@ class OpenCommits:
 
 
 def to_record(groups: Iterable[Group]) -> dict[str, Any]:
-    """The data of a `commits` event."""
+    """Returns the data of a `commits` event."""
     return {
         "groups": [
             {"replicas": to_ranges(replicas), "t": [round(item.began, 3), round(item.ended, 3)], **item.to_data()}
@@ -253,76 +264,78 @@ def to_record(groups: Iterable[Group]) -> dict[str, Any]:
 
 
 def from_record(event: Event) -> list[Group]:
-    """The groups of a `commits` event; those that are damaged are left out."""
-    found = []
+    """Returns the groups of a `commits` event, skipping malformed ones."""
+    result = []
     for group in event.data.get("groups", ()):
         try:
             began, ended = map(float, group["t"])
-            found.append((from_ranges(group["replicas"]), Commits.of(group, began, ended)))
+            result.append((from_ranges(group["replicas"]), Commits.of(group, began, ended)))
         except (KeyError, ValueError, TypeError, AttributeError):
             continue
-    return found
+    return result
 
 
 MAX_BATCH_SECONDS = 60.0
-"""Seconds whose commits are joined at most."""
 
 
 def join_commits(events: Iterable[Event]) -> Iterator[Event]:
-    """These events, with commits that were told one by one as `commits` records: a log of days that holds each commit
-    alone is read in less time and memory. The first of each attempt and what was not usual stay as they are."""
-    together, seen, began = OpenCommits(), Counter[int | None](), 0.0
+    """Merges `commit` events into `commits` events, so that an unbatched log takes less time and memory to process.
+
+    Failed and retried commits, and the first commits of each attempt, pass through unchanged.
+    """
+    pending, seen, began = OpenCommits(), Counter[int | None](), 0.0
     last = Event(0.0, Kind.COMMITS)
     for event in events:
-        usual = event.kind is Kind.COMMIT and event.data.get("committed") is True and not event.data.get("again")
-        seen[event.replica] += usual
+        ordinary = event.kind is Kind.COMMIT and event.data.get("committed") is True and not event.data.get("again")
+        seen[event.replica] += ordinary
         if event.kind is Kind.RANKS_STARTED:
             seen[event.replica] = 0
-        joins = usual and event.replica is not None and seen[event.replica] > UNBATCHED_COMMITS
-        if together and (not joins or event.t - began > MAX_BATCH_SECONDS):
-            yield Event(last.t, Kind.COMMITS, None, to_record(together.take()), last.epoch)
+        joins = ordinary and event.replica is not None and seen[event.replica] > UNBATCHED_COMMITS
+        if pending and (not joins or event.t - began > MAX_BATCH_SECONDS):
+            yield Event(last.t, Kind.COMMITS, None, to_record(pending.take()), last.epoch)
         if not joins:
             yield event
             continue
-        began, last = began if together else event.t, event
+        began, last = began if pending else event.t, event
         assert event.replica is not None
-        together.add(event.replica, 0, from_event(event))
-    if together:
-        yield Event(last.t, Kind.COMMITS, None, to_record(together.take()), last.epoch)
+        pending.add(event.replica, 0, from_event(event))
+    if pending:
+        yield Event(last.t, Kind.COMMITS, None, to_record(pending.take()), last.epoch)
 
 
 def join_records(events: Iterable[Event]) -> Iterator[Event]:
-    """These events, with `commits` records that follow on each other as one: what a month of them tells is told by a
-    few."""
-    held: tuple[Event, list[Group]] | None = None
+    """Merges consecutive `commits` events, which reduces weeks of steady training to a few events."""
+    pending: tuple[Event, list[Group]] | None = None
     for event in events:
         groups = from_record(event) if event.kind is Kind.COMMITS else []
-        together = _joined(held[1], groups) if held and groups else None
-        if held and together is None:
-            yield replace(held[0], data=to_record(held[1]))
+        merged = _joined(pending[1], groups) if pending and groups else None
+        if pending and merged is None:
+            yield replace(pending[0], data=to_record(pending[1]))
         if groups:
-            held = event, together or groups
+            pending = event, merged or groups
         else:
-            held = None
+            pending = None
             yield event
-    if held:
-        yield replace(held[0], data=to_record(held[1]))
+    if pending:
+        yield replace(pending[0], data=to_record(pending[1]))
 
 
 def _joined(before: Sequence[Group], after: Sequence[Group]) -> list[Group] | None:
-    """Each group with what it did next, or None where not all of them are there again."""
-    found: list[Group] = []
-    for (replicas, earlier), (again, later) in zip(before, after, strict=False):
-        together = earlier.joined(later) if replicas == again else None
-        if together is None:
+    """Merges each group with its continuation. Returns None unless every group has one."""
+    result: list[Group] = []
+    for (replicas, earlier), (next_replicas, later) in zip(before, after, strict=False):
+        merged = earlier.joined(later) if replicas == next_replicas else None
+        if merged is None:
             return None
-        found.append((replicas, together))
-    return found if len(before) == len(after) else None
+        result.append((replicas, merged))
+    return result if len(before) == len(after) else None
 
 
 def expand(events: Iterable[Event], attempts: dict[int | None, Any] | None = None) -> Iterator[Event]:
-    """These events, with each commit and phase as one of its own: as if it had been told alone. `attempts` are those
-    that ran before them, and is kept up to date."""
+    """Replaces batched events with one event per commit or phase.
+
+    `attempts` maps each replica to its attempt before these events, and is updated in place.
+    """
     attempts = {} if attempts is None else attempts
     for event in events:
         if event.kind is Kind.RANKS_STARTED:
@@ -333,16 +346,16 @@ def expand(events: Iterable[Event], attempts: dict[int | None, Any] | None = Non
         if event.kind is not Kind.COMMITS:
             yield event
             continue
-        alone = (expand_commits(replica, attempts.get(replica), item, event.epoch)
+        per_replica = (expand_commits(replica, attempts.get(replica), item, event.epoch)
                  for replicas, item in from_record(event) for replica in replicas)  # fmt: skip
-        yield from heapq.merge(*alone, key=lambda one: one.t)
+        yield from heapq.merge(*per_replica, key=lambda commit: commit.t)
 
 
 def expand_commits(replica: int, attempt: int | None, commits: Commits, epoch: int = 0) -> Iterator[Event]:
-    """An event for each of a replica's commits."""
-    of_all = {"attempt": attempt, "rank": 0, "committed": commits.committed, "quorum_id": commits.quorum_id}
+    """Yields a `commit` event for each vote in a batch."""
+    common = {"attempt": attempt, "rank": 0, "committed": commits.committed, "quorum_id": commits.quorum_id}
     for step in range(commits.first, commits.last + 1):
         t, train_step = commits.at(step)
         tokens = commits.tokens if step == commits.last else None
         data = {"step": step, "train_step": train_step, "loss": commits.loss, "tokens": tokens, "lost": commits.lost}
-        yield Event(t, Kind.COMMIT, replica, {**of_all, **data}, epoch)
+        yield Event(t, Kind.COMMIT, replica, {**common, **data}, epoch)

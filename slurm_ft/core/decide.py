@@ -1,12 +1,12 @@
-"""What to do when something breaks: pure functions over the state of a run.
+"""Decides the next actions from the state of a run, as a pure function.
 
-    actions, reasons = decide(now, state, policy)     what to do now, and why
+    actions, reasons = decide(now, state, policy)
 
-`decide` looks at the whole state each time and asks for whatever is missing, so it does not matter which event woke
-it up. The loop carries an action out and records it as an event, which `fold.observe` takes in like any other.
+`decide` examines the whole state on every call, so it does not matter which event triggered it. The controller performs
+each action and records it as an event, which `transitions.observe` applies like any other.
 
 blame.py and restart_policy.py choose the remedy for a failure. A replica that lacks a node and has no spare is parked.
-Below `min_replicas` the run pauses for `outage_timeout`; then the survivors save, and it ends.
+Below `min_replicas` the run pauses for `outage_timeout`; then the survivors save a checkpoint, and the run ends.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LAST_WRITE_TIMEOUT = 3600.0
 
 @dataclass(frozen=True)
 class LaunchStep:
-    """Start the replica's step: one agent on each of its hosts."""
+    """Launch the replica's job step, with one agent on each node. A `free` launch costs no restart budget."""
 
     replica: int
     free: bool = False
@@ -37,7 +37,7 @@ class LaunchStep:
 
 @dataclass(frozen=True)
 class TakeSpare:
-    """Put a spare in the place of a bad host of the replica, which has no step now."""
+    """Replace a bad node with a spare node. The replica has no job step at this point."""
 
     replica: int
     bad: str
@@ -47,7 +47,7 @@ class TakeSpare:
 
 @dataclass(frozen=True)
 class DropAgent:
-    """Stop waiting for an unreachable host to reconnect."""
+    """Stop waiting for an unreachable node to reconnect."""
 
     replica: int
     host: str
@@ -55,7 +55,7 @@ class DropAgent:
 
 @dataclass(frozen=True)
 class SaveAndStop:
-    """Give the run up, after the ranks that still run have saved."""
+    """End a run that cannot recover, after the remaining ranks have saved a checkpoint."""
 
     code: int
     why: str
@@ -69,7 +69,7 @@ class LowerQuorum:
 
 @dataclass(frozen=True)
 class Park:
-    """Let the replica wait for its dead host, as no spare is left."""
+    """Make the replica wait for its missing node, because no spare node is left."""
 
     replica: int
     why: str
@@ -77,7 +77,7 @@ class Park:
 
 @dataclass(frozen=True)
 class Delay:
-    """Write down when the repair of a replica, which has to wait, may begin."""
+    """Record when the backoff before the replica's next restart ends."""
 
     replica: int
     until: float
@@ -86,7 +86,7 @@ class Delay:
 
 @dataclass(frozen=True)
 class StartRanks:
-    """Tell the replica's agents to start its ranks. `rung` is IN_PLACE for a repair on rung 1, else ''."""
+    """Make the replica's agents start its ranks. `level` is IN_PLACE for an in-place restart, otherwise ''."""
 
     replica: int
     attempt: int
@@ -96,14 +96,15 @@ class StartRanks:
 
 @dataclass(frozen=True)
 class ClearRanks:
-    """Tell the replica's agents to end what is left of its ranks."""
+    """Make the replica's agents stop the remaining ranks of a failed attempt."""
 
     replica: int
 
 
 @dataclass(frozen=True)
 class EndStep:
-    """End the replica's step: ranks first (TERM, `grace` seconds, KILL), then agents, then the step."""
+    """Stop the replica's ranks (SIGTERM, then SIGKILL after `grace` seconds), its agents and its job step. The replica
+    then enters the state `then`."""
 
     replica: int
     then: State
@@ -114,7 +115,7 @@ class EndStep:
 
 @dataclass(frozen=True)
 class EndSave:
-    """The save that was asked for is over."""
+    """Close a checkpoint request and record its outcome."""
 
     id: str
     outcome: saves.Outcome
@@ -122,7 +123,7 @@ class EndSave:
 
 @dataclass(frozen=True)
 class EndRun:
-    """All is over: leave with this exit code."""
+    """End the run with this exit code."""
 
     code: int
     why: str
@@ -148,41 +149,41 @@ Choice = tuple[Action | None, str]
 
 
 def due(replica: Replica, policy: Policy) -> float:
-    """When the repair of a replica may begin."""
+    """Returns the time at which the replica's backoff ends and it may restart."""
     retried = replica.failure and replica.failure.cause
     pause = policy.pause(replica.outage.failures if replica.outage and retried else replica.streak)
     return max(replica.since, replica.failure.t + pause) if pause and replica.failure else replica.since
 
 
 def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], dict[int, str]]:
-    """What to do now, and for each replica but those that simply train one sentence that says why it is where it is."""
+    """Returns the actions to perform now, and a status message for each replica that is not simply training."""
     reasons: dict[int, str] = {}
     if state.ended is not None or not state.replicas:
         return [], reasons
     state = replace(state, spares=tuple(host for host in state.spares if host not in state.unhealthy))
-    doomed = _why_run_must_end(now, state, policy)
-    if doomed and not state.stop and state.running and not (state.collective and state.first_done is not None):
+    why_end = _why_run_must_end(now, state, policy)
+    if why_end and not state.stop and state.running and not (state.collective and state.first_done is not None):
         end, within = _failure_verdict(now, state, policy), max(policy.save_within, LAST_SAVE_TIMEOUT)
-        return [SaveAndStop(end.code, doomed, within)], {r.id: r.why or doomed for r in state.replicas}
+        return [SaveAndStop(end.code, why_end, within)], {r.id: r.why or why_end for r in state.replicas}
     actions: list[Action] = [LowerQuorum()] if _quorum_blocks_save(state, policy) else []
     if state.save and not _save_is_open(now, state, state.save):
         actions.append(EndSave(state.save.id, saves.outcome(state.save, state.collective)))
-    room = policy.launches_at_once - sum(r.state is State.LAUNCHING for r in state.replicas)
-    disturbed = doomed or state.first_done is not None
+    launch_slots = policy.launches_at_once - sum(r.state is State.LAUNCHING for r in state.replicas)
+    ending = why_end or state.first_done is not None
     for replica in state.replicas:
         if replica.state is State.TRAINING and not (
-            disturbed or replica.unreachable or _straggler(replica, state, policy)
+            ending or replica.unreachable or _straggler(replica, state, policy)
         ):
             continue
-        action, reasons[replica.id] = _choose(now, replica, state, policy, doomed)
+        action, reasons[replica.id] = _choose(now, replica, state, policy, why_end)
         if isinstance(action, LaunchStep):
-            room -= 1
-            if room < 0:
+            launch_slots -= 1
+            if launch_slots < 0:
                 action = None
-                reasons[replica.id] = f"its step waits: {policy.launches_at_once} others are being started"
+                reasons[replica.id] = f"its job step is queued behind {policy.launches_at_once} other launches"
         if action is not None:
             actions.append(action)
-        if isinstance(action, TakeSpare):  # reserve all that it needs: two half-repaired replicas train nothing
+        if isinstance(action, TakeSpare):  # reserve all that it needs: two incomplete replicas train nothing
             others = tuple(host for host in state.spares if host != action.spare)
             state = replace(state, spares=others[max(0, len(replica.suspects) - 1) :])
         elif isinstance(action, DropAgent):
@@ -193,7 +194,7 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
 
 
 def _save_is_open(now: float, state: RunState, save: saves.Save) -> bool:
-    """A stop also waits for checkpoints that it has not requested."""
+    """Returns whether to keep waiting for a checkpoint request. A stop also waits for other checkpoints in progress."""
     if state.giving_up and now < save.due + LAST_WRITE_TIMEOUT and any(_writes(r, state) for r in state.replicas):
         return True
     writing = state.stop and now < save.due and state.writes.active(state.running)
@@ -212,8 +213,8 @@ def _quorum_blocks_save(state: RunState, policy: Policy) -> bool:
 
 
 def explain(now: float, state: RunState, reasons: Mapping[int, str]) -> dict[int, str]:
-    """One sentence for each replica, by those of `decide`."""
-    training = {r.id: f"it trains since {now - r.since:.0f} s" for r in state.replicas if r.state is State.TRAINING}
+    """Adds status messages for the training replicas to those that `decide` returned."""
+    training = {r.id: f"training for {now - r.since:.0f} s" for r in state.replicas if r.state is State.TRAINING}
     return training | dict(reasons)
 
 
@@ -221,13 +222,13 @@ STEADY = frozenset({State.RUNNING, State.TRAINING})
 
 
 def is_steady(state: RunState) -> bool:
-    """Is there nothing to be done, and will there be nothing, whatever time it is, until something happens?"""
+    """Returns whether no timeout is pending, so that only a new event can change the result of `decide`."""
     over = state.save or state.stop or state.first_done is not None
     return not over and all(replica.state in STEADY and not replica.unreachable for replica in state.replicas)
 
 
 def _why_run_must_end(now: float, state: RunState, policy: Policy) -> str:
-    """Why the run cannot go on, or ''."""
+    """Returns why the run must end, or '' if it can continue."""
     if state.stop:
         return state.stop
     if persistent := blame.persistent_failure(now, state, policy):
@@ -239,27 +240,29 @@ def _why_run_must_end(now: float, state: RunState, policy: Policy) -> str:
     return ""
 
 
-def _choose(now: float, r: Replica, state: RunState, policy: Policy, doomed: str) -> Choice:
+def _choose(now: float, r: Replica, state: RunState, policy: Policy, why_end: str) -> Choice:
     if r.state in FINAL:
-        return None, r.why or ("all its ranks ended well" if r.state is State.DONE else "it was stopped")
+        return None, r.why or ("all ranks exited with code 0" if r.state is State.DONE else "it was stopped")
     if r.state is State.ENDING:
-        return None, f"its step is being ended: {r.why}"
+        return None, f"stopping its job step: {r.why}"
     if r.state is State.FINISHED and r.id in state.left:
         return EndStep(r.id, State.STOPPED, state.stop, policy.stop_grace, state.stop_reason), state.stop
     if r.state is State.FINISHED:
-        return EndStep(r.id, State.DONE, "all its ranks ended well", policy.stop_grace), "all its ranks ended well"
+        return EndStep(
+            r.id, State.DONE, "all ranks exited with code 0", policy.stop_grace
+        ), "all ranks exited with code 0"
     if r.unreachable and r.state in RANKS_RUN | {State.BROKEN} and not _keeps_ranks(now, r, state, policy):
         return DropAgent(r.id, next(iter(r.unreachable))), f"{', '.join(r.unreachable)} is unreachable"
     # Once a torchft run is finished, the number of replicas no longer matters, and a writer may finish.
     finished = state.collective and state.first_done is not None
-    late, reason = state.stop if finished else doomed, state.stop_reason
-    if not late:
-        late, reason = _left_behind(now, r, state, policy), Reason.PEERS_FINISHED
+    why, reason = state.stop if finished else why_end, state.stop_reason
+    if not why:
+        why, reason = _left_behind(now, r, state, policy), Reason.PEERS_FINISHED
     if state.stop and state.save and r.state in RANKS_RUN:
-        return None, f"{late}; it has {max(0.0, state.save.due - now):.0f} s to save first"
-    if late:
+        return None, f"{why}; the ranks have {max(0.0, state.save.due - now):.0f} s left to save a checkpoint"
+    if why:
         grace = policy.stop_grace if r.state in RANKS_RUN else policy.kill_grace
-        return EndStep(r.id, State.STOPPED, late, grace, reason), late
+        return EndStep(r.id, State.STOPPED, why, grace, reason), why
     if slow := _straggler(r, state, policy):
         return _replace_straggler(r, slow, state, policy)
     if r.state is State.PARKED:
@@ -268,14 +271,14 @@ def _choose(now: float, r: Replica, state: RunState, policy: Policy, doomed: str
 
 
 def _keeps_ranks(now: float, r: Replica, state: RunState, policy: Policy) -> bool:
-    """Returns whether to wait for the unreachable hosts of a replica. Ending its ranks gains nothing without spares."""
+    """Returns whether to wait for a replica's unreachable nodes. Without spares, stopping its ranks gains nothing."""
     timed_out = now >= _reconnect_deadline(r, state, policy)
     if timed_out or r.state not in RANKS_RUN or not state.removed.isdisjoint(r.unreachable):
         return False
     if state.stop:
-        return not _has_donor(state)  # only for the sake of the save
+        return not _has_donor(state)  # wait only if no other replica can save the checkpoint
     if state.collective and len(state.replicas) > 1 and r.state is State.TRAINING and not _has_donor(state):
-        return True  # a spare could not get the state from anybody
+        return True  # a spare would have no peer to heal from
     reserved = sum(len(x.suspects) for x in state.replicas if x.state not in FINAL)
     return len(state.spares) - reserved < len(r.unreachable)
 
@@ -285,57 +288,59 @@ def _has_donor(state: RunState) -> bool:
 
 
 def _reconnect_deadline(r: Replica, state: RunState, policy: Policy) -> float:
-    """Ranks that hold the last copy of a state are kept for a whole outage."""
+    """Returns when to stop waiting for unreachable nodes. Ranks that hold the last copy of the training state get the
+    longer `outage_timeout`."""
     last_copy = policy.reconnect_timeout and not _has_donor(state)
     return min(r.unreachable.values()) + max(policy.reconnect_timeout, policy.outage_timeout if last_copy else 0.0)
 
 
 def _straggler(r: Replica, state: RunState, policy: Policy) -> str:
-    """The slow host of a replica in whose place a spare is to stand now, or ''. A replica that trains leaves it only
-    while all its peers train, since it takes its state from them."""
+    """Returns the replica's straggler if a spare should replace it now, or ''. All replicas must be training, because
+    this one will have to heal from a peer."""
     if not (policy.replace_slow and state.good_spare and state.collective):
         return ""
     healthy = all(x.state is State.TRAINING and not x.unreachable for x in state.replicas)
     trained = healthy and len(state.replicas) > 1 and not _writes(r, state)
-    slow = (host for host, about in state.slow.items() if about.until is None and host in r.hosts)
+    slow = (host for host, straggler in state.slow.items() if straggler.until is None and host in r.hosts)
     return next(slow, "") if trained or r.state is State.PENDING else ""
 
 
 def _replace_straggler(r: Replica, slow: str, state: RunState, policy: Policy) -> Choice:
     if r.state is State.PENDING:
-        return TakeSpare(r.id, slow, state.good_spare), f"the spare {state.good_spare} takes the place of {slow}"
+        return TakeSpare(r.id, slow, state.good_spare), f"spare node {state.good_spare} replaces {slow}"
     return EndStep(r.id, State.PENDING, state.slow[slow].what, policy.kill_grace), state.slow[slow].what
 
 
 def _is_awaited(now: float, r: Replica, state: RunState, policy: Policy) -> bool:
-    """Returns whether it is worth pausing the run for the missing hosts of this replica."""
+    """Returns whether it is worth pausing the run for the replica's missing nodes."""
     may_return = {*r.suspects, *(host for host, lost in state.lost.items() if lost.away)} - state.removed
     in_time = r.outage is not None and now - r.outage.first < policy.outage_timeout
     return in_time and len(may_return) + len(state.spares) >= len(r.suspects)
 
 
 def _may_park(now: float, r: Replica, state: RunState, policy: Policy) -> bool:
-    """A replica waits for a missing host while enough others remain, and otherwise for `outage_timeout`."""
+    """Returns whether the replica may wait for a missing node: indefinitely while enough other replicas remain,
+    otherwise for `outage_timeout`."""
     if not r.suspects or _is_awaited(now, r, state, policy):
         return bool(r.suspects)
     others = [x for x in state.replicas if x.id != r.id]
     others = [x for x in others if x.state is not State.PARKED or _is_awaited(now, x, state, policy)]
-    going_on = any(x.state not in FINAL for x in others)
+    others_active = any(x.state not in FINAL for x in others)
     enough = sum(x.state not in (State.FAILED, State.STOPPED) and x.then is not State.FAILED for x in others)
-    return going_on and enough >= policy.min_replicas
+    return others_active and enough >= policy.min_replicas
 
 
 def _parked(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
     if state.spares and r.suspects:
         spare = next((host for host in state.spares if host in r.suspects), state.spares[0])
         bad = spare if spare in r.suspects else r.suspects[0]
-        return TakeSpare(r.id, bad, spare), f"the spare {spare} takes the place of {bad}"
+        return TakeSpare(r.id, bad, spare), f"spare node {spare} replaces {bad}"
     if not _may_park(now, r, state, policy):
-        why = f"{r.why}; its host did not come back"
+        why = f"{r.why}; the missing node did not return"
         return EndStep(r.id, State.FAILED, why, policy.kill_grace), why
-    waits = f"{r.why}; there is no spare, so it waits for {', '.join(r.suspects)}"
+    waits = f"{r.why}; no spare node is left, so the replica waits for {', '.join(r.suspects)}"
     if sum(x.state not in FINAL | {State.PARKED} for x in state.replicas) >= policy.min_replicas:
-        return None, f"{waits}, and the others go on"
+        return None, f"{waits} while the other replicas continue"
     return None, f"{waits}; below --min-replicas the run pauses for up to {policy.outage_timeout:g} s"
 
 
@@ -344,46 +349,46 @@ def _delay(r: Replica, until: float, why: str) -> Delay | None:
 
 
 def _left_behind(now: float, r: Replica, state: RunState, policy: Policy) -> str:
-    """Why a replica need not be repaired or waited for, now that others have finished; or ''.
+    """Returns why the replica should be stopped now that a peer has finished, or ''.
 
-    In a torchft run all replicas train one model. When one of them is done, the training is; a replica
-    that starts again would find no peer to heal from and would train from nothing.
+    All replicas of a torchft run train one model, so the training is complete when one finishes. A restarted replica
+    would find no peer to heal from and would train from scratch.
     """
     if not state.collective or state.first_done is None or _writes(r, state):
         return ""
     if r.state not in RANKS_RUN:
-        return "the training was finished by its peers"
+        return "other replicas finished the training"
     missed = None if r.committed is None else _missed_steps(r, state)
     near = missed is not None and missed <= 1
     if near and (missed != 1 or not r.phases):
-        return ""  # it has a part in what was finished, and may be writing it down
-    ago, news_take = now - state.first_done, heartbeat_interval(len(state.replicas) * len(r.hosts))
-    if r.attempt > 1 and not near and (missed is None or ago > 1.0 + news_take):
-        return "the training was finished by its peers"
-    # One that has missed the last synchronisation would wait for another one for ever. Its word of having had a part
-    # in the last comes within the agent's time-out.
-    grace = policy.finish_grace if missed is None else policy.agent_timeout + news_take - 1.0
-    return f"its peers finished the training {grace:g} s ago" if ago >= grace else ""
+        return ""  # it has the final weights and may be writing a checkpoint
+    ago, message_delay = now - state.first_done, heartbeat_interval(len(state.replicas) * len(r.hosts))
+    if r.attempt > 1 and not near and (missed is None or ago > 1.0 + message_delay):
+        return "other replicas finished the training"
+    # A replica that missed the last sync step would wait forever for another. If it did take part, its commit message
+    # arrives within the agent timeout.
+    grace = policy.finish_grace if missed is None else policy.agent_timeout + message_delay - 1.0
+    return f"other replicas finished the training {grace:g} s ago" if ago >= grace else ""
 
 
 def _finished_step(state: RunState) -> int:
-    """The newest step that a replica which has finished has committed. One that has committed less, alone and from
-    nothing, because it was started again when its peers were about to leave, has no part in it."""
+    """Returns the highest sync step that a finished replica committed. A replica that restarted just before the end may
+    finish alone at a lower one."""
     return max((r.committed or 0 for r in state.replicas if r.state in FINISHED or r.then is State.DONE), default=0)
 
 
 def _missed_steps(r: Replica, state: RunState) -> int:
-    """Steps that were committed without it."""
+    """Returns how many sync steps the replica is behind the finished replicas."""
     return 0 if r.committed is None else _finished_step(state) - r.committed
 
 
 def _next(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
-    """What a replica needs that has a part in the run."""
+    """Returns the next action for a replica that stays in the run."""
     match r.state:
         case State.PENDING if now < r.launch_at:
-            return None, f"Slurm does not answer; its step is started in {r.launch_at - now:.1f} s"
+            return None, f"Slurm does not respond; retrying the launch in {r.launch_at - now:.1f} s"
         case State.PENDING if r.failure is None:
-            return LaunchStep(r.id), "its step is being started"
+            return LaunchStep(r.id), "launching its job step"
         case State.LAUNCHING:
             return _launching(now, r, policy)
         case State.READY:
@@ -392,72 +397,81 @@ def _next(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
             left = _reconnect_deadline(r, state, policy) - now
             return None, f"{', '.join(r.unreachable)} is unreachable; its ranks are kept for another {left:.0f} s"
         case State.RUNNING:
-            return None, f"its ranks run since {now - r.since:.0f} s and have reported no progress yet"
+            return None, f"its ranks started {now - r.since:.0f} s ago and have reported no progress yet"
         case State.TRAINING:
-            return None, f"it trains since {now - r.since:.0f} s"
+            return None, f"training for {now - r.since:.0f} s"
         case State.BROKEN:
             what = r.failure.what if r.failure else "a rank failed"
-            return ClearRanks(r.id), f"{what}; what is left of the attempt is being ended"
+            return ClearRanks(r.id), f"{what}; stopping the remaining ranks"
         case State.CLEARING if now - r.since < policy.kill_grace + policy.agent_timeout:
-            return None, "what is left of its ranks is being ended"
+            return None, "waiting for the remaining ranks to exit"
     return _recover(now, r, state, policy)
 
 
 def _recover(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
     """Returns the next action of the remedy for the replica's failure."""
     remedy, bad = blame.remedy(now, r, state, policy)
-    what, at = r.failure.what if r.failure else "its step is gone", due(r, policy)
+    what, at = r.failure.what if r.failure else "its job step exited", due(r, policy)
     if remedy.level == IN_PLACE:
         if at > now:
-            return _delay(r, at, what), f"{what}; restarted in place in {at - now:.1f} s ({remedy.cost})"
-        return StartRanks(r.id, r.attempt + 1, IN_PLACE, remedy.free), f"{what}; restarted in place"
-    # A silent agent may only hang, so its host gets one launch before the replica waits for it.
+            return _delay(r, at, what), f"{what}; restarting in place in {at - now:.1f} s ({remedy.cost})"
+        return StartRanks(r.id, r.attempt + 1, IN_PLACE, remedy.free), f"{what}; restarting in place"
+    # Missing heartbeats may only mean a hung agent, so try one launch on its node before parking the replica.
     launch_failed = r.outage and r.failure and r.failure.launch and blame.node_is_missing(r, policy)
     missing = remedy.level != SPARE and r.suspects and (r.unreachable or launch_failed)
     park = (missing or remedy.level == GIVE_UP) and _may_park(now, r, state, policy)
     if not park and (missing or remedy.level == GIVE_UP):
-        why = f"{what}; there is no spare" if missing else f"{what}; {len(r.restarts)} restarts are used up"
+        why = (
+            f"{what}; no spare node is left"
+            if missing
+            else f"{what}; restart budget exhausted after {len(r.restarts)} restarts"
+        )
         return EndStep(r.id, State.FAILED, why, policy.kill_grace), why
     if r.state is not State.PENDING:
-        return EndStep(r.id, State.PENDING, what, policy.kill_grace), f"{what}; its step is started again"
+        return EndStep(r.id, State.PENDING, what, policy.kill_grace), f"{what}; relaunching its job step"
     if park:
         return Park(r.id, what), what
     if remedy.level == SPARE:
         spare = state.good_spare or state.spares[0]
-        return TakeSpare(r.id, bad, spare, remedy.trial), f"{what}; the spare {spare} takes the place of {bad}"
+        return TakeSpare(r.id, bad, spare, remedy.trial), f"{what}; spare node {spare} replaces {bad}"
     if at > now:
-        return _delay(r, at, what), f"{what}; its step is started again in {at - now:.1f} s ({remedy.cost})"
-    return LaunchStep(r.id, remedy.free), f"{what}; its step is started again ({remedy.cost})"
+        return _delay(r, at, what), f"{what}; relaunching its job step in {at - now:.1f} s ({remedy.cost})"
+    return LaunchStep(r.id, remedy.free), f"{what}; relaunching its job step ({remedy.cost})"
 
 
 def _launching(now: float, r: Replica, policy: Policy) -> Choice:
     missing = len(r.hosts) - len(r.agents)
     if now - r.since < policy.launch_timeout:
-        return None, f"its step was started, {missing} of {len(r.hosts)} agents have not reported"
-    why = f"{missing} agents did not report within {policy.launch_timeout:g} s"
+        return None, f"job step launched; waiting for {missing} of {len(r.hosts)} agents to connect"
+    why = f"{missing} agents did not connect within {policy.launch_timeout:g} s"
     return EndStep(r.id, State.PENDING, why, policy.kill_grace), why
 
 
 def _ready(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
     if r.failure is None or r.failure.attempt != r.attempt or r.attempt == 0:
-        return StartRanks(r.id, r.attempt + 1, ""), "its ranks are being started"
+        return StartRanks(r.id, r.attempt + 1, ""), "starting its ranks"
     if r.restarts and r.restarts[-1][1] != IN_PLACE and r.restarts[-1][0] > r.failure.t:
-        return StartRanks(r.id, r.attempt + 1, ""), "its ranks are being started in a new step"
+        return StartRanks(r.id, r.attempt + 1, ""), "starting its ranks in a new job step"
     return _recover(now, r, state, policy)
 
 
 def _verdict(now: float, state: RunState, policy: Policy) -> EndRun:
-    """The exit code of a run whose replicas are all in a final state."""
+    """Returns the exit code and message of a run whose replicas are all in a final state."""
     done = [r for r in state.replicas if r.state is State.DONE]
     behind = [r for r in done if state.collective and _missed_steps(r, state) > 1]
     why = f"{len(done) - len(behind)} of {len(state.replicas)} replicas finished"
     for r in behind:
-        why += f"; replica {r.id} ended at step {r.committed} of {_finished_step(state)} and has other weights"
+        why += f"; replica {r.id} exited at sync step {r.committed} of {_finished_step(state)} with different weights"
     if done and state.writes.final_error:
         why += f", but the final checkpoint is missing: {next(iter(state.writes.final_error.values()))}"
         return EndRun(state.stop_code if state.stop else EXIT_FAILED, why)
-    if done and state.collective and state.broken_off and state.broken_off[1] >= _finished_step(state) - 1:
-        why += f", but replica {state.broken_off[0]} did not write the last checkpoint to its end"
+    if (
+        done
+        and state.collective
+        and state.interrupted_write
+        and state.interrupted_write[1] >= _finished_step(state) - 1
+    ):
+        why += f", but replica {state.interrupted_write[0]} did not finish writing the last checkpoint"
         return EndRun(state.stop_code if state.stop else EXIT_FAILED, why)
     late = [r for r in state.replicas if r.id in state.late_writers and r not in done and _missed_steps(r, state) > 0]
     if done and state.collective and late and not state.writes.final_writer:
@@ -472,14 +486,15 @@ def _verdict(now: float, state: RunState, policy: Policy) -> EndRun:
 
 
 def _failure_verdict(now: float, state: RunState, policy: Policy) -> EndRun:
-    """EXIT_PERMANENT cancels the later jobs of the run, so a known infrastructure error never gets it."""
+    """Returns the exit code and message of a failed run. EXIT_PERMANENT cancels the run's later jobs, so a known
+    infrastructure error never gets it."""
     if persistent := blame.persistent_failure(now, state, policy):
-        return EndRun(EXIT_FAILED if state.marks[-1].cause else EXIT_PERMANENT, persistent)
+        return EndRun(EXIT_FAILED if state.failures[-1].cause else EXIT_PERMANENT, persistent)
     failed = [r for r in state.replicas if State.FAILED in (r.state, r.then)]
     if not failed:
         return EndRun(EXIT_FAILED, next((r.why for r in state.replicas if r.why), "not all replicas finished"))
     if any(r.ever_joined or r.outage or (r.failure and r.failure.cause) for r in failed):
         return EndRun(EXIT_FAILED, f"{len(failed)} of {len(state.replicas)} replicas failed")
     if all(r.failure is not None and r.failure.launch for r in failed):
-        return EndRun(EXIT_LAUNCH, "no step could be started")
-    return EndRun(EXIT_PERMANENT, "it failed again and again without any progress")
+        return EndRun(EXIT_LAUNCH, "no job step could be launched")
+    return EndRun(EXIT_PERMANENT, "crash loop: the program kept failing without making progress")

@@ -1,11 +1,9 @@
-"""The event log of a run: `events.jsonl`, append only, the single source for status and report.
+"""The events of a run and their JSON form. slurm_ft/event_log.py stores them in `events.jsonl`.
 
-Every line is one `Event` in JSON. What the controller decided is an event like what it saw, so folding the log gives
-the state of the run again: that is how a restarted controller, `status` and `report` learn it.
+Both observations and decisions are events, so replaying the log restores the state of the run. A restarted controller,
+`status` and `report` all rely on that.
 
-What a deposed controller (slurm_ft/lease.py) still wrote after the first event of a higher epoch did not happen: all
-readers drop it (`Fence`). A line cut off by a crash stays where it is; the next writer starts a new line, and readers
-pass over what is not JSON.
+Readers drop what a deposed controller (slurm_ft/lease.py) wrote after the first event of a higher epoch; see `Fence`.
 """
 
 from __future__ import annotations
@@ -23,15 +21,14 @@ T = TypeVar("T")
 
 
 def fast_replace(value: T, **fields: object) -> T:
-    """A frozen dataclass with other values in these fields, for what every line of a log changes:
-    `dataclasses.replace` takes ten times as long."""
+    """Like `dataclasses.replace`, but ten times faster because it skips `__init__`. Used for every line of a log."""
     after = object.__new__(type(value))
     after.__dict__.update(value.__dict__, **fields)
     return after
 
 
 class Kind(StrEnum):
-    """What can happen. The first group moves a replica; the others are facts for people and reports."""
+    """The type of an event. The values are stored in the event log and must not change."""
 
     STEP_LAUNCHED = "step_launched"
     AGENT_JOINED = "agent_joined"
@@ -51,10 +48,10 @@ class Kind(StrEnum):
     PARKED = "parked"
     HOST_RETURNED = "host_returned"
     HOST_REMOVED = "host_removed"
-    HOST_UNFIT = "host_unfit"
-    HOST_FIT = "host_fit"
-    HOST_SLOW = "host_slow"
-    HOST_STEADY = "host_steady"
+    HOST_UNFIT = "host_unfit"  # a node failed its health check
+    HOST_FIT = "host_fit"  # a node passes its health check again
+    HOST_SLOW = "host_slow"  # a node is a straggler
+    HOST_STEADY = "host_steady"  # a straggler has caught up
 
     HEAD_STARTED = "head_started"
     RUN_STARTED = "run_started"
@@ -78,9 +75,9 @@ class Kind(StrEnum):
     PROGRESS = "progress"
     TORCHFT_ERROR = "torchft_error"
     MEMBER = "member"
-    SURVIVORS_TOLD = "survivors_told"
-    SEPARATE = "separate"
-    WEIGHTS = "weights"
+    SURVIVORS_TOLD = "survivors_told"  # the other replicas were notified of a failure
+    SEPARATE = "separate"  # several replicas train without torchft
+    WEIGHTS = "weights"  # the weights have diverged, or are equal again
     INJECTED = "injected"
     KEEPER = "keeper"
     NOTE = "note"
@@ -88,8 +85,15 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True)
 class Event:
-    """One thing that happened at time `t` (seconds since 1970, by a clock that never runs backwards), told by the head
-    of an epoch."""
+    """One entry of a run's event log.
+
+    Attributes:
+        t: Unix time at which the event was recorded.
+        kind: The type of the event. Compares equal to its string value, such as `"rank_failed"`.
+        replica: The replica that it concerns, or None for the whole run.
+        data: Further fields, which depend on `kind`.
+        epoch: The lease epoch of the head that recorded it. Each failover increases it.
+    """
 
     t: float
     kind: Kind
@@ -98,6 +102,7 @@ class Event:
     epoch: int = 0
 
     def to_line(self) -> str:
+        """Returns the event as one line of JSON, with a trailing newline."""
         value: dict[str, Any] = {"t": round(self.t, 6), "event": str(self.kind)}
         if self.replica is not None:
             value["replica"] = self.replica
@@ -107,7 +112,14 @@ class Event:
 
     @staticmethod
     def from_line(line: str) -> Event | None:
-        """The event on a line, or None for a line that is damaged or of a newer version's kind."""
+        """Parses an event.
+
+        Args:
+            line: One line of `events.jsonl`.
+
+        Returns:
+            The event, or None if the line is corrupt or its kind is unknown to this release.
+        """
         try:
             value = json.loads(line)
             kind = Kind(value.pop("event"))
@@ -118,7 +130,7 @@ class Event:
 
 
 class Fence:
-    """Lets through what counts: nothing of an epoch after a higher one has begun."""
+    """Rejects events of an old epoch once an event of a higher epoch has been seen."""
 
     def __init__(self, epoch: int = 0) -> None:
         self.epoch = epoch
@@ -129,7 +141,7 @@ class Fence:
 
 
 def parse(lines: Iterable[str], fence: Fence | None = None) -> Iterator[Event]:
-    """The events on these lines that count. `fence` knows of the lines before them."""
+    """Yields the valid events in these lines. Pass `fence` to carry the epoch over from earlier lines."""
     fence = fence or Fence()
     for line in lines:
         event = Event.from_line(line)
@@ -137,17 +149,17 @@ def parse(lines: Iterable[str], fence: Fence | None = None) -> Iterator[Event]:
             yield event
 
 
-# --- what an event says, although a line may be damaged or of a newer slurm-ft --------------------------------------
+# --- Field access that tolerates corrupt lines and newer releases ---------------------------------------------------
 
 
 def get_number(data: Mapping[str, Any], name: str) -> float | None:
-    """A number in an event, or None when it is missing or something else (NaN counts as something else)."""
+    """Returns a numeric field, or None if it is missing, not numeric or NaN."""
     value = data.get(name)
     return value if type(value) is int or (type(value) is float and value == value) else None
 
 
 def get_float(data: Mapping[str, Any], name: str) -> float | None:
-    """A measured value, which may well be NaN or infinite: a person must see that a loss is."""
+    """Returns a numeric field, or None. Keeps NaN and infinity, because users need to see such a loss."""
     value = data.get(name)
     return None if isinstance(value, bool) or not isinstance(value, int | float) else float(value)
 
@@ -165,5 +177,5 @@ def get_reason(data: Mapping[str, Any]) -> Reason:
 
 
 def occurred_at(event: Event) -> float:
-    """When it happened where it happened: the controller learnt it `age` seconds later."""
+    """Returns when the event occurred on its node, `age` seconds before the controller recorded it."""
     return event.t - max(0.0, get_number(event.data, "age") or 0.0)

@@ -9,23 +9,23 @@ from slurm_ft.core.commits import from_record
 from slurm_ft.core.events import Event, Kind, get_float, occurred_at
 
 Bins = dict[int, tuple[float, float, float]]
-"""Of each: how many steps, and the sums of their losses and of their seconds since the start."""
+"""Maps a bin index to its step count, its sum of losses and its sum of seconds since the start."""
 
 
 class LossCurve:
-    """The mean loss of all replicas over time. Its bins become wider as the run goes on, so that they stay few."""
+    """The mean loss of all replicas over time. The bin width doubles whenever there are more than MAX_BINS bins."""
 
-    MOST = 4000
+    MAX_BINS = 4000
 
     def __init__(self) -> None:
         self.width, self.start = 0.05, 0.0
         self.bins: Bins = {}
 
     def observe(self, event: Event) -> Event:
-        """Take in what an event tells of the loss; gives the event."""
+        """Adds the event's loss, if it has one. Returns the event, for use with `map`."""
         if event.kind is Kind.COMMITS:
-            for replicas, told in from_record(event):
-                self._add((told.began + told.ended) / 2, told.loss, len(told) * len(replicas))
+            for replicas, batch in from_record(event):
+                self._add((batch.began + batch.ended) / 2, batch.loss, len(batch) * len(replicas))
         elif event.kind in (Kind.COMMIT, Kind.PROGRESS):
             self._add(occurred_at(event), get_float(event.data, "loss"), 1)
         return event
@@ -34,28 +34,28 @@ class LossCurve:
         if loss is None or not math.isfinite(loss):
             return
         self.start = self.start or t
-        place = int((t - self.start) / self.width)
-        known = self.bins.get(place, (0.0, 0.0, 0.0))
-        self.bins[place] = known[0] + count, known[1] + count * loss, known[2] + count * (t - self.start)
-        while len(self.bins) > self.MOST:
+        index = int((t - self.start) / self.width)
+        sums = self.bins.get(index, (0.0, 0.0, 0.0))
+        self.bins[index] = sums[0] + count, sums[1] + count * loss, sums[2] + count * (t - self.start)
+        while len(self.bins) > self.MAX_BINS:
             self.width *= 2
-            self.bins = _merged(self.bins, lambda place: place // 2)
+            self.bins = _merged(self.bins, lambda index: index // 2)
 
-    def points(self, start: float, end: float, most: int) -> list[tuple[float, float]]:
-        """Time and loss, at most so many."""
-        width = max((end - start) / max(1, most), 1e-9)
-        merged = _merged(self.bins, lambda place: int((self.start + (place + 0.5) * self.width - start) / width))
+    def points(self, start: float, end: float, max_points: int) -> list[tuple[float, float]]:
+        """Returns (time, mean loss) pairs, downsampled to about `max_points`."""
+        width = max((end - start) / max(1, max_points), 1e-9)
+        merged = _merged(self.bins, lambda index: int((self.start + (index + 0.5) * self.width - start) / width))
         return [(self.start + t / count, loss / count) for _, (count, loss, t) in sorted(merged.items())]
 
     @property
     def steps(self) -> float:
-        """Of all replicas."""
+        """The number of steps with a loss value, summed over all replicas."""
         return sum(count for count, _, _ in self.bins.values())
 
 
-def _merged(bins: Bins, place_of: Callable[[int], int]) -> Bins:
-    found: Bins = {}
-    for place, (count, loss, t) in bins.items():
-        known = found.get(place_of(place), (0.0, 0.0, 0.0))
-        found[place_of(place)] = known[0] + count, known[1] + loss, known[2] + t
-    return found
+def _merged(bins: Bins, new_index: Callable[[int], int]) -> Bins:
+    result: Bins = {}
+    for index, (count, loss, t) in bins.items():
+        sums = result.get(new_index(index), (0.0, 0.0, 0.0))
+        result[new_index(index)] = sums[0] + count, sums[1] + loss, sums[2] + t
+    return result

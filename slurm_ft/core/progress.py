@@ -1,8 +1,7 @@
-"""What is known of the training: the last word of each replica, which of it to record, `state.json`, and the loss.
+"""Tracks the training progress of each replica.
 
-The controller keeps it up to date as it hears; readers have it from the events (`RunProgress.replay`).
-A commit is always recorded (the ledger); progress of a step only as a sample now and then, and once more when an
-attempt ends. `state.json` is for readers that do not want to fold the event log.
+The controller updates it from agent messages; readers rebuild it with `RunProgress.replay`. Every commit is logged.
+Training steps are only sampled: periodically, and when an attempt ends.
 """
 
 from __future__ import annotations
@@ -16,41 +15,41 @@ from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number, oc
 from slurm_ft.core.state import FINAL, Replica, RunState, State
 
 SAMPLE_INTERVAL = 5.0
-"""Seconds between two recorded samples of a replica's progress, where much happens."""
+"""The minimum number of seconds between two logged progress samples of a replica."""
 PROGRESS_EVENTS = (Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS)
 LONGEST_INTERVAL = 60.0
 MIN_RECORDED_AGE = 0.5
-"""Seconds that a sample may be late: one that hangs has made its last progress long before that is recorded."""
+"""A sample older than this many seconds is logged with its age. A hung replica's last sample is logged much later."""
 
 
-def record_interval(least: float, calm: float) -> float:
-    """Seconds between two records of a training that goes well, for `calm` seconds by now: the log of a month is to be
-    read in a second, and what came just before a failure is to be known well."""
-    return min(LONGEST_INTERVAL, max(least, calm / 4))
+def record_interval(minimum: float, steady_for: float) -> float:
+    """Returns the seconds between progress records after `steady_for` seconds without incidents. The interval grows so
+    that the log stays detailed around failures, yet a month of it can be read in a second."""
+    return min(LONGEST_INTERVAL, max(minimum, steady_for / 4))
 
 
 class CommittedSteps:
-    """How many different steps were committed. A replica that fell back commits some of them again.
+    """The set of committed sync steps. A step that is committed again after a rollback counts once.
 
-    Kept as ranges, which are as many as its repairs, whatever the length of a run.
+    It is stored as ranges, so its size depends on the number of restarts, not on the length of the run.
     """
 
     def __init__(self) -> None:
         self._ranges: list[range] = []
 
     def add(self, first: int, last: int | None = None) -> None:
-        """Step `first`, or all from there to `last`."""
+        """Adds sync step `first`, or the steps from `first` through `last`."""
         start, stop = first, (first if last is None else last) + 1
-        if len(self._ranges) == 1 and self._ranges[0].start <= start <= self._ranges[0].stop:  # as good as always
+        if len(self._ranges) == 1 and self._ranges[0].start <= start <= self._ranges[0].stop:  # fast path
             self._ranges = [range(self._ranges[0].start, max(stop, self._ranges[0].stop))]
             return
-        apart = []
-        for known in self._ranges:
-            if known.start <= stop and start <= known.stop:
-                start, stop = min(start, known.start), max(stop, known.stop)
+        disjoint = []
+        for steps in self._ranges:
+            if steps.start <= stop and start <= steps.stop:
+                start, stop = min(start, steps.start), max(stop, steps.stop)
             else:
-                apart.append(known)
-        self._ranges = [*apart, range(start, stop)]
+                disjoint.append(steps)
+        self._ranges = [*disjoint, range(start, stop)]
 
     def __len__(self) -> int:
         return sum(map(len, self._ranges))
@@ -58,26 +57,26 @@ class CommittedSteps:
 
 @dataclass
 class ReplicaProgress:
-    """What is known of one replica's training."""
+    """The latest reported progress of one replica."""
 
     attempt: int = 0
     step: int | None = None
     loss: float | None = None
     tokens: int | None = None
-    member: str | None = None  # how torchft's quorums call this attempt
+    member: str | None = None  # this attempt's replica ID in torchft
     quorum_id: int | None = None
     timeouts: dict[str, float] = field(default_factory=dict)
     committed: CommittedSteps = field(default_factory=CommittedSteps)
     votes: dict[int, int] = field(default_factory=dict)
-    """How many steps each attempt has voted on."""
+    """The number of sync steps that each attempt has voted on."""
     made_at: float = 0.0
-    """When its last step was reported."""
+    """When the last training step was reported."""
     recorded_at: float = float("-inf")
     unrecorded: bool = False
     optimizer_steps: dict[int, int] = field(default_factory=dict)
-    """Each host's count in this attempt. From heartbeats, so only the controller knows it."""
+    """Optimizer steps of this attempt, by node. They come from heartbeats, so only the controller has them."""
     optimizer_moves: int = 0
-    """How often one of these counts was seen to rise."""
+    """How many times a count in `optimizer_steps` has increased."""
 
     @property
     def reports(self) -> bool:
@@ -87,11 +86,11 @@ class ReplicaProgress:
 
 @dataclass
 class RunProgress:
-    """What is known of each replica."""
+    """The progress of all replicas."""
 
     replicas: dict[int, ReplicaProgress] = field(default_factory=dict)
     stalls: dict[int | None, Event] = field(default_factory=dict)
-    """The note on each stall that is not over, by replica; None stands for the whole run."""
+    """The NOTE event of each ongoing stall, by replica. The key None means the whole run."""
 
     def of(self, replica: int) -> ReplicaProgress:
         if replica not in self.replicas:
@@ -99,7 +98,7 @@ class RunProgress:
         return self.replicas[replica]
 
     def replay(self, event: Event) -> None:
-        """Take in what was recorded. Fields may be missing or odd."""
+        """Applies a logged event. Tolerates missing and malformed fields."""
         self._replay_stall(event)
         if event.kind is Kind.COMMITS:
             for replicas, item in from_record(event):
@@ -107,7 +106,7 @@ class RunProgress:
                     self.commits(replica, item)
         if event.replica is None:
             return
-        known, data = self.of(event.replica), event.data
+        entry, data = self.of(event.replica), event.data
         match event.kind:
             case Kind.RANKS_STARTED:
                 self.started(event.replica, get_int(data, "attempt") or 0)
@@ -116,11 +115,11 @@ class RunProgress:
             case Kind.COMMIT:
                 self.commit(event.replica, data, occurred_at(event))
             case Kind.QUORUM:
-                known.quorum_id = get_int(data, "quorum_id")
-            case Kind.MEMBER if data.get("attempt") == known.attempt:
+                entry.quorum_id = get_int(data, "quorum_id")
+            case Kind.MEMBER if data.get("attempt") == entry.attempt:
                 self.joined(event.replica, data)
             case Kind.SURVIVORS_TOLD if not data.get("may_return"):
-                known.member = None
+                entry.member = None
 
     def _replay_stall(self, event: Event) -> None:
         if event.kind is Kind.NOTE and event.data.get("still"):
@@ -131,14 +130,14 @@ class RunProgress:
             del self.stalls[None]  # earlier releases recorded neither the start nor the end of a stall
 
     def optimizer_stepped(self, replica: int, index: int, count: int) -> bool:
-        """Take a host's count of optimizer steps. Returns whether it is the replica's highest so far."""
+        """Records a node's count of optimizer steps. Returns whether it is the replica's highest so far."""
         if not count:
             return False
-        known = self.of(replica)
-        highest = count > max(known.optimizer_steps.values(), default=0)
-        # The first count proves nothing: a new controller may hear it from a stalled replica.
-        known.optimizer_moves += count > known.optimizer_steps.get(index, count)
-        known.optimizer_steps[index] = count
+        entry = self.of(replica)
+        highest = count > max(entry.optimizer_steps.values(), default=0)
+        # The first count proves no progress: a new controller may receive it from a stalled replica.
+        entry.optimizer_moves += count > entry.optimizer_steps.get(index, count)
+        entry.optimizer_steps[index] = count
         return highest
 
     def stall_notes(self, state: RunState, now: float) -> tuple[str, ...]:
@@ -150,7 +149,8 @@ class RunProgress:
         )
 
     def reason(self, state: RunState, replica: Replica, decided: str) -> str:
-        """Returns the REASON of `status`: the policy's, corrected by what is known of the replica's progress."""
+        """Returns the REASON column of `status`: the message from `decide`, amended if the replica is stalled or is not
+        monitored for hangs."""
         if state.stop or state.save or state.ended is not None:
             return decided
         if replica.state is State.TRAINING and self.stalls.keys() & {None, replica.id}:
@@ -160,59 +160,59 @@ class RunProgress:
         return decided
 
     def started(self, replica: int, attempt: int) -> None:
-        known = self.of(replica)
-        known.attempt, known.unrecorded, known.member = attempt, False, None
-        known.optimizer_steps.clear()
+        entry = self.of(replica)
+        entry.attempt, entry.unrecorded, entry.member = attempt, False, None
+        entry.optimizer_steps.clear()
 
     @property
     def members(self) -> dict[int, str]:
-        """How torchft's quorums call the replicas that are in them."""
-        return {replica: known.member for replica, known in self.replicas.items() if known.member}
+        """The torchft replica ID of each replica that has one."""
+        return {replica: entry.member for replica, entry in self.replicas.items() if entry.member}
 
     def joined(self, replica: int, message: Mapping[str, Any]) -> None:
-        """A replica has made its Manager, with these time-outs."""
-        known, told = self.of(replica), message.get("timeouts")
-        known.member = message.get("id")
-        known.timeouts = (
-            {n: v for n in told if (v := get_number(told, n)) is not None} if isinstance(told, dict) else {}
+        """Records the ID and the timeouts of the replica's new torchft Manager."""
+        entry, values = self.of(replica), message.get("timeouts")
+        entry.member = message.get("id")
+        entry.timeouts = (
+            {n: v for n in values if (v := get_number(values, n)) is not None} if isinstance(values, dict) else {}
         )
 
     def progress(self, replica: int, message: Mapping[str, Any], t: float = 0.0) -> None:
-        """It has made progress at time `t`, where that is known."""
-        known = self.of(replica)
-        known.made_at = t
+        """Records a progress report from time `t` (0 if unknown)."""
+        entry = self.of(replica)
+        entry.made_at = t
         for name, read in (("step", get_int), ("loss", get_float), ("tokens", get_int)):
             if (value := read(message, name)) is not None:
-                setattr(known, name, value)
-        known.unrecorded = known.step is not None  # a program that reports no steps has nothing to sample
+                setattr(entry, name, value)
+        entry.unrecorded = entry.step is not None  # a program that reports no steps has nothing to sample
 
     def commit(self, replica: int, message: Mapping[str, Any], t: float = 0.0) -> None:
-        """A commit at time `t`. It carries the progress that was made until then, under `train_step`."""
-        known = self.of(replica)
-        attempt = get_int(message, "attempt") or known.attempt
-        known.votes[attempt] = known.votes.get(attempt, 0) + 1
+        """Records a commit vote at time `t`, and the training step that it carries in `train_step`."""
+        entry = self.of(replica)
+        attempt = get_int(message, "attempt") or entry.attempt
+        entry.votes[attempt] = entry.votes.get(attempt, 0) + 1
         if message.get("committed") is True:
-            known.committed.add(get_int(message, "step") or 0)
-        if attempt == known.attempt:
+            entry.committed.add(get_int(message, "step") or 0)
+        if attempt == entry.attempt:
             self.progress(replica, {**message, "step": message.get("train_step")}, t)
 
-    def commits(self, replica: int, told: Commits) -> None:
-        """The same of several, by the present attempt."""
-        known = self.of(replica)
-        known.votes[known.attempt] = known.votes.get(known.attempt, 0) + len(told)
-        known.step = told.train[1] if told.train else known.step
-        known.loss = known.loss if told.loss is None else told.loss
-        known.tokens = known.tokens if told.tokens is None else told.tokens
-        known.quorum_id, known.unrecorded = told.quorum_id, False
-        if told.committed:
-            known.committed.add(told.first, told.last)
+    def commits(self, replica: int, batch: Commits) -> None:
+        """Records a batch of commit votes of the replica's current attempt."""
+        entry = self.of(replica)
+        entry.votes[entry.attempt] = entry.votes.get(entry.attempt, 0) + len(batch)
+        entry.step = batch.train[1] if batch.train else entry.step
+        entry.loss = entry.loss if batch.loss is None else batch.loss
+        entry.tokens = entry.tokens if batch.tokens is None else batch.tokens
+        entry.quorum_id, entry.unrecorded = batch.quorum_id, False
+        if batch.committed:
+            entry.committed.add(batch.first, batch.last)
 
     def sample(self, replica: int, now: float, every: float = 0.0) -> dict[str, Any] | None:
-        """The progress to record now, or None where there is nothing new, or the last one is younger than `every`."""
-        known = self.of(replica)
-        if not known.unrecorded or now - known.recorded_at < every:
+        """Returns a progress sample to log, or None if nothing is new or the last is under `every` seconds old."""
+        entry = self.of(replica)
+        if not entry.unrecorded or now - entry.recorded_at < every:
             return None
-        known.unrecorded, known.recorded_at = False, now
-        late = now - known.made_at if known.made_at else 0.0
-        told = {"attempt": known.attempt, "step": known.step, "loss": known.loss, "tokens": known.tokens}
-        return told | ({"age": round(late, 3)} if late >= MIN_RECORDED_AGE else {})
+        entry.unrecorded, entry.recorded_at = False, now
+        age = now - entry.made_at if entry.made_at else 0.0
+        sample = {"attempt": entry.attempt, "step": entry.step, "loss": entry.loss, "tokens": entry.tokens}
+        return sample | ({"age": round(age, 3)} if age >= MIN_RECORDED_AGE else {})

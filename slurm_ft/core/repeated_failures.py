@@ -1,8 +1,9 @@
-"""The same failure again and again, and hosts on which too much fails.
+"""Detects crash loops, and nodes on which too many attempts fail.
 
-Restarts do not help against a failure that comes back with the same sign at the same step in most replicas: the run is
-stopped before the night is burnt with them. A failure on purpose has no sign, and neither has the loss of a host, of an
-agent or of a step: these are not the program's. An attempt that reports no steps and ran for long has got on.
+Restarts cannot fix a failure that recurs with the same signature at the same training step in most replicas, so the run
+stops rather than waste its allocation. Injected faults and lost nodes, agents or job steps have no signature, because
+the program did not cause them. Nor does the failure of a long attempt that reports no steps: it is assumed to have made
+progress.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ FRAME = re.compile(r'^\s*File "([^"\n]+)", line (\d+)', re.MULTILINE)
 EXCEPTION = re.compile(r"^([A-Za-z_][\w.]*)(?::|$)")
 MAX_HISTORY = 500
 OUTLIER_FACTOR = 3
-"""How many times as many failures a worn-out host has as any other."""
+"""A node is blamed only if it has this many times as many failures as any other node."""
 
 
 @dataclass(frozen=True)
 class PastFailure:
-    """One failure of a replica: `step` is the training step, None when it was before the first or is not known."""
+    """One failure of a replica. `step` is the training step, or None if it is unknown or training had not started."""
 
     t: float
     replica: int
@@ -36,49 +37,50 @@ class PastFailure:
 
 
 def signature(data: Mapping[str, Any], ran_long: bool = False) -> str:
-    """What a failed rank's failure was and where (the exception's type and the line that raised it, else the signal or
-    the exit code); '' for one that says nothing about the program."""
+    """Returns a string that identifies a rank's failure: the exception type and source line, or else the signal or exit
+    code. Returns '' for a failure that does not count toward a crash loop."""
     if data.get("injected") or ran_long:
         return ""
     if data.get("hung"):
-        return "it stood still"
+        return "hang"
     if data.get("oom"):
-        return "it was killed for lack of memory"
+        return "out of memory"
     traceback = str(data.get("traceback", ""))
-    places = FRAME.findall(traceback)
-    if places:
+    frames = FRAME.findall(traceback)
+    if frames:
         lines = [line for line in traceback.splitlines() if line.strip()]
-        found = EXCEPTION.match(lines[-1])
-        name = found.group(1) if found else "an exception"
-        return f"{name} at {places[-1][0]}:{places[-1][1]}"
+        match = EXCEPTION.match(lines[-1])
+        name = match.group(1) if match else "an exception"
+        return f"{name} at {frames[-1][0]}:{frames[-1][1]}"
     if data.get("signal"):
         return str(data["signal"])
     code = data.get("code")
     return f"exit code {code}" if isinstance(code, int) else ""
 
 
-def crash_loop(marks: Sequence[PastFailure], replicas: Iterable[int], times: int) -> str:
-    """Why it is no use to go on, or ''. `replicas` are those that still try; `times` is how often is too often.
-
-    Only the newest failure is asked about: whatever came before it, it has not stopped the run then.
-    """
-    last = marks[-1] if marks else None
-    trying = set(replicas)
-    if last is None or not last.signature or not trying or times <= 0:
+def crash_loop(failures: Sequence[PastFailure], replicas: Iterable[int], times: int) -> str:
+    """Describes the latest failure if it has occurred `times` times in each of a majority of `replicas`, else returns
+    ''. Earlier failures were checked when they occurred."""
+    last = failures[-1] if failures else None
+    active = set(replicas)
+    if last is None or not last.signature or not active or times <= 0:
         return ""
-    counts = Counter(mark.replica for mark in marks if (mark.signature, mark.step) == (last.signature, last.step))
-    hit = [replica for replica in trying if counts[replica] >= times]
-    if 2 * len(hit) <= len(trying):
+    counts = Counter(
+        record.replica for record in failures if (record.signature, record.step) == (last.signature, last.step)
+    )
+    affected = [replica for replica in active if counts[replica] >= times]
+    if 2 * len(affected) <= len(active):
         return ""
-    where = "before the first step" if last.step is None else f"at step {last.step}"
-    return f"the same failure {where} {times} times in {len(hit)} of {len(trying)} replicas: {last.signature}"
+    where = "before the first training step" if last.step is None else f"at training step {last.step}"
+    scope = f"{len(affected)} of {len(active)} replicas"
+    return f"the same failure {where} occurred {times} times in {scope}: {last.signature}"
 
 
-def failing_hosts(marks: Sequence[PastFailure], now: float, budget: Budget) -> frozenset[str]:
-    """The hosts on which more attempts have failed, of whatever replica, than their budget allows, and far more than on
-    any other: then it is not the program."""
-    recent = (mark for mark in marks if now - mark.t < budget.seconds and mark.cause not in TRANSIENT)
-    counts = Counter(mark.host for mark in recent if mark.host and mark.signature)
+def failing_hosts(failures: Sequence[PastFailure], now: float, budget: Budget) -> frozenset[str]:
+    """Returns the nodes whose failures exceed `budget` and far outnumber those of any other node, which rules out a bug
+    in the program."""
+    recent = (record for record in failures if now - record.t < budget.seconds and record.cause not in TRANSIENT)
+    counts = Counter(record.host for record in recent if record.host and record.signature)
     bad = set()
     for host, count in counts.items():
         elsewhere = max((other for name, other in counts.items() if name != host), default=0)

@@ -2,8 +2,8 @@
 
 1. A node that is known to be bad is replaced by a spare.
 2. During an outage, restarts cost no budget.
-3. Otherwise the cheapest restart that has budget left is used: in place, then by a new step. A spare starts with full
-   budgets.
+3. Otherwise the cheapest restart that has budget left is used: in place, then in a new job step. A spare starts with
+   full budgets.
 4. Before the program is blamed, a failure that was seen on one node only is tried on a spare. If the budgets run out
    there too, it is given up, so a program that fails everywhere does not use up the spares.
 """
@@ -26,18 +26,18 @@ class Situation:
     """What is known about a failure."""
 
     restarts: Restarts
-    """The time and the rung of each earlier restart."""
+    """The time and the restart level of each earlier restart."""
     in_place: bool
-    """The step is intact, so its processes can be restarted without Slurm."""
+    """The job step is intact, so its processes can be restarted without Slurm."""
     has_spare: bool
     bad_node: bool = False
     """A node is unreachable, has failed its health check or has reported a hardware error."""
     one_node: bool = False
     """The failure was seen on one node only."""
     repeats: bool = False
-    """The same failure keeps coming back, so further restarts on this node are pointless."""
+    """The same failure keeps recurring, so further restarts on this node are pointless."""
     trial_since: float | None = None
-    """When that node replaced another one that was only suspected."""
+    """When the failing node replaced another node that was only suspected, if it did."""
     outage: float | None = None
     """Seconds for which a storage or network outage has lasted, if the failure is part of one."""
     progressed: float = math.inf
@@ -46,8 +46,8 @@ class Situation:
 
 @dataclass(frozen=True)
 class Remedy:
-    """`rung` is IN_PLACE, BY_STEP, SPARE or GIVE_UP. A `free` restart costs no budget, and a `trial` is a spare that is
-    taken on suspicion. `cost` describes the state of the budget."""
+    """How to recover. `level` is IN_PLACE, BY_STEP, SPARE or GIVE_UP. A `free` restart costs no budget. A `trial`
+    replaces a node that is only suspected. `cost` describes how much of the budget is used."""
 
     level: str
     cost: str = ""
@@ -61,20 +61,20 @@ def choose(now: float, situation: Situation, policy: Policy) -> Remedy:
     may_try = situation.has_spare and situation.one_node
     if may_try and situation.repeats:
         return Remedy(SPARE, trial=True)
-    for rung, budget in ((IN_PLACE, policy.in_place), (BY_STEP, policy.step)):
-        if not budget.restarts or (rung == IN_PLACE and not situation.in_place):
+    for level, budget in ((IN_PLACE, policy.in_place), (BY_STEP, policy.step)):
+        if not budget.restarts or (level == IN_PLACE and not situation.in_place):
             continue
         if situation.outage is not None and situation.outage < policy.outage_timeout:
-            return Remedy(rung, f"outage for {situation.outage:.0f} of at most {policy.outage_timeout:g} s", free=True)
-        count = used(now, situation.restarts, rung, budget, situation.progressed)
+            return Remedy(level, f"outage for {situation.outage:.0f} of at most {policy.outage_timeout:g} s", free=True)
+        count = used(now, situation.restarts, level, budget, situation.progressed)
         if count < budget.restarts:
-            return Remedy(rung, f"{count} of {budget.restarts} {'step restarts ' if rung == BY_STEP else ''}used")
+            return Remedy(level, f"{count} of {budget.restarts} {'job step ' if level == BY_STEP else ''}restarts used")
     if situation.trial_since is not None and policy.step.used(now, [situation.trial_since], situation.progressed):
         return Remedy(GIVE_UP)
     return Remedy(SPARE, trial=True) if may_try else Remedy(GIVE_UP)
 
 
-def used(now: float, restarts: Restarts, rung: str, budget: Budget, progressed: float) -> int:
-    """Returns how many restarts count against the budget of a rung."""
+def used(now: float, restarts: Restarts, level: str, budget: Budget, progressed: float) -> int:
+    """Returns how many restarts count against the budget of a restart level."""
     replaced = max((t for t, name in restarts if name == SPARE), default=-math.inf)
-    return budget.used(now, (t for t, name in restarts if name == rung and t >= replaced), progressed)
+    return budget.used(now, (t for t, name in restarts if name == level and t >= replaced), progressed)

@@ -1,8 +1,7 @@
-"""A run's description: what to run, on how many hosts, and how to repair it.
+"""The specification of a run: what to run, on how many nodes, and how to recover from failures.
 
-`RunSpec.validate` looks at everything before it speaks: one SpecError lists all that is wrong, each with a
-hint. `to_json` and `from_json` are the form in `run.json`, by which all hosts act; a key that is unknown there is an
-error that lists the known ones, because a misspelt option that is passed over silently costs a night.
+`RunSpec.validate` reports all problems in one SpecError, each with a hint. The spec is stored in `run.json`, which
+every node reads. An unknown key there is an error, because silently ignoring a misspelled option can waste a job.
 """
 
 from __future__ import annotations
@@ -27,27 +26,30 @@ CONTAINER_RUNTIMES = ("apptainer", "podman", "pyxis", "oci")
 BIND = re.compile(r"/[^:,]*(:/[^:,]*(:(ro|rw))?)?")
 
 MIN_HEAD_TIMEOUT = 3.0
-"""Seconds: three renewals of the lease (slurm_ft/lease.py), and more than a controller takes to start."""
+"""Seconds: three lease renewals (slurm_ft/lease.py), and longer than a controller takes to start."""
 
 Problem = tuple[str, str]
-"""What is wrong, and a hint."""
+"""An error message and a hint."""
 T = TypeVar("T")
 
 
 def _failed_checks(*checks: tuple[object, str, str]) -> list[Problem]:
-    """The problems of those checks (wrong, what, hint) that found something."""
-    return [(what, hint) for wrong, what, hint in checks if wrong]
+    """Returns (message, hint) for each (failed, message, hint) whose first item is true."""
+    return [(message, hint) for invalid, message, hint in checks if invalid]
 
 
 @dataclass(frozen=True)
 class HostSpec:
-    """What the site's settings say of hosts.
+    """Node settings, which usually come from the site configuration.
 
-    `gpu_cpus` as in `parse_cpus`; `srun_args` go to the srun of each replica's step; `scratch` may hold ~ and
-    $NAME, replaced on each host. The Python environment is copied into the folder `stage` of each host's own disk; ''
-    has it used where it is. `health_check` is a shell command that fails on a host unfit to train; '' is none.
-    A waiting spare is checked every `spare_check` seconds; 0 is never. `container_runtime` starts the containers of
-    `ReplicaSpec.image`; '' is one that the host has.
+    Attributes:
+        gpu_cpus: The CPUs of each GPU in order, separated by spaces, such as `0-7,64-71 8-15,72-79`.
+        srun_args: Extra srun options for each replica's job step.
+        scratch: A scratch directory. Each node expands `~` and `$NAME` in it.
+        health_check: A shell command that fails on an unhealthy node. Empty for none.
+        spare_check: Seconds between health checks of an idle spare node. 0 disables them.
+        container_runtime: The runtime for `ReplicaSpec.image`. Empty selects one that the node has.
+        stage: A node-local directory to copy the Python environment to. Empty disables staging.
     """
 
     gpu_cpus: str = ""
@@ -59,16 +61,17 @@ class HostSpec:
     stage: str = ""
 
     def problems(self) -> list[Problem]:
+        """Returns a (message, hint) pair for each invalid field."""
         try:
             parse_cpus(self.gpu_cpus)
-            no_cpus = ""
+            cpu_error = ""
         except ValueError as error:
-            no_cpus = str(error)
-        wrong = next((word for word in self.srun_args if not word.startswith("-")), None)
+            cpu_error = str(error)
+        invalid = next((arg for arg in self.srun_args if not arg.startswith("-")), None)
         return _failed_checks(
-            (no_cpus, f"--gpu-cpus: {no_cpus}", "give the CPUs of each GPU in their order, as `0-7,64-71 8-15`"),
-            (wrong is not None, f"srun_args holds `{wrong}`", "write each option as one word, such as --gpu-bind=none"),
-            (self.stage and self.stage[0] not in "/~$", f"--stage is `{self.stage}`", "a whole path, such as /tmp"),
+            (cpu_error, f"--gpu-cpus: {cpu_error}", "list the CPUs of each GPU in order, such as `0-7,64-71 8-15`"),
+            (invalid is not None, f"srun_args contains `{invalid}`", "join option and value, as in --gpu-bind=none"),
+            (self.stage and self.stage[0] not in "/~$", f"--stage is `{self.stage}`", "use an absolute path"),
             (self.spare_check < 0, f"spare_check is {self.spare_check:g}", "a time in seconds, or 0 to turn it off"),
             (self.container_runtime not in ("", *CONTAINER_RUNTIMES),
              f"--container-runtime is `{self.container_runtime}`", f"one of {', '.join(CONTAINER_RUNTIMES)}"),
@@ -76,25 +79,38 @@ class HostSpec:
 
 
 def parse_cpus(text: str) -> list[frozenset[int]]:
-    """The CPUs of each GPU from `0-7,64-71 8-15,72-79`. Raises ValueError for a part that is no list of CPUs."""
-    return [frozenset(number for part in word.split(",") for number in _range(part, word)) for word in text.split()]
+    """Parses `0-7,64-71 8-15,72-79` into one CPU set per GPU. Raises ValueError if it is malformed."""
+    return [frozenset(number for part in arg.split(",") for number in _range(part, arg)) for arg in text.split()]
 
 
-def _range(part: str, word: str) -> range:
+def _range(part: str, arg: str) -> range:
     match = re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", part)
     if match is None or int(match[2] or match[1]) < int(match[1]):
-        raise ValueError(f"`{word}` is no list of CPUs")
+        raise ValueError(f"`{arg}` is not a list of CPUs")
     return range(int(match[1]), int(match[2] or match[1]) + 1)
 
 
 @dataclass(frozen=True)
 class Budget:
-    """At most `restarts` repairs of one rung within `seconds`; one more climbs to the next rung."""
+    """A limit on restarts at one restart level. When it is exhausted, recovery escalates to the next level.
+
+    Attributes:
+        restarts: The number of restarts allowed within the window. 0 skips the level.
+        seconds: The length of the sliding window.
+    """
 
     restarts: int
     seconds: float
 
     def problems(self, name: str) -> list[Problem]:
+        """Validates the budget.
+
+        Args:
+            name: The `Policy` field that holds this budget, for use in messages.
+
+        Returns:
+            A (message, hint) pair for each invalid field.
+        """
         option = {"in_place": "--restarts-in-place", "step": "--restarts-by-step"}.get(name, f"{name}.restarts")
         return _failed_checks(
             (self.restarts < 0, f"{option} is {self.restarts}", "a number of restarts, or 0 for none"),
@@ -102,19 +118,32 @@ class Budget:
         )
 
     def used(self, now: float, times: Iterable[float], progressed: float = math.inf) -> int:
-        """How many repairs at these times count: those within `seconds`, and all since what was repaired last made
-        progress, or one that fails slowly would be repaired for ever."""
+        """Counts the restarts that are charged to this budget.
+
+        Args:
+            now: The current time in seconds.
+            times: The times of earlier restarts.
+            progressed: The time of the last progress. Later restarts count even outside the window, so that a program
+                that fails slowly is not restarted forever.
+
+        Returns:
+            The number of restarts within the window or since the last progress.
+        """
         return sum(now - t < self.seconds or t > progressed for t in times)
 
 
 @dataclass(frozen=True)
 class Lighthouse:
-    """torchft's quorum server, times in milliseconds.
+    """Settings of the Lighthouse, torchft's quorum server.
 
-    The defaults were measured on 3 and 4 replicas: survivors commit 1.0 s after a kill, and 40 s of an
-    overloaded machine gave no false quorum change. `join_timeout_ms` must exceed the time by which
-    replicas differ in arriving at a quorum; with 0 the quorum never settles. It is the least: it grows with
-    the run's own pace (controller/lighthouse.py).
+    The defaults were measured with 3 and 4 replicas: survivors commit 1.0 s after a kill, and 40 s of overload caused
+    no spurious quorum change.
+
+    Attributes:
+        heartbeat_timeout_ms: How long a replica may go without a heartbeat before it counts as dead.
+        join_timeout_ms: How long a quorum waits for a late replica. It must exceed the spread of the replicas' arrival
+            times, or the quorum never settles. This is a minimum: slurm-ft raises it with the step time.
+        quorum_tick_ms: How often the Lighthouse checks whether a quorum can form.
     """
 
     heartbeat_timeout_ms: int = 1000
@@ -122,8 +151,9 @@ class Lighthouse:
     quorum_tick_ms: int = 10
 
     def problems(self) -> list[Problem]:
+        """Returns a (message, hint) pair for each invalid field."""
         return [
-            (f"lighthouse.{name} is {value}", "give a whole number of milliseconds above 0")
+            (f"lighthouse.{name} is {value}", "give a positive integer, in milliseconds")
             for name, value in dataclasses.asdict(self).items()
             if value <= 0
         ]
@@ -131,33 +161,45 @@ class Lighthouse:
 
 @dataclass(frozen=True)
 class Policy:
-    """How failures are repaired. All times in seconds.
+    """How a run detects failures and recovers from them. All times are in seconds.
 
-    `in_place` and `step` are the budgets of rungs 1 and 2; `host` is how many failures of attempts on it, of any
-    replica, a host may have before a spare takes its place. `same_failures` times the same failure at the same
-    step in most replicas end the run; 0 turns that off. The first repair is not delayed; after n failures
-    without progress in between, one waits for `backoff` x 2^(n-2), at most `backoff_max`.
-    `launches_at_once` is how many steps may be on their way up at the same time (scripts/bench/launch).
-    `launch_timeout` bounds the time from starting a step until its agents have reported.
-    Ranks that can save have `save_within` for it before a stop. After that, `stop_grace` lies between TERM and
-    KILL; `kill_grace` when a broken replica is cleared. An agent that is silent for `agent_timeout` is lost.
-    When the first replica has finished, the others have `finish_grace` to finish too.
-    Agents that hear no controller for `head_timeout`, and see its lease not renewed for as long, choose a new
-    head among them. An agent that finds no controller for `orphan_timeout` ends its ranks and itself, and
-    releases the allocation. Other hosts try to bring up a head within seconds, so by then something is wrong that
-    none of them can mend; but a shared file system may be away for minutes, and with it whoever writes there, while
-    the ranks train on.
-    A replica that trained hangs when it has stood still for `hang_after` at least (see core/hangs.py);
-    0 turns that off. `hang_after_given` says that the user asked for the default value explicitly.
-    A host that is slower than its peers for `slow_after` seconds is named (see core/slow.py); 0 turns that off. With
-    `replace_slow` a spare takes its place.
-    When replicas have different weights that must be equal, `on_divergence` says what follows: a `note`; `heal`, where
-    there is an odd one, restarts it, so that it takes its peers' weights; `stop` ends the run.
-    A run that has trained waits `outage_timeout` for storage, the network or missing nodes; 0 turns that off. An
-    unreachable node that no spare can replace keeps its ranks for `reconnect_timeout`.
-    With `requeue` a Slurm job that ends for its time limit or a preemption is put back into the queue.
-    `save_every` is the interval of periodic checkpoints: a duration ("30m"), a number of steps ("500") or "off".
-    `keep_saves` is how many checkpoints to keep; 0 keeps all. Their defaults, "" and -1, leave it to the program.
+    Attributes:
+        min_replicas: The fewest replicas with which training continues.
+        in_place: Each replica's budget of in-place restarts, which keep the job step.
+        step: Each replica's budget of restarts in a new job step.
+        host: How many attempts may fail on one node before a spare node replaces it.
+        same_failures: End the run when most replicas have failed this many times with the same error at the same
+            training step. 0 disables crash loop detection.
+        backoff: The delay before the second restart without progress. It doubles with each further failure. The first
+            restart is immediate.
+        backoff_max: The longest delay before a restart.
+        launches_at_once: How many job steps may be launching at the same time.
+        launch_timeout: How long the agents of a new job step have to connect.
+        kill_grace: The time between SIGTERM and SIGKILL for the remaining ranks of a failed replica.
+        stop_grace: The time between SIGTERM and SIGKILL when the run stops.
+        save_within: How long ranks have to save a checkpoint before a stop.
+        agent_timeout: How long an agent may go without a heartbeat before it counts as lost.
+        finish_grace: How long a replica that has not committed yet may keep running after a peer has finished a torchft
+            run. A replica that missed the last sync step gets about `agent_timeout` instead.
+        head_timeout: Agents elect a new head after this long without a message from the controller and without a
+            renewal of its lease.
+        orphan_timeout: After this long without any controller, an agent stops its ranks and releases the allocation.
+            Failover takes only seconds, but a file system outage can block it for minutes while the ranks keep
+            training.
+        hang_after: The minimum time without progress after which a replica counts as hung. 0 disables hang detection.
+        requeue: Requeue a Slurm job that reaches its time limit or is preempted.
+        lighthouse: Settings of torchft's quorum server.
+        on_divergence: The response to diverged weights. `note` logs a warning, `heal` restarts the replicas that differ
+            from the majority so that they copy a peer's weights, and `stop` ends the run.
+        slow_after: Report a node as a straggler after it has been slow for this long. 0 disables detection.
+        replace_slow: Replace a straggler with a spare node.
+        save_every: The checkpoint interval: a duration (`"30m"`), a number of steps (`"500"`) or `"off"`. Empty leaves
+            it to the program.
+        keep_saves: How many checkpoints to keep. 0 keeps all, and -1 leaves it to the program.
+        hang_after_given: Whether the user set `hang_after` explicitly, even to its default value.
+        outage_timeout: How long a run that has made progress waits for storage, the network or missing nodes. 0
+            disables waiting.
+        reconnect_timeout: How long an unreachable node keeps its ranks if no spare node can replace it.
     """
 
     min_replicas: int = 1
@@ -193,33 +235,40 @@ class Policy:
 
     @property
     def restarts_unreported(self) -> bool:
-        """Whether a stall ends the ranks of a program that shows its progress by optimizer steps only."""
+        """Whether hang detection also restarts programs whose only visible progress is optimizer steps."""
         return self.hang_after_given or self.hang_after != Policy.hang_after
 
     def pause(self, failures: int) -> float:
-        """Seconds before a repair: none after the first failure, and more with each that follows without progress in
-        between."""
+        """Computes the backoff before a restart.
+
+        Args:
+            failures: The number of consecutive failures without progress.
+
+        Returns:
+            The delay in seconds, which is 0 after the first failure.
+        """
         doublings = min(failures - 2, 60)  # more would overflow a float
         return min(self.backoff * 2.0**doublings, self.backoff_max) if failures > 1 else 0.0
 
     def problems(self) -> list[Problem]:
-        found = [problem for name in ("in_place", "step", "host") for problem in getattr(self, name).problems(name)]
+        """Returns a (message, hint) pair for each invalid field."""
+        problems = [problem for name in ("in_place", "step", "host") for problem in getattr(self, name).problems(name)]
         times = (
             "launch_timeout", "kill_grace", "stop_grace", "save_within", "agent_timeout", "finish_grace",
             "orphan_timeout",
         )  # fmt: skip
-        return found + self.lighthouse.problems() + _failed_checks(
+        return problems + self.lighthouse.problems() + _failed_checks(
             *((not getattr(self, name) > 0, f"{name} is {getattr(self, name)}", "give a time in seconds above 0")
               for name in times),
             (self.head_timeout < MIN_HEAD_TIMEOUT, f"head_timeout is {self.head_timeout}",
-             f"{MIN_HEAD_TIMEOUT:g} s at least: a controller that has crashed is started again in less"),
-            (self.launches_at_once < 1, f"launches_at_once is {self.launches_at_once}", "one at least"),
+             f"at least {MIN_HEAD_TIMEOUT:g} s, so that a crashed controller can restart before a failover begins"),
+            (self.launches_at_once < 1, f"launches_at_once is {self.launches_at_once}", "at least 1"),
             (not self.hang_after >= 0, f"--hang-after is {self.hang_after}", "a time in seconds, or 0 to turn it off"),
             *((not 0 <= seconds < math.inf, f"--{name}-timeout is {seconds}", "a time in seconds, or 0 to turn it off")
               for name, seconds in (("outage", self.outage_timeout), ("reconnect", self.reconnect_timeout))),
             (not self.slow_after >= 0, f"--slow-after is {self.slow_after}", "a time in seconds, or 0 to turn it off"),
             (self.replace_slow and not self.slow_after, "--replace-slow is given, and --slow-after is 0",
-             "leave --slow-after out: slow hosts are replaced when they are found"),
+             "remove --slow-after 0, which disables straggler detection"),
             (self.on_divergence not in ON_DIVERGENCE, f"--on-divergence is `{self.on_divergence}`",
              f"one of {', '.join(ON_DIVERGENCE)}"),
             (interval.parse_interval(self.save_every) is None, f"--save-every is `{self.save_every}`", interval.HINT),
@@ -232,23 +281,29 @@ class Policy:
 
 
 STANDBY = ("spares", "all", "off")
-"""The hosts on which an agent stands by that has done the program's imports."""
+"""The values of `--standby`: which nodes run a standby agent with the program's imports preloaded."""
 MAX_COPIES = 2
-"""Of what a keeper holds: its own, and a neighbour's."""
+"""The most copies of a snapshot: one in the local keeper and one on a neighboring node."""
 
 
 @dataclass(frozen=True)
 class ReplicaSpec:
-    """One replica: `hosts` hosts with `ranks_per_host` ranks each, all running `command`.
+    """The program and the size of each replica.
 
-    `environment` is set in every rank and wins over what the agent would set. `zygote` has ranks forked
-    from a process with their imports done, where the command allows it. `save_signal` asks a program that knows
-    nothing of slurm-ft to save; '' sends none. `keeper` says what of a rank's state is kept in memory that
-    outlives it (see env.KEEPER_MODES); the training script must take part. With 2 `copies` snapshots are on another
-    host, too. `standby` says where agents stand by.
-    `image` is the container image that the ranks run in; '' is none. `binds` are places of the host that they see there
-    beside the usual ones, as SRC[:DEST[:ro]].
-    With `periodic_signal`, `save_signal` is also sent for periodic checkpoints: the program must train on after it.
+    Attributes:
+        command: The argv that every rank runs.
+        hosts: Nodes per replica.
+        ranks_per_host: Ranks per node.
+        environment: Variables for every rank. They override those that the agent sets.
+        zygote: Fork ranks from a process that has preloaded their imports, if the command allows it.
+        save_signal: The signal that makes an unmodified program save a checkpoint. Empty for none.
+        keeper: Which state to hold in memory that survives a rank: `off`, `snapshot`, `live` or `both`. The training
+            script must support it.
+        standby: Which nodes run a standby agent: `spares`, `all` or `off`.
+        image: The container image to run the ranks in. Empty for none.
+        binds: Extra bind mounts for the container, each as `SRC[:DEST[:ro]]`.
+        copies: 2 also stores keeper snapshots on another node.
+        periodic_signal: Also send `save_signal` for periodic checkpoints. The program must keep training after it.
     """
 
     command: tuple[str, ...]
@@ -266,12 +321,14 @@ class ReplicaSpec:
 
     @property
     def ranks(self) -> int:
+        """The number of ranks in one replica."""
         return self.hosts * self.ranks_per_host
 
     def problems(self) -> list[Problem]:
+        """Returns a (message, hint) pair for each invalid field."""
         slurm = sorted(name for name in self.environment if name.startswith("SLURM_") and "_FT_" not in name)
         transport = self.environment.get(STATE_TRANSPORT, "auto")
-        no_bind = next((bind for bind in self.binds if not BIND.fullmatch(bind)), None)
+        bad_bind = next((bind for bind in self.binds if not BIND.fullmatch(bind)), None)
         return _failed_checks(
             (not self.command, "there is no command to run", "put it after `--`, as in `-- python train.py`"),
             (self.hosts < 1, f"--nodes-per-replica is {self.hosts}", "at least 1"),
@@ -279,21 +336,33 @@ class ReplicaSpec:
             (self.save_signal not in ("", *SAVE_SIGNALS), f"--save-signal is `{self.save_signal}`",
              f"one of {', '.join(SAVE_SIGNALS)}"),
             (self.keeper not in KEEPER_MODES, f"--keeper is `{self.keeper}`", f"one of {', '.join(KEEPER_MODES)}"),
-            (not 1 <= self.copies <= MAX_COPIES, f"--copies is {self.copies}", "1, or 2 for another host's memory"),
+            (not 1 <= self.copies <= MAX_COPIES, f"--copies is {self.copies}", "1, or 2 for a copy on another node"),
             (self.copies > 1 and "snapshot" not in KEEPER_MODES.get(self.keeper, ("snapshot",)),
              f"--copies is {self.copies} with --keeper {self.keeper}",
-             "copies are made of snapshots: add --keeper snapshot, or both"),
+             "only snapshots are copied: use --keeper snapshot or --keeper both"),
             (self.standby not in STANDBY, f"--standby is `{self.standby}`", f"one of {', '.join(STANDBY)}"),
             (not STATE_TRANSPORTS.fullmatch(transport), f"--state-transport is `{transport}`", STATE_TRANSPORT_HINT),
-            (slurm, f"the environment sets {', '.join(slurm)}", "Slurm's own variables are left to Slurm"),
-            (no_bind is not None, f"--bind is `{no_bind}`", "write SRC, SRC:DEST or SRC:DEST:ro, with whole paths"),
+            (slurm, f"the environment sets {', '.join(slurm)}", "only Slurm may set SLURM_* variables"),
+            (bad_bind is not None,
+             f"--bind is `{bad_bind}`", "write SRC, SRC:DEST or SRC:DEST:ro, with absolute paths"),
         )  # fmt: skip
 
 
 @dataclass(frozen=True)
 class RunSpec:
-    """One training as its owner sees it. `on_event` is a shell command that is told what matters to them; '' is none. A
-    run is the same whoever is told. `force_resume` allows a run folder in which another program has run."""
+    """The complete specification of a run.
+
+    Attributes:
+        name: The name of the run: up to 100 letters, digits and `. _ = + -`.
+        replica: The program and the size of each replica.
+        replicas: The number of replicas.
+        spares: The number of spare nodes.
+        cluster: `slurm`, `local` or `kubernetes`.
+        policy: Failure detection and recovery.
+        host: Node settings.
+        on_event: A shell command to run on important events. Empty for none. Ignored when specs are compared.
+        force_resume: Allow a run folder that a different program has used. Ignored when specs are compared.
+    """
 
     name: str
     replica: ReplicaSpec
@@ -307,26 +376,33 @@ class RunSpec:
 
     @property
     def stage(self) -> str:
-        """Where hosts are to have a copy of the Python environment: an image brings its own."""
+        """The directory to stage the Python environment in. Empty with a container image, which has its own."""
         return "" if self.replica.image else self.host.stage
 
     @property
     def hosts(self) -> int:
-        """The hosts that the allocation needs."""
+        """The number of nodes that the run needs, including spare nodes."""
         return self.replicas * self.replica.hosts + self.spares
 
     def validate(self) -> RunSpec:
-        """This spec. Raises SpecError, which lists everything that is wrong with it."""
-        least = self.policy.min_replicas
+        """Checks all fields.
+
+        Returns:
+            This spec.
+
+        Raises:
+            SpecError: Some fields are invalid. The error lists all of them.
+        """
+        minimum = self.policy.min_replicas
         problems = self.replica.problems() + self.policy.problems() + self.host.problems() + _failed_checks(
-            (not re.fullmatch(r"[\w.=+-]{1,100}", self.name), f"the name `{self.name}` is not fit for a folder",
+            (not re.fullmatch(r"[\w.=+-]{1,100}", self.name), f"the name `{self.name}` is not a valid run name",
              "use letters, digits and . _ = + -"),
             (self.replicas < 1, f"--replicas is {self.replicas}", "at least 1"),
             (self.spares < 0, f"--spares is {self.spares}", "0 or more"),
-            (not 1 <= least <= max(1, self.replicas), f"--min-replicas is {least} with {self.replicas} replicas",
+            (not 1 <= minimum <= max(1, self.replicas), f"--min-replicas is {minimum} with {self.replicas} replicas",
              "between 1 and --replicas"),
             (1 < self.replica.copies <= MAX_COPIES and self.hosts < self.replica.copies,
-             f"--copies is {self.replica.copies} with {self.hosts} host", "a copy needs another host: add --spares 1"),
+             f"--copies is {self.replica.copies} with {self.hosts} node", "a copy needs another node: add --spares 1"),
             (self.cluster not in CLUSTERS, f"the cluster `{self.cluster}` is unknown", f"one of {', '.join(CLUSTERS)}"),
         )  # fmt: skip
         if problems:
@@ -334,11 +410,22 @@ class RunSpec:
         return self
 
     def to_json(self) -> dict[str, Any]:
+        """Returns the spec in the format of `run.json`."""
         return {"schema": SCHEMA, **dataclasses.asdict(self)}
 
     @staticmethod
     def from_json(value: Mapping[str, Any]) -> RunSpec:
-        """The spec in a `run.json`. Raises SpecError for unknown keys, missing keys and wrong values."""
+        """Parses and validates a spec.
+
+        Args:
+            value: The content of a `run.json`.
+
+        Returns:
+            The spec, with defaults for omitted optional fields.
+
+        Raises:
+            SpecError: A key is unknown, a required key is missing, or a value is invalid.
+        """
         fields = dict(value)
         schema = fields.pop("schema", SCHEMA)
         if schema != SCHEMA:
@@ -346,32 +433,32 @@ class RunSpec:
         return _build(RunSpec, fields, "run").validate()
 
 
-def _build(kind: type[T], value: Any, place: str) -> T:
-    """An instance of the dataclass `kind` from plain JSON data, with its nested dataclasses."""
+def _build(kind: type[T], value: Any, path: str) -> T:
+    """Builds the dataclass `kind` recursively from JSON data. `path` locates the data in error messages."""
     if not isinstance(value, Mapping):
-        raise SpecError([(f"{place} is not an object", "see run.json of another run")])
+        raise SpecError([(f"{path} is not an object", "see run.json of another run")])
     hints = get_type_hints(kind)
     problems = []
     for name in value:
         if name not in hints:
             close = difflib.get_close_matches(str(name), hints, 1)
             hint = f"did you mean `{close[0]}`?" if close else f"known: {', '.join(sorted(hints))}"
-            problems.append((f"{place}.{name} is unknown", hint))
+            problems.append((f"{path}.{name} is unknown", hint))
     if problems:
         raise SpecError(problems)
-    arguments = {name: _convert(hints[name], item, f"{place}.{name}") for name, item in value.items()}
+    arguments = {name: _convert(hints[name], item, f"{path}.{name}") for name, item in value.items()}
     try:
         return kind(**arguments)
     except TypeError as error:
-        raise SpecError([(f"{place} is incomplete: {error}", "see run.json of another run")]) from None
+        raise SpecError([(f"{path} is incomplete: {error}", "see run.json of another run")]) from None
 
 
-def _convert(hint: Any, value: Any, place: str) -> Any:
+def _convert(hint: Any, value: Any, path: str) -> Any:
     if dataclasses.is_dataclass(hint) and isinstance(hint, type):
-        return _build(hint, value, place)
+        return _build(hint, value, path)
     fits, kind = _PLAIN[hint]
     if isinstance(value, bool) != (hint is bool) or not fits(value):
-        raise SpecError([(f"{place} is {value!r}", f"give {kind}")])
+        raise SpecError([(f"{path} is {value!r}", f"give {kind}")])
     if hint is float:
         return float(value)
     return tuple(value) if isinstance(value, list) else value
@@ -382,10 +469,10 @@ def _all_strings(values: Iterable[Any]) -> bool:
 
 
 _PLAIN: dict[Any, tuple[Callable[[Any], bool], str]] = {
-    int: (lambda value: isinstance(value, int), "a whole number"),
+    int: (lambda value: isinstance(value, int), "an integer"),
     float: (lambda value: isinstance(value, int | float), "a number"),
     bool: (lambda value: isinstance(value, bool), "true or false"),
-    str: (lambda value: isinstance(value, str), "a text"),
-    tuple[str, ...]: (lambda value: isinstance(value, list | tuple) and _all_strings(value), "a list of texts"),
-    Mapping[str, str]: (lambda value: isinstance(value, Mapping) and _all_strings(value.values()), "names and texts"),
+    str: (lambda value: isinstance(value, str), "a string"),
+    tuple[str, ...]: (lambda value: isinstance(value, list | tuple) and _all_strings(value), "a list of strings"),
+    Mapping[str, str]: (lambda value: isinstance(value, Mapping) and _all_strings(value.values()), "a map of strings"),
 }

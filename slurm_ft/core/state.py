@@ -1,7 +1,4 @@
-"""What is known of a run and of each of its replicas, as the events tell it (see transitions.py).
-
-Times are in seconds since the epoch.
-"""
+"""The state of a run and its replicas, which transitions.py derives from events. Times are Unix times."""
 
 from __future__ import annotations
 
@@ -19,19 +16,19 @@ from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT
 
 
 class State(StrEnum):
-    """The states of a replica. What leads from one to the next is in transitions.py."""
+    """The state of a replica. transitions.py defines the transitions."""
 
-    PENDING = "PENDING"  # no step; one is started as soon as it is due
-    PARKED = "PARKED"  # a host of it is gone and there is no spare: it waits for the host, the run goes on without it
-    LAUNCHING = "LAUNCHING"  # its step was started, its agents have not all reported
-    READY = "READY"  # all agents wait for the word to start the ranks
-    RUNNING = "RUNNING"  # ranks run, none has committed a step or reported progress
-    TRAINING = "TRAINING"  # ranks run and have shown that they get on
-    BROKEN = "BROKEN"  # a rank failed; the others have not been told yet
-    CLEARING = "CLEARING"  # the agents end what is left of the attempt
-    LOST = "LOST"  # an agent, or the step itself, is gone; the rest of the step must go too
-    FINISHED = "FINISHED"  # all ranks ended well; the step is still there
-    ENDING = "ENDING"  # the step is being ended; `then` says what the replica is after that
+    PENDING = "PENDING"  # no job step; one is launched after any backoff
+    PARKED = "PARKED"  # waits for a missing node because no spare is left
+    LAUNCHING = "LAUNCHING"  # the job step is launched, but not all agents have connected
+    READY = "READY"  # all agents wait for the command to start the ranks
+    RUNNING = "RUNNING"  # the ranks are running but have not made progress yet
+    TRAINING = "TRAINING"  # the ranks are running and have made progress
+    BROKEN = "BROKEN"  # a rank failed; the others are not being stopped yet
+    CLEARING = "CLEARING"  # the agents are stopping the remaining ranks
+    LOST = "LOST"  # an agent or its node failed, so the job step must be stopped
+    FINISHED = "FINISHED"  # all ranks exited with code 0; the job step still exists
+    ENDING = "ENDING"  # the job step is being stopped; `Replica.then` is the next state
     DONE = "DONE"
     FAILED = "FAILED"
     STOPPED = "STOPPED"
@@ -42,11 +39,12 @@ RANKS_RUN = frozenset({State.RUNNING, State.TRAINING})
 STEP_EXISTS = frozenset(State) - FINAL - {State.PENDING, State.PARKED}
 
 ASSUME_PROGRESS_AFTER = 600.0
-"""Seconds after which a program that reports nothing is taken to have got on."""
+"""Seconds after which a program that reports nothing is assumed to have made progress."""
 
 CHECKPOINT, TRAIN = "checkpoint", "train"
-"""The phases of a rank that writes one, and of one that trains; see slurm_ft.train.progress."""
+"""The phases of a rank that is saving or training; see slurm_ft.train.progress."""
 
+# Restart levels. Events store them in the field `rung`.
 IN_PLACE = "in place"
 BY_STEP = "by step"
 SPARE = "spare"
@@ -56,10 +54,11 @@ FREE = "free"
 
 @dataclass(frozen=True)
 class Failure:
-    """The first failure of an attempt: what people are told, not what it caused elsewhere.
+    """The first failure of an attempt, which is reported as the root cause.
 
-    `parted`: its weights were not those of its peers, so what is kept of them is worth nothing.
-    `cause` is its class in known_errors.py, if it has one.
+    `launch`: the job step did not start. `unhealthy`: the node failed its health check. `diverged`: the weights
+    differed from the peers', so the keeper's copy must not be restored. `cause` is the class from known_errors.py, if
+    any.
     """
 
     t: float
@@ -93,21 +92,29 @@ class Outage:
 
 @dataclass(frozen=True)
 class Replica:
-    """All that is known of one replica.
+    """The state of one replica.
 
-    `attempt` counts the starts of its ranks and `step` those of its step, both from 1, 0 before the first. `step_name`
-    is how Slurm calls the step, where it stood by on a spare before.
-    `agents` maps the index of each reported host to the port it offers for the next attempt.
-    `restarts` keeps the time and rung of every repair. `streak` counts failures since the last progress.
-    `furthest` is the highest training step that any attempt has reached.
-    `due` is when a repair that had to wait may begin. `committed` is the newest step that this attempt committed,
-    and `phases` what each of its ranks said last that it does.
-    `suspects` are the hosts whose agents fell silent, or did not report when the last step was started.
-    `unreachable` maps the hosts of this step that do not answer to the time of their last heartbeat.
-    `untested` are spares whose agents have not reported yet. `trials` maps the spares that were taken on suspicion to
-    the time of the swap.
-    `deaths` keeps when a step of it died by itself, and on which host.
-    `unanswered` counts launches in a row that failed because Slurm did not answer; the next is due at `launch_at`.
+    Attributes:
+        attempt: How many times its ranks have been started.
+        step: The number of its current job step, from 1; 0 before the first launch.
+        step_name: Slurm's name for the job step, if that began as a standby on a spare node.
+        agents: Maps the index of each ready node to the rendezvous port that it offers for the next attempt.
+        restarts: The time and the level of every restart.
+        streak: The number of failures since the last progress.
+        ever_joined: Whether any attempt has made progress.
+        furthest: The highest training step of any attempt.
+        committed: The latest sync step that this attempt committed.
+        phases: The phase that each rank last reported.
+        suspects: Nodes whose agents stopped sending heartbeats or did not connect at the last launch.
+        deaths: The time and the node of each unexpected job step exit.
+        due: When the current backoff ends.
+        unanswered: Consecutive launches that failed because Slurm did not respond.
+        launch_at: When to retry such a launch.
+        why: A message that says why it was parked or its job step was stopped.
+        reason_code: The code of the reason for stopping its job step.
+        unreachable: Maps each unreachable node of this job step to the time of its last heartbeat.
+        untested: Newly assigned spare nodes whose agents have not connected yet.
+        trials: Maps each spare that replaced a merely suspected node to the time of the swap.
     """
 
     id: int
@@ -150,7 +157,7 @@ class Replica:
 
     @property
     def writing(self) -> bool:
-        """Did a rank say that it writes a checkpoint, and not yet that it does something else?"""
+        """Whether any rank last reported that it is writing a checkpoint."""
         return CHECKPOINT in self.phases.values()
 
     @property
@@ -163,11 +170,12 @@ class Replica:
 
 @dataclass(frozen=True)
 class LostHost:
-    """A host in whose place a spare stands: when it was lost, and why. It is not used until it works again.
+    """A node that was taken out of use at time `t`.
 
-    `away`: nothing was heard of it. Where a replica failed again and again on a host that answers, that it answers
-    is no reason to use it again; and a program that fails everywhere would never run out of spares.
-    `suspected_of` is the failure for which it was replaced on suspicion. If that recurs, it is a spare again.
+    `away` means that it was unreachable, and may become a spare when it responds again. A reachable node that was
+    replaced for repeated failures is not reused, or a program that fails everywhere would never run out of spares.
+    `suspected_of` is the failure for which it was replaced on suspicion. If that recurs elsewhere, the node becomes a
+    spare again.
     """
 
     t: float
@@ -178,8 +186,7 @@ class LostHost:
 
 @dataclass(frozen=True)
 class Straggler:
-    """A host that is slower than its peers `since` then, and was it `until` it had caught up or was replaced. `what`
-    says how much, and what it costs the others (slow.py)."""
+    """A slow node. `until` is when it caught up or was replaced, if it has. `what` describes the slowdown."""
 
     since: float
     what: str
@@ -192,16 +199,20 @@ class Straggler:
 
 
 RankId = tuple[int, int]
-"""A replica and a rank of it."""
+"""(replica, rank)."""
 
 
 @dataclass(frozen=True)
 class Divergence:
-    """Weights that differ: at `step` they did, and last were equal at `equal_at` (None: never seen so).
+    """The result of comparing weights. The field names are stored in WEIGHTS events.
 
-    `odd` are the ranks whose weights are other than those of most, or where there is no such majority (`clear` is
-    False) all that were compared; nobody when all are equal again. `within`: ranks of one replica differ that should
-    not. `what` says it in words (divergence.py).
+    Attributes:
+        step: The sync step of the comparison.
+        odd: The outlier ranks, or all compared ranks if there is no majority. Empty if the weights are equal again.
+        clear: Whether a majority agrees.
+        within: Whether ranks of the same replica differ although they should not.
+        equal_at: The last sync step at which the weights were equal, if any.
+        what: The message for the user.
     """
 
     step: int
@@ -216,27 +227,38 @@ class Divergence:
         return tuple(sorted({replica for replica, _ in self.odd}))
 
     def covers(self, other: Divergence) -> bool:
-        """Does this say all that another finding says? Ranks that train apart do so in each replica."""
-        apart = self.within and not self.clear and other.within
-        return apart or (set(other.odd) <= set(self.odd) and (self.clear or not other.clear))
+        """Returns whether `other` adds no information. Ranks that do not sync within one replica are the same bug in
+        every replica."""
+        unsynced = self.within and not self.clear and other.within
+        return unsynced or (set(other.odd) <= set(self.odd) and (self.clear or not other.clear))
 
 
 @dataclass(frozen=True)
 class RunState:
-    """The state of a run, as its events tell it. `collective` means that a torchft quorum was seen.
+    """The state of a run.
 
-    `save` is the one that is going on. `left` are the replicas whose ranks ended well after they were asked to
-    save because the run stops: they were told to leave, and have not finished. `marks` are the last failures.
-    `lost` are the hosts that were replaced or are waited for; one that has returned is a spare.
-    `separate`: replicas were seen to train without torchft, each for itself.
-    `parted`: their weights differ where they must be equal. `slow` are the hosts that are slower than their peers, or
-    were it.
-    `trained`: a replica has made progress, in this job or an earlier one. `removed` are the hosts that Slurm has taken
-    out of the job, and `faulty` those that had a hardware error or were found bad in an earlier job.
-    `late_writers` were in the phase CHECKPOINT when the first replica finished.
-    `giving_up`: the stop is our own decision. `quorum_lowered`: the Lighthouse no longer waits for `min_replicas`.
-    `broken_off` is a checkpoint that was not written to its end, and since then none was: the replica that
-    failed in it, and the step that it had committed.
+    Attributes:
+        stop: A message that says why the run is stopping, or ''.
+        stop_code: The exit code of that stop.
+        stop_reason: The reason code of that stop.
+        collective: A torchft quorum has formed, so all replicas train one model.
+        first_done: When the first replica finished.
+        ended: The exit code, once the run has ended.
+        lost: Nodes that were replaced or are awaited. A node that returns becomes a spare.
+        unhealthy: Maps each node that failed its health check to the error.
+        save: The open checkpoint request.
+        left: Replicas whose ranks exited with code 0 in response to a stop, without finishing the training.
+        failures: The most recent failures.
+        interrupted_write: (replica, committed sync step) of an unfinished checkpoint, until another one completes.
+        separate: Several replicas train without torchft, so each trains its own model.
+        divergence: The current divergence of weights, if any.
+        slow: Current and former stragglers.
+        trained: A replica has made progress, in this job or an earlier one.
+        removed: Nodes that Slurm has removed from the job.
+        faulty: Nodes that had a hardware error or were found bad in an earlier job.
+        giving_up: The controller itself decided to stop, because the run cannot recover.
+        quorum_lowered: The Lighthouse no longer waits for `min_replicas`.
+        late_writers: Replicas that were writing a checkpoint when the first replica finished.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -252,8 +274,8 @@ class RunState:
     unhealthy: Mapping[str, str] = field(default_factory=dict)
     save: saves.Save | None = None
     left: frozenset[int] = frozenset()
-    marks: tuple[repeated_failures.PastFailure, ...] = ()
-    broken_off: tuple[int, int] | None = None
+    failures: tuple[repeated_failures.PastFailure, ...] = ()
+    interrupted_write: tuple[int, int] | None = None
     separate: bool = False
     divergence: Divergence | None = None
     slow: Mapping[str, Straggler] = field(default_factory=dict)
@@ -267,7 +289,7 @@ class RunState:
 
     @property
     def bad_hosts(self) -> frozenset[str]:
-        """The hosts that later jobs of the run should avoid."""
+        """The nodes that later jobs of the run should avoid."""
         replaced = (
             host
             for host, lost in self.lost.items()
@@ -280,16 +302,16 @@ class RunState:
         """The first spare that has not been found bad, or ''."""
         return next((host for host in self.spares if host not in self.faulty), "")
 
-    def has_overcome(self, mark: repeated_failures.PastFailure) -> bool:
+    def has_overcome(self, failure: repeated_failures.PastFailure) -> bool:
         """Returns whether the replica has trained past the step at which it failed."""
-        replica = self.replicas[mark.replica]
-        if mark.step is None:
-            return replica.progressed > mark.t
-        return replica.furthest is not None and replica.furthest > mark.step
+        replica = self.replicas[failure.replica]
+        if failure.step is None:
+            return replica.progressed > failure.t
+        return replica.furthest is not None and replica.furthest > failure.step
 
     @property
     def running(self) -> dict[int, int]:
-        """The attempts of the replicas whose ranks run."""
+        """Maps each replica with running ranks to its attempt."""
         return {r.id: r.attempt for r in self.replicas if r.state in RANKS_RUN}
 
     def is_writing(self, replica: Replica) -> bool:

@@ -16,13 +16,13 @@ FACTS = ("session", "name", "job_id", "cluster", "head_host", "started", "min_re
 def snapshot(
     now: float, state: RunState, facts: Mapping[str, Any], training: RunProgress, reasons: Mapping[int, str]
 ) -> dict[str, Any]:
-    """The object that is written; times are seconds since the epoch."""
+    """Returns the content of `state.json`. Times are Unix times."""
     return {
         "schema": SCHEMA,
         "t": now,
         **{name: facts.get(name) for name in FACTS},
         "spares": list(state.spares),
-        "lost_hosts": {host: {"t": about.t, "why": about.why} for host, about in state.lost.items()},
+        "lost_hosts": {host: {"t": lost.t, "why": lost.why} for host, lost in state.lost.items()},
         "unfit": dict(state.unhealthy),
         "ended": state.ended,
         "stop": state.stop,
@@ -33,19 +33,19 @@ def snapshot(
 
 
 def _row(replica: Replica, training: RunProgress, reason: str) -> dict[str, Any]:
-    known = training.of(replica.id)
+    progress = training.of(replica.id)
     return {
         "id": replica.id,
         "state": str(replica.state),
         "hosts": list(replica.hosts),
-        "step": known.step,
+        "step": progress.step,
         "attempt": replica.attempt,
         "restarts": len(replica.restarts),
-        "committed": len(known.committed),
-        "loss": known.loss,
-        "tokens": known.tokens,
+        "committed": len(progress.committed),
+        "loss": progress.loss,
+        "tokens": progress.tokens,
         "phase": replica.phases.get(0),
         "since": replica.since,
-        "quorum_id": known.quorum_id,
+        "quorum_id": progress.quorum_id,
         "reason": reason,
     }

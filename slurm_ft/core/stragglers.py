@@ -1,16 +1,15 @@
-"""Which host is slower than its peers: judged by what ranks work themselves, not by how long their steps take.
+"""Detects stragglers: nodes that are persistently slower than their peers.
 
-Where all wait for each other, everybody's steps take as long as the slowest one's. So ranks tell in which share of the
-time they work and do not wait (train/utilization.py), and three things are compared:
+In synchronous training every rank has the same step time, so ranks report the share of time that they work rather than
+wait (train/utilization.py). Three shares are compared:
 
-- between replicas, the time until each first reduces something with the others;
-- between the hosts of a replica, the time in which the thread that trains runs, or wants to;
-- between all hosts, the time for which data is on its way. Both ends of a slow link tell of it, so a host counts by the
-  best of its links.
+- between replicas, the time until the first all-reduce with other replicas;
+- between the nodes of a replica, the time in which the training thread is running or runnable;
+- between all nodes, the time in which network data is in flight. A slow link affects both ends, so a node is judged by
+  its best link.
 
-A host is slow when nearly all that was told of it for `slow_after` seconds is clearly more than what is usual for its
-peers, and when that costs them a part of their time that is worth a word. So a slow step is no alarm, nor is noise, a
-checkpoint or a replica that heals; and when all are slow, nobody is.
+A node is a straggler if nearly all its samples over `slow_after` seconds are well above its peers' median. A single
+slow step, noise, a checkpoint, a healing replica or a slowdown of all nodes therefore raises no warning.
 """
 
 from __future__ import annotations
@@ -25,29 +24,29 @@ from slurm_ft.core.events import Kind, get_number
 from slurm_ft.core.state import Replica, RunState, State
 
 FACTOR = 1.5
-"""Times what is usual for its peers."""
+"""A sample is slow only if it is at least this multiple of the peers' median."""
 MIN_COST = 0.1
-"""Share of their time that this costs them."""
+"""A sample is slow only if the peers lose at least this fraction of their time."""
 MIN_SAMPLES = 5
-"""Words that a host has said at least, however long that takes."""
+"""A node is judged on at least this many samples, even if they span more than `slow_after`."""
 MAX_FAST_FRACTION = 0.2
-"""Share of them that may say otherwise."""
+"""The fraction of a straggler's samples that may be normal."""
 MIN_SHARE = 0.01
-"""A smaller share is none to say by how many times another one is larger."""
+"""The lower bound of the divisor when computing a slowdown factor."""
 BUSY_SHARE = 0.7
-"""Share of the time in which the thread runs for which the other hosts of its replica wait."""
+"""Within a replica, a node can be the straggler only if its training thread is busy for this share of the time."""
 MAX_NAMES = 4
 CHECKS_PER_WINDOW = 10
-"""In the time that a host must be slow to be called so."""
+"""The number of straggler checks per `slow_after` seconds."""
 
 CACHE_ABOVE = 16
-"""Of so many, one more or less does not change what is usual: that is found for all, and some times in a span."""
+"""With more peers than this, one node barely affects the median, so all nodes share a cached median."""
 
 K = TypeVar("K", bound=Hashable)
 
 
 class Sample(NamedTuple):
-    """A share that a host told at `t`, and what was usual for its peers then."""
+    """The share of time that a node reported at `t`, and the median of its peers at that time."""
 
     t: float
     share: float
@@ -60,7 +59,7 @@ class Sample(NamedTuple):
 
 @dataclass(frozen=True)
 class Slowdown:
-    """So many `times` as slow as its peers, `since` when, and the share of their time that this costs them."""
+    """A straggler's slowdown factor (`times`), the fraction of time that its peers lose (`cost`), and when it began."""
 
     times: float
     cost: float
@@ -68,82 +67,88 @@ class Slowdown:
 
 
 class SampleWindow(Generic[K]):
-    """What was told of each that waits for the others, as far back as it is judged by."""
+    """The last `span` seconds of samples for a group of nodes or replicas that wait for each other."""
 
     def __init__(self, span: float) -> None:
         self._span = span
         self._newest: dict[K, tuple[float, float]] = {}
-        self._words: dict[K, deque[Sample]] = {}
-        self._usual = float("-inf"), 0.0  # when it was found what is usual for all, and that
+        self._samples: dict[K, deque[Sample]] = {}
+        self._cached = float("-inf"), 0.0  # (time computed, median)
 
     def add(self, key: K, t: float, share: float) -> None:
-        """One word of this host. It is compared with those that peers have said since its last one: all are slower for
-        a while when one is away, say."""
+        """Adds a sample. It is compared only with recent samples of the peers, because all of them may slow down for a
+        while, for example during a restart."""
         before, _ = self._newest.get(key, (t, 0.0))
         self._newest[key] = t, share
-        if (peers := self._others(key, t, before - (t - before))) is not None:
-            words = self._words.setdefault(key, deque())
-            words.append(Sample(t, share, peers))
-            while len(words) > MIN_SAMPLES and words[1].t <= t - self._span:
-                words.popleft()
+        if (peers := self._peer_median(key, t, before - (t - before))) is not None:
+            samples = self._samples.setdefault(key, deque())
+            samples.append(Sample(t, share, peers))
+            while len(samples) > MIN_SAMPLES and samples[1].t <= t - self._span:
+                samples.popleft()
 
-    def _others(self, key: K, now: float, since: float) -> float | None:
-        """The usual share of its peers that have said one since then."""
-        if now - self._usual[0] < self._span / CHECKS_PER_WINDOW:
-            return self._usual[1]
-        told = [share for other, (t, share) in self._newest.items() if t >= since and other != key]
-        found = median(told) if told else None
-        if found is not None and len(told) > CACHE_ABOVE:
-            self._usual = now, found
-        return found
+    def _peer_median(self, key: K, now: float, since: float) -> float | None:
+        """Returns the median share of the peers that have reported since `since`, or None."""
+        if now - self._cached[0] < self._span / CHECKS_PER_WINDOW:
+            return self._cached[1]
+        shares = [share for other, (t, share) in self._newest.items() if t >= since and other != key]
+        result = median(shares) if shares else None
+        if result is not None and len(shares) > CACHE_ABOVE:
+            self._cached = now, result
+        return result
 
     def forget(self, key: K) -> None:
         self._newest.pop(key, None)
-        self._words.pop(key, None)
+        self._samples.pop(key, None)
 
     def judge(self, keys: Iterable[K], now: float) -> Iterator[tuple[K, Slowdown | None]]:
-        """Who of these has been slower than its peers for so long, and None for who is not. Of whom neither can be said
-        is left out."""
+        """Yields (key, Slowdown) for stragglers and (key, None) for normal keys. Skips inconclusive keys."""
         for key in keys:
-            words = self._words.get(key) or deque[Sample]()
-            if len(words) < MIN_SAMPLES or words[0].t > now - self._span:
+            samples = self._samples.get(key) or deque[Sample]()
+            if len(samples) < MIN_SAMPLES or samples[0].t > now - self._span:
                 continue
-            slow = [word for word in words if word.slow]
-            if len(slow) >= (1 - MAX_FAST_FRACTION) * len(words):
-                share, peers = median(word.share for word in words), median(word.peers for word in words)
+            slow = [sample for sample in samples if sample.slow]
+            if len(slow) >= (1 - MAX_FAST_FRACTION) * len(samples):
+                share, peers = median(sample.share for sample in samples), median(sample.peers for sample in samples)
                 yield key, Slowdown(share / max(peers, MIN_SHARE), share - peers, slow[0].t)
-            elif 2 * len(slow) < len(words):
+            elif 2 * len(slow) < len(samples):
                 yield key, None
 
-    def usual(self, key: K) -> float:
-        return median(word.share for word in self._words[key])
+    def median_share(self, key: K) -> float:
+        return median(sample.share for sample in self._samples[key])
 
 
 class Links:
-    """For which share of the time data was on its way between the hosts of a run, of late: `span` is how long a word
-    counts, in seconds. A question costs as much as the host that it is about has links."""
+    """The share of time that each network link between the run's nodes is busy.
+
+    Samples expire after `span` seconds. A query is linear in the number of the node's links.
+    """
 
     def __init__(self, span: float) -> None:
         self._span = span
-        self._told: dict[str, dict[str, tuple[float, float]]] = {}  # by sender's and receiver's address
-        self._senders: dict[str, set[str]] = {}  # to each address
-        self._addresses: dict[str, set[str]] = {}  # of each host
-        self._hosts: dict[str, str] = {}  # whose address each is
+        self._samples: dict[str, dict[str, tuple[float, float]]] = {}  # by source and destination address
+        self._senders: dict[str, set[str]] = {}  # by destination address
+        self._addresses: dict[str, set[str]] = {}  # by node
+        self._hosts: dict[str, str] = {}  # by address
 
-    def add(self, host: str, here: str, there: str, share: float, now: float) -> None:
-        """The host has told this of the link from an address of its own."""
-        self._hosts[here] = host
-        self._addresses.setdefault(host, set()).add(here)
-        self._told.setdefault(here, {})[there] = now, share
-        self._senders.setdefault(there, set()).add(here)
+    def add(self, host: str, source: str, destination: str, share: float, now: float) -> None:
+        """Records a node's sample for the link from its address `source` to `destination`."""
+        self._hosts[source] = host
+        self._addresses.setdefault(host, set()).add(source)
+        self._samples.setdefault(source, {})[destination] = now, share
+        self._senders.setdefault(destination, set()).add(source)
 
     def best(self, host: str, now: float) -> float | None:
-        """The share on the host's best link, as the end says that waits longer. One to a file server, say, is none."""
+        """Returns the busy share of the node's best link, taking the worse direction of each. Ignores links that leave
+        the run, such as to a file server."""
         shares: dict[str, float] = {}
-        for here in self._addresses.get(host, ()):
-            told = self._told[here] = {to: word for to, word in self._told[here].items() if word[0] >= now - self._span}
-            heard = {other: word for other in self._senders.get(here, ()) if (word := self._told[other].get(here))}
-            for address, (t, share) in (*told.items(), *heard.items()):
+        for source in self._addresses.get(host, ()):
+            outgoing = self._samples[source] = {
+                to: sample for to, sample in self._samples[source].items() if sample[0] >= now - self._span
+            }
+            incoming = {
+                other: sample for other in self._senders.get(source, ()) if (sample := self._samples[other].get(source))
+            }
+            for address, (t, share) in (*outgoing.items(), *incoming.items()):
                 peer = self._hosts.get(address)
                 if peer and peer != host and t >= now - self._span:
                     shares[peer] = max(share, shares.get(peer, 0.0))
@@ -151,77 +156,74 @@ class Links:
 
 
 class Finding(NamedTuple):
-    """What is known of a host, or of the hosts of a replica that cannot be told apart: `slower` is None when they are
-    as fast as others."""
+    """The result for a node, or for a replica whose nodes cannot be told apart. `slowdown` is None at normal speed."""
 
     name: str
     replica: int
     what: str
-    slower: Slowdown | None
+    slowdown: Slowdown | None
 
 
-WORK = "{} takes {} times as long as its peers for its part of a step"
+WORK = "{} takes {} times as long as its peers for its part of a training step"
 NETWORK = "the network of {} takes {} times as long as that of its peers"
 
 
 class Utilization:
-    """What the hosts of a run have told of their pace. `span` is how long one must be slow, in seconds."""
+    """The utilization samples of all nodes. A node must be slow for `span` seconds to be a straggler."""
 
     def __init__(self, span: float) -> None:
         self._span = span
         self._work = SampleWindow[int](span)
-        self._runs: dict[int, SampleWindow[int]] = {}  # of the hosts of each replica
+        self._runs: dict[int, SampleWindow[int]] = {}  # by replica, then by node index
         self._network = SampleWindow[str](span)
         self._links = Links(span)
 
     def started(self, replica: Replica) -> None:
-        """What an attempt before has told counts no more."""
+        """Forgets the samples of the replica's previous attempt."""
         self._work.forget(replica.id)
         self._runs.pop(replica.id, None)
         for host in replica.hosts:
             self._network.forget(host)
 
-    def add(self, replica: int, index: int, host: str, pace: Mapping[str, Any], now: float) -> None:
-        """What the ranks on the replica's host of this index have told. Any of it may be missing."""
-        if (
-            work := get_number(pace, "work")
-        ) is not None and index == 0:  # before that, its siblings have waited for it
+    def add(self, replica: int, index: int, host: str, report: Mapping[str, Any], now: float) -> None:
+        """Adds the report of the replica's node at `index`. Every field is optional."""
+        if (work := get_number(report, "work")) is not None and index == 0:  # includes waiting for the other nodes
             self._work.add(replica, now, work)
-        if (runs := get_number(pace, "runs")) is not None:
+        if (runs := get_number(report, "runs")) is not None:
             self._runs.setdefault(replica, SampleWindow(self._span)).add(index, now, runs)
-        for (here, there), share in parse_links(pace).items():
-            self._links.add(host, here, there, share, now)
+        for (source, destination), share in parse_links(report).items():
+            self._links.add(host, source, destination, share, now)
         if (best := self._links.best(host, now)) is not None:
             self._network.add(host, now, best)
 
     def find(self, training: Sequence[Replica], now: float) -> Iterator[Finding]:
-        """What can be said by now of the hosts of these replicas."""
-        places = {host: r.id for r in training for host in r.hosts}
-        for host, slower in self._network.judge(places, now):
-            yield Finding(host, places[host], NETWORK, slower)
-        odd = set[int]()
+        """Yields the conclusive results for the nodes of these replicas."""
+        replica_of = {host: r.id for r in training for host in r.hosts}
+        for host, slowdown in self._network.judge(replica_of, now):
+            yield Finding(host, replica_of[host], NETWORK, slowdown)
+        located = set[int]()
         for r in training:
             for finding in self._within(r, now):
-                odd |= {r.id} if finding.slower else set()
+                located |= {r.id} if finding.slowdown else set()
                 yield finding
         hosts = {r.id: r.hosts for r in training}
-        for replica, slower in self._work.judge(hosts, now):
-            if replica not in odd:  # or the host is known
-                yield Finding(one_of(hosts[replica]), replica, WORK, slower)
+        for replica, slowdown in self._work.judge(hosts, now):
+            if replica not in located:  # otherwise the exact node was reported above
+                yield Finding(one_of(hosts[replica]), replica, WORK, slowdown)
 
     def _within(self, r: Replica, now: float) -> Iterator[Finding]:
-        """The hosts of one replica, which wait for each other in each step."""
-        if (told := self._runs.get(r.id)) is not None:
-            for index, slower in told.judge(range(len(r.hosts)), now):
-                waits = told.usual(index) < BUSY_SHARE
-                yield Finding(r.hosts[index], r.id, WORK, None if waits else slower)
+        """Compares the nodes of one replica, which wait for each other in every training step."""
+        if (window := self._runs.get(r.id)) is not None:
+            for index, slowdown in window.judge(range(len(r.hosts)), now):
+                waits = window.median_share(index) < BUSY_SHARE
+                yield Finding(r.hosts[index], r.id, WORK, None if waits else slowdown)
 
 
-def parse_links(pace: Mapping[str, Any]) -> dict[tuple[str, str], float]:
-    """The shares by sender's and receiver's address, from `{"10.0.0.1>10.0.0.2": 0.3}`."""
-    links = pace.get("links")
-    told = links.items() if isinstance(links, dict) else ()
-    return {(ends[0], ends[2]): float(share) for name, share in told if (ends := str(name).partition(">"))[1]}
+def parse_links(report: Mapping[str, Any]) -> dict[tuple[str, str], float]:
+    """Parses `{"10.0.0.1>10.0.0.2": 0.3}` into shares by (source, destination)."""
+    links = report.get("links")
+    items = links.items() if isinstance(links, dict) else ()
+    return {(ends[0], ends[2]): float(share) for name, share in items if (ends := str(name).partition(">"))[1]}
 
 
 def one_of(hosts: Sequence[str]) -> str:
@@ -229,53 +231,62 @@ def one_of(hosts: Sequence[str]) -> str:
     return names[0] if len(names) == 1 else f"one of {', '.join(names)}"
 
 
-def describe(finding: Finding, slower: Slowdown) -> str:
-    """Who is slow, how much, and what it costs the others. Since when is said beside it."""
-    times = f"{slower.times:.1f}" if slower.times < 10 else f"{slower.times:.0f}"
-    return f"{finding.what.format(finding.name, times)}, which costs the others {100 * slower.cost:.0f} % of their time"
+def describe(finding: Finding, slowdown: Slowdown) -> str:
+    """Returns a message with the straggler's name, its slowdown and the cost to the other nodes."""
+    times = f"{slowdown.times:.1f}" if slowdown.times < 10 else f"{slowdown.times:.0f}"
+    return (
+        f"{finding.what.format(finding.name, times)}, which costs the others {100 * slowdown.cost:.0f} % of their time"
+    )
 
 
 def to_events(findings: Iterable[Finding], state: RunState) -> Iterator[tuple[Kind, int, dict[str, Any]]]:
-    """What is new in these findings, as events: a host that was not known to be slow, or that is no more."""
+    """Yields (kind, replica, data) for each node that has become a straggler or has caught up."""
     worst: dict[str, Finding] = {}
     for finding in findings:
         known = worst.get(finding.name)
         if known is None or _cost(finding) > _cost(known):
             worst[finding.name] = finding
-    slow = {host for host, about in state.slow.items() if about.until is None}
-    for name, (_, replica, _, slower) in worst.items():
-        if slower is None and name in slow:
+    slow = {host for host, details in state.slow.items() if details.until is None}
+    for name, (_, replica, _, slowdown) in worst.items():
+        if slowdown is None and name in slow:
             yield Kind.HOST_STEADY, replica, {"host": name}
-        elif slower is not None and name not in slow:
-            about = {"times": round(slower.times, 1), "cost": round(slower.cost, 3), "since": round(slower.since, 3)}
-            yield Kind.HOST_SLOW, replica, {"host": name, **about, "what": describe(worst[name], slower)}
+        elif slowdown is not None and name not in slow:
+            details = {
+                "times": round(slowdown.times, 1),
+                "cost": round(slowdown.cost, 3),
+                "since": round(slowdown.since, 3),
+            }
+            yield Kind.HOST_SLOW, replica, {"host": name, **details, "what": describe(worst[name], slowdown)}
 
 
 def _cost(finding: Finding) -> float:
-    return finding.slower.cost if finding.slower else 0.0
+    return finding.slowdown.cost if finding.slowdown else 0.0
 
 
 class StragglerDetector:
-    """`slow_after` is the policy's, 0 turns it off; `state` gives the run's state, and `take` records an event."""
+    """Records stragglers as events, unless `slow_after` is 0.
 
-    def __init__(self, slow_after: float, state: Callable[[], RunState], take: Callable[..., object]) -> None:
-        self._paces = Utilization(slow_after) if slow_after > 0 else None
-        self._every, self._looked = slow_after / CHECKS_PER_WINDOW, float("-inf")
-        self._state, self._take = state, take
+    `state` returns the state of the run, and `record` records an event. `now` is the time on the event log's clock.
+    """
+
+    def __init__(self, slow_after: float, state: Callable[[], RunState], record: Callable[..., object]) -> None:
+        self._utilization = Utilization(slow_after) if slow_after > 0 else None
+        self._every, self._checked_at = slow_after / CHECKS_PER_WINDOW, float("-inf")
+        self._state, self._record = state, record
 
     def started(self, replica: Replica) -> None:
-        if self._paces:
-            self._paces.started(replica)
+        if self._utilization:
+            self._utilization.started(replica)
 
-    def add(self, replica: int, index: int, host: str, pace: Mapping[str, Any], now: float) -> None:
-        if self._paces and pace:
-            self._paces.add(replica, index, host, pace, now)
+    def add(self, replica: int, index: int, host: str, report: Mapping[str, Any], now: float) -> None:
+        if self._utilization and report:
+            self._utilization.add(replica, index, host, report, now)
 
     def check(self, now: float) -> None:
-        """Record who has become slow, and who is slow no more."""
-        if self._paces is None or now - self._looked < self._every:
+        """Records new stragglers and those that have caught up."""
+        if self._utilization is None or now - self._checked_at < self._every:
             return
-        self._looked, state = now, self._state()
+        self._checked_at, state = now, self._state()
         training = [r for r in state.replicas if r.state is State.TRAINING]
-        for kind, replica, about in to_events(self._paces.find(training, now), state):
-            self._take(kind, replica, **about)
+        for kind, replica, details in to_events(self._utilization.find(training, now), state):
+            self._record(kind, replica, **details)

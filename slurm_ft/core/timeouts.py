@@ -1,11 +1,10 @@
-"""The time-outs of a run, in the order in which they must come (`ladder`): one of a layer must not end what a lower
-layer would have repaired.
+"""The timeouts of a run. Each must be longer than those of lower layers, so that they get to recover first.
 
-- torchft's `timeout` bounds the vote on a step. A rank whose sibling is still in a collective waits for the sibling's
-  time-out first, so it must be longer than the process group's. torchft's defaults are equal (60 s).
-- torchft's `quorum_timeout` ends the rank that waits, and a rank in a quorum waits for a peer that hangs in a
-  collective, for one that is being repaired where all are needed, and with LocalSGD or DiLoCo for the next
-  synchronisation of the others. So it comes after the hang detection, which ends the one that is at fault.
+- torchft's `timeout` limits the commit vote. A voting rank may have to wait until another rank's collective times out,
+  so this must exceed the process group's timeout. torchft's defaults are equal (60 s).
+- torchft's `quorum_timeout` makes the waiting rank fail. That rank may be waiting for a hung peer, for a required peer
+  that is restarting, or for the next LocalSGD or DiLoCo sync step. It must therefore exceed the hang timeout, which
+  restarts the replica that is at fault.
 """
 
 from __future__ import annotations
@@ -19,39 +18,44 @@ from typing import NamedTuple
 from slurm_ft.core.spec import Policy
 
 HANG_AFTER = 300.0
-"""Stands for `hang_after` where that is turned off."""
+"""Used instead of `hang_after` to derive other timeouts when hang detection is disabled."""
 
 
 MAX_JOIN_FRACTION = 0.8
-"""The part of `quorum_timeout` that a quorum waits at most for who is late: those that wait for it must not die."""
+"""Limits the join timeout to this fraction of `quorum_timeout`, so that ranks waiting for a late peer do not fail."""
 
 QUORUM_RETRIES = 600
-"""How often a Manager asks again when the Lighthouse is away. torchft pauses for quorum_timeout / (retries + 1)
-between two tries, at least 0.1 s, and gives up at quorum_timeout whatever the number."""
+"""How often torchft's Manager retries while the Lighthouse is down. It sleeps quorum_timeout / (retries + 1) between
+tries, at least 0.1 s, and always gives up after quorum_timeout."""
 
 
 HEARTBEATS_PER_SECOND, MAX_HEARTBEAT_INTERVAL = 100, 10.0
 HEARTBEAT_SLOT = 0.5
-"""Seconds between two moments at which signs of life come."""
+"""Heartbeats are aligned to multiples of this many seconds."""
 EARLY_TOLERANCE = 0.1
-"""A host that wakes so many seconds too early says that it lives all the same."""
+"""A heartbeat sent up to this many seconds early counts for its slot."""
 
 
 def heartbeat_interval(hosts: int) -> float:
-    """Seconds between two signs of life of each agent. In a large run they are rarer, so that the controller hears of
-    HOSTS_A_SECOND at most; failures are told at once in any case. Who judges silence allows for this."""
+    """Returns the seconds between an agent's heartbeats.
+
+    The interval grows with the run to keep the controller at about HEARTBEATS_PER_SECOND, and heartbeat timeouts must
+    allow for it. Failures are always reported immediately.
+    """
     return min(MAX_HEARTBEAT_INTERVAL, max(1.0, ceil(hosts / HEARTBEATS_PER_SECOND / HEARTBEAT_SLOT) * HEARTBEAT_SLOT))
 
 
-def until_heartbeat(now: float, every: float, place: int) -> float:
-    """Seconds until the next sign of life of the host at this place of the run, by the clock that all hosts share. Many
-    hosts speak at the same moment, so the controller wakes up a few times a second and not for each of them."""
-    left = every - (now - HEARTBEAT_SLOT * place) % every
+def until_heartbeat(now: float, every: float, index: int) -> float:
+    """Returns the seconds until the next heartbeat of the node with this index. `now` is wall-clock time.
+
+    Many nodes share a slot, so the controller wakes a few times per second rather than once per node.
+    """
+    left = every - (now - HEARTBEAT_SLOT * index) % every
     return left if left > EARLY_TOLERANCE else left + every
 
 
 class Timeout(NamedTuple):
-    """One time-out in seconds; `setting` is where it is set."""
+    """One timeout. `setting` names the option that sets it, and `description` says what happens when it expires."""
 
     name: str
     seconds: float
@@ -60,7 +64,7 @@ class Timeout(NamedTuple):
 
 
 def torchft_defaults(policy: Policy) -> dict[str, int]:
-    """Arguments of torchft's Manager and process group for who does not set them, in whole seconds."""
+    """Returns default timeouts for torchft's Manager and process group, in whole seconds."""
     hang = policy.hang_after or HANG_AFTER
     group = _clamp(5, hang / 5, 60)
     return {
@@ -77,45 +81,48 @@ def _quorum_timeout(policy: Policy) -> float:
 
 
 def _longest_pause(policy: Policy) -> float:
-    """Below `min_replicas` the survivors wait for a quorum, and they hold the only copies of the state."""
+    """Returns how long the run may pause below `min_replicas`. The survivors must not time out meanwhile, because they
+    hold the only copies of the training state."""
     return max(policy.outage_timeout, policy.reconnect_timeout) if policy.min_replicas > 1 else 0.0
 
 
 def quorum_retries(policy: Policy) -> int:
-    """Grows with the timeout, so that the interval between two retries stays the same."""
+    """Returns the number of quorum retries, scaled with the timeout to keep the retry interval constant."""
     return round(QUORUM_RETRIES * (1 + _longest_pause(policy) / _quorum_timeout(policy)))
 
 
-def _clamp(least: int, value: float, most: int) -> int:
-    return max(least, min(round(value), most))
+def _clamp(low: int, value: float, high: int) -> int:
+    return max(low, min(round(value), high))
 
 
 def hierarchy(policy: Policy, own: Mapping[str, float] | None = None, in_a_job: bool = True) -> list[Timeout]:
-    """The time-outs in their order. `own` holds values in seconds that a program has set itself, by the names of
-    `torchft_defaults`. On one machine the last rung is left out: there agents without a controller end sooner,
-    since no Slurm would clean up after them."""
+    """Returns the timeouts in the order in which they should expire.
+
+    `own` has the values that the program set itself, in seconds, with the keys of `torchft_defaults`. Outside a job,
+    `orphan_timeout` is omitted: agents exit sooner there, because Slurm will not clean up after them.
+    """
     torchft = {**torchft_defaults(policy), **(own or {})}
     server = policy.lighthouse
-    rungs = [
+    timeouts = [
         Timeout("heartbeat", server.heartbeat_timeout_ms / 1000, "lighthouse.heartbeat_timeout_ms",
-             "a dead replica no longer counts at the Lighthouse"),
+             "the Lighthouse drops a replica that sends no heartbeat"),
         Timeout("join", server.join_timeout_ms / 1000, "lighthouse.join_timeout_ms",
-             "a quorum waits so long for a replica that is late, or longer by the run's pace"),
-        Timeout("connect", torchft["connect_timeout"], "connect_timeout", "a connection is given up"),
+             "a quorum stops waiting for a late replica; grows with the step time"),
+        Timeout("connect", torchft["connect_timeout"], "connect_timeout", "a connection attempt fails"),
         Timeout("process group", torchft["process_group"], "the process group's timeout",
-             "a collective with a peer that hangs is given up"),
-        Timeout("vote", torchft["timeout"], "timeout", "ranks of a replica wait for each other, and for a peer's state"),
-        Timeout("hang", policy.hang_after, "--hang-after", "a replica that stands still is ended; 0: never"),
-        Timeout("quorum", torchft["quorum_timeout"], "quorum_timeout", "a rank that gets no quorum ends"),
-        Timeout("step", policy.orphan_timeout, "orphan_timeout", "an agent without a controller ends its ranks"),
+             "a collective with a hung peer fails"),
+        Timeout("vote", torchft["timeout"], "timeout", "a rank stops waiting for a commit vote or a peer's state"),
+        Timeout("hang", policy.hang_after, "--hang-after", "a replica that makes no progress is restarted"),
+        Timeout("quorum", torchft["quorum_timeout"], "quorum_timeout", "a rank that gets no quorum exits"),
+        Timeout("step", policy.orphan_timeout, "orphan_timeout", "an agent without a controller stops its ranks"),
     ]  # fmt: skip
-    with_step = in_a_job and not _longest_pause(policy)  # a pause has a controller, so it may outlast that rung
-    return [rung for rung in rungs if rung.seconds > 0 and (with_step or rung.name != "step")]
+    with_step = in_a_job and not _longest_pause(policy)  # a paused run has a controller, so nobody is orphaned
+    return [timeout for timeout in timeouts if timeout.seconds > 0 and (with_step or timeout.name != "step")]
 
 
-def order_warnings(rungs: list[Timeout]) -> list[str]:
-    """A sentence for each pair of neighbours that is in the wrong order."""
-    pairs = itertools.pairwise(rungs)
+def order_warnings(timeouts: list[Timeout]) -> list[str]:
+    """Returns a warning for each pair of adjacent timeouts that is in the wrong order."""
+    pairs = itertools.pairwise(timeouts)
     return [
         f"{low.name} ({low.setting}) is {low.seconds:g} s and {high.name} ({high.setting}) {high.seconds:g} s: "
         f"the first must be shorter, or {CONSEQUENCES[high.name]}"
@@ -125,16 +132,16 @@ def order_warnings(rungs: list[Timeout]) -> list[str]:
 
 
 CONSEQUENCES = {
-    "join": "a quorum no longer waits for a dead replica only",
-    "connect": "a connection is given up while its peer still joins",
-    "process group": "a collective ends before a connection to its peers is given up",
-    "vote": "a healthy rank gives up its sibling, which only waits for a peer",
-    "hang": "a replica is ended for what torchft would have got over",
-    "quorum": "a healthy rank dies while it waits for a peer that hangs or is repaired",
-    "step": "ranks are ended while they may still get a quorum",
+    "join": "a quorum cannot tell a late replica from a dead one",
+    "connect": "a connection times out while the peer is still joining",
+    "process group": "a collective times out while it is still connecting to its peers",
+    "vote": "a healthy rank times out while another rank of its replica is still in a collective",
+    "hang": "a replica is restarted for a failure that torchft would have recovered from",
+    "quorum": "a healthy rank times out while it waits for a hung or restarting peer",
+    "step": "ranks are stopped while they may still get a quorum",
 }
 
 
 def encode(defaults: Mapping[str, int]) -> str:
-    """The form in which an agent hands the defaults to the bootstrap of its ranks."""
+    """Serializes the default timeouts, which the agent passes to the bootstrap of its ranks."""
     return json.dumps(dict(defaults), separators=(",", ":"))

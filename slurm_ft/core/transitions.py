@@ -1,10 +1,10 @@
-"""What an event means, for one replica and for the run: pure functions.
+"""The state machine: pure functions that apply an event to a replica and to the run.
 
     replica = TRANSITIONS[replica.state][event.kind](replica, event)
     state = observe(state, event)
 
-A pair that is not in the table is late news and changes nothing. Some events are news of the whole run (`OF_THE_RUN`);
-the others change it only through what became of their replica.
+An event that is not listed for the replica's state is stale and changes nothing. `RUN_HANDLERS` has the events that
+concern the whole run.
 """
 
 from __future__ import annotations
@@ -41,24 +41,24 @@ from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN
 Handler = Callable[[Replica, Event], Replica]
 
 NODE_FAILURE = re.compile(r"Node failure on ([\w.-]+)")
-"""srun's words for a host that Slurm has given up."""
+"""Matches srun's error for a node that Slurm has marked as down."""
 AGENT_DIED = re.compile(r"srun: error: ([\w.-]+): task \d+: ")
-"""srun's words for the host on which an agent has died, and with it the step."""
+"""Matches srun's error for a task that died, and captures the node of that agent."""
 
 LAUNCH_BACKOFF = 2.0
 MAX_LAUNCH_BACKOFF = 30.0
-"""Seconds until a launch is tried again for which Slurm gave no answer: the first time, and at most."""
+"""The initial and the maximum delay, in seconds, before retrying a launch that Slurm did not respond to."""
 MAX_REFUSALS = 12
-"""After so many tries in a row that Slurm's refusal is believed."""
+"""After a Slurm outage, refused launches count as failures only from this many consecutive tries on."""
 
 
 def _step_launched(r: Replica, e: Event) -> Replica:
     last = r.restarts[-1] if r.restarts else None
     new_host = last is not None and last[1] == SPARE and r.failure is not None and last[0] > r.failure.t
-    repair = ((e.t, FREE if e.data.get("free") else BY_STEP),) if r.failure and not new_host else ()
-    fresh = replace(r, agents={}, addresses={}, phases={}, unreachable={}, restarts=r.restarts + repair)
-    about = {"pid": e.data.get("pid"), "step_name": str(e.data.get("name", ""))}
-    return fresh.to(State.LAUNCHING, e.t, step=int(e.data["step"]), **about)
+    restart = ((e.t, FREE if e.data.get("free") else BY_STEP),) if r.failure and not new_host else ()
+    fresh = replace(r, agents={}, addresses={}, phases={}, unreachable={}, restarts=r.restarts + restart)
+    fields = {"pid": e.data.get("pid"), "step_name": str(e.data.get("name", ""))}
+    return fresh.to(State.LAUNCHING, e.t, step=int(e.data["step"]), **fields)
 
 
 def _agent_joined(r: Replica, e: Event) -> Replica:
@@ -76,19 +76,19 @@ def _agent_joined(r: Replica, e: Event) -> Replica:
 
 
 def _ranks_started(r: Replica, e: Event) -> Replica:
-    repair = ((e.t, FREE if e.data.get("free") else IN_PLACE),) if e.data.get("rung") == IN_PLACE else ()
-    fresh = replace(r, done_ranks=frozenset(), committed=None, phases={}, restarts=r.restarts + repair)
+    restart = ((e.t, FREE if e.data.get("free") else IN_PLACE),) if e.data.get("rung") == IN_PLACE else ()
+    fresh = replace(r, done_ranks=frozenset(), committed=None, phases={}, restarts=r.restarts + restart)
     return fresh.to(State.RUNNING, e.t, attempt=int(e.data["attempt"]))
 
 
 def is_behind(r: Replica, attempt: int) -> bool:
-    """Has the replica, with agents that are at this attempt, to be brought there?"""
+    """Returns whether the recorded state must catch up with agents that are already at `attempt`."""
     return attempt > r.attempt and r.state in RANKS_RUN | {State.READY, State.BROKEN, State.CLEARING}
 
 
 def ranks_taken_over(r: Replica, e: Event) -> Replica:
-    """Its agents are at a later attempt than the log knows of: the controller that told them so died, and what it had
-    recorded was lost. What has become of that attempt they tell next."""
+    """Adopts an attempt that the previous controller started but crashed before logging. The agents then resend their
+    messages. The field `meet` is the rendezvous address."""
     if not is_behind(r, int(e.data["attempt"])):
         return r
     host, port = e.data["meet"]
@@ -103,7 +103,7 @@ def _failure(e: Event, launch: bool = False) -> Failure:
     data = e.data
     return Failure(
         t=e.t - float(data.get("age", 0.0)),
-        what=str(data.get("what", "it ended")),
+        what=str(data.get("what", "the replica exited")),
         host=str(data.get("host", _died_on(e))),
         rank=data.get("rank"),
         attempt=int(data.get("attempt", 0)),
@@ -118,16 +118,16 @@ def _failure(e: Event, launch: bool = False) -> Failure:
 
 def _with_failure(r: Replica, failure: Failure) -> Replica:
     silent = r.suspects if failure.launch else ()
-    if failure.launch and r.pid is not None:  # without a first process the launcher failed, and no host
+    if failure.launch and r.pid is not None:  # without a PID, the launcher failed, not a node
         silent = tuple(host for index, host in enumerate(r.hosts) if index not in r.agents)
         if len(silent) > 1 and len(silent) == len(r.hosts):
-            silent = r.suspects or r.untested  # one bad host keeps the whole step from starting
+            silent = r.suspects or r.untested  # one bad node keeps the whole job step from starting
     first = r.first_failure or failure
     return replace(r, failure=failure, first_failure=first, streak=r.streak + 1, suspects=silent, agents={}, phases={})
 
 
 def _failed(state: State) -> Handler:
-    """A failure that ends the attempt: the first one of it is kept."""
+    """Returns a handler that records the attempt's failure and moves the replica to `state`."""
 
     def handler(r: Replica, e: Event) -> Replica:
         failed = _with_failure(r, _failure(e, launch=r.state is State.LAUNCHING)).to(state, e.t)
@@ -151,25 +151,25 @@ def _reconnected(r: Replica, e: Event) -> Replica:
 
 
 def _agent_lost(r: Replica, e: Event) -> Replica:
-    """An agent is silent: its host is suspect, other than when its step has ended by itself."""
+    """Marks the node of an agent without heartbeats as suspect."""
     lost = r.to(State.LOST, e.t) if r.state in (State.BROKEN, State.CLEARING) else _failed(State.LOST)(r, e)
     named = [str(e.data["host"])] if "host" in e.data else []
     return replace(lost, suspects=tuple(dict.fromkeys((*lost.suspects, *named, *r.unreachable))))
 
 
 def _one_more_lost(r: Replica, e: Event) -> Replica:
-    """Another agent is silent while the step is being ended for the first."""
+    """Marks another node as suspect while the job step is already being stopped."""
     host = str(e.data.get("host", ""))
     known = not host or host in r.suspects or (r.state is State.ENDING and r.then is not State.PENDING)
     return r if known else replace(r, suspects=(*r.suspects, host))
 
 
 def _host_unhealthy(r: Replica, e: Event) -> Replica:
-    """A host failed its check before ranks were started there: nothing is tried again on it."""
+    """Gives up the job step because a node failed its health check before the ranks started."""
     host = str(e.data.get("host", r.hosts[0]))
     if r.state is State.LAUNCHING:
         failure = _failure(e, launch=True)
-        r = _with_failure(r, replace(failure, what=f"{host} failed its check: {failure.what}", unhealthy=True))
+        r = _with_failure(r, replace(failure, what=f"{host} failed its health check: {failure.what}", unhealthy=True))
     return r.to(State.LOST, e.t, suspects=(host,))
 
 
@@ -184,7 +184,7 @@ def _clearing(r: Replica, e: Event) -> Replica:
 
 
 def _cleared_already(r: Replica, e: Event) -> Replica:
-    """Our predecessor had it cleared, and died before it could write that down."""
+    """Handles the response to a clear command that the previous controller sent but did not log."""
     return _agent_cleared(_clearing(r, e), e)
 
 
@@ -195,9 +195,9 @@ def _agent_cleared(r: Replica, e: Event) -> Replica:
 
 def _step_ending(r: Replica, e: Event) -> Replica:
     then, why = State(e.data["then"]), str(e.data.get("why", ""))
-    if r.state in RANKS_RUN and then is State.PENDING:  # nothing of it has failed: it leaves a slow host
+    if r.state in RANKS_RUN and then is State.PENDING:  # a straggler is being replaced
         r = _with_failure(r, Failure(t=e.t, what=why, attempt=r.attempt))
-    if r.state is State.LAUNCHING and then is State.PENDING:  # it never came up: that is a failure too
+    if r.state is State.LAUNCHING and then is State.PENDING:  # the launch timed out
         r = _with_failure(r, Failure(t=e.t, what=why, launch=True))
     return r.to(then if r.pid is None else State.ENDING, e.t, then=then, why=why, reason_code=get_reason(e.data))
 
@@ -211,7 +211,7 @@ def _parked(r: Replica, e: Event) -> Replica:
 
 
 def _host_replaced(r: Replica, e: Event) -> Replica:
-    """A spare stands at the bad host's place. What failed on the bad host does not count against it."""
+    """Swaps in a spare node and resets the failure streak."""
     hosts = tuple(str(e.data["spare"]) if host == e.data["bad"] else host for host in r.hosts)
     missing = tuple(host for host in r.suspects if host != e.data["bad"])
     spare = str(e.data["spare"])
@@ -228,17 +228,17 @@ def _host_replaced(r: Replica, e: Event) -> Replica:
 
 
 def _unparked(r: Replica, e: Event) -> Replica:
-    """It goes on when none of its hosts is missing any more."""
+    """Swaps in a spare node, and unparks the replica if no other node is missing."""
     replaced = _host_replaced(r, e)
     return replaced if replaced.suspects else replaced.to(State.PENDING, e.t, why="")
 
 
 def _launch_failed(r: Replica, e: Event) -> Replica:
-    """The step left before its agents had reported. When Slurm was away it was not started at all: that is no
-    failure of the replica and no repair, and the launch is tried again later, and later each time."""
-    # A Slurm that has just come back does not know all of its steps yet, and refuses some.
-    just_back = 0 < r.unanswered < MAX_REFUSALS and e.data.get("code") == EXIT_LAUNCH
-    if not e.data.get("unanswered") and not just_back:
+    """Handles a job step that exited before its agents connected. If Slurm did not respond, that costs no restart
+    budget, and the launch is retried with exponential backoff."""
+    # Right after a restart, slurmctld does not know all job steps yet and refuses some launches.
+    recovering = 0 < r.unanswered < MAX_REFUSALS and e.data.get("code") == EXIT_LAUNCH
+    if not e.data.get("unanswered") and not recovering:
         return _step_gone(r, e)
     restarts = r.restarts[:-1] if r.restarts[-1:] in (((r.since, BY_STEP),), ((r.since, FREE),)) else r.restarts
     wait = min(LAUNCH_BACKOFF * 2.0 ** min(r.unanswered, 10), MAX_LAUNCH_BACKOFF)
@@ -247,12 +247,12 @@ def _launch_failed(r: Replica, e: Event) -> Replica:
 
 
 def _step_gone(r: Replica, e: Event) -> Replica:
-    """The step left without being asked. All its ranks are gone with it. Suspect are those of several hosts of which
-    Slurm says that they failed; of a single one the next try tells."""
+    """Handles an unexpected exit of the job step. In a multi-node replica, the nodes that srun reports as failed become
+    suspects. For a single node, the next launch shows whether it is down."""
     failed = _step_gone_after_failure(_failed(State.PENDING)(r, e), e)
     named = NODE_FAILURE.findall(str(e.data.get("what", ""))) if len(r.hosts) > 1 else ()
-    given_up = (host for host in r.hosts if host in named or host in r.unreachable)
-    return replace(failed, suspects=tuple(dict.fromkeys((*failed.suspects, *given_up))))
+    down = (host for host in r.hosts if host in named or host in r.unreachable)
+    return replace(failed, suspects=tuple(dict.fromkeys((*failed.suspects, *down))))
 
 
 def _step_gone_after_failure(r: Replica, e: Event) -> Replica:
@@ -261,7 +261,7 @@ def _step_gone_after_failure(r: Replica, e: Event) -> Replica:
 
 
 def _died_on(e: Event) -> str:
-    """The host on which a step died, when its end says so; or ''."""
+    """Returns the node that srun blames for the exit of a job step, or ''."""
     named = AGENT_DIED.search(str(e.data.get("what", ""))) if e.kind is Kind.STEP_EXITED else None
     return named.group(1) if named else ""
 
@@ -325,19 +325,19 @@ _JOB_STEP_EVENTS = frozenset(
 
 
 def is_stale(r: Replica, e: Event) -> bool:
-    """Is this news of an attempt or a step that is over?"""
+    """Returns whether the event belongs to an attempt or job step other than the current one."""
     if e.kind in _ATTEMPT_EVENTS and e.data.get("attempt", r.attempt) != r.attempt:
         return True
     return e.kind in _JOB_STEP_EVENTS and e.data.get("step", r.step) != r.step
 
 
 def fold(events: Iterable[Event]) -> RunState:
-    """The state of a run from its log."""
+    """Replays events and returns the resulting state."""
     return reduce(observe, events, RunState())
 
 
 def observe(state: RunState, event: Event) -> RunState:
-    """The state after this event. Never raises for an event that the log can hold."""
+    """Returns the state after this event. Never raises for an event that the controller can log."""
     if event.kind in RUN_HANDLERS:
         return RUN_HANDLERS[event.kind](state, event)
     if event.kind in (Kind.HOST_UNFIT, Kind.HOST_FIT):
@@ -350,7 +350,7 @@ def observe(state: RunState, event: Event) -> RunState:
 
 def _run_started(_: RunState, event: Event) -> RunState:
     data, ranks = event.data, int(event.data["ranks_per_host"])
-    # A run that was requeued goes on counting, so that no attempt's files are overwritten.
+    # A requeued run continues its numbering, so that no attempt's files are overwritten.
     attempts, steps = data.get("attempts", {}), data.get("steps", {})
     replicas = [
         Replica(
@@ -368,10 +368,10 @@ def _run_started(_: RunState, event: Event) -> RunState:
 
 
 def _stop_requested(state: RunState, event: Event) -> RunState:
-    """The first one counts; but who asks for a stop means it, also while the run ends for its time limit to come
-    back."""
+    """Applies a stop request. The first one wins, except that a user's stop overrides one that would requeue the
+    job."""
     why, code, reason = str(event.data["why"]), int(event.data["code"]), get_reason(event.data)
-    if state.giving_up and state.save and "within" in event.data:  # a time limit does not wait for a long save
+    if state.giving_up and state.save and "within" in event.data:  # a time limit shortens the wait for a checkpoint
         due = min(state.save.due, event.t + float(event.data["within"]))
         state = replace(state, save=replace(state.save, due=due), giving_up=False)
     if state.stop and not (state.stop_code == EXIT_TRY_AGAIN and reason is Reason.USER_STOP):
@@ -382,8 +382,8 @@ def _stop_requested(state: RunState, event: Event) -> RunState:
 
 
 def _checkpoint(state: RunState, event: Event) -> RunState:
-    broken_off = None if event.data.get("complete") and event.data.get("final") else state.broken_off
-    return replace(state, writes=state.writes.observe(event), broken_off=broken_off)
+    interrupted_write = None if event.data.get("complete") and event.data.get("final") else state.interrupted_write
+    return replace(state, writes=state.writes.observe(event), interrupted_write=interrupted_write)
 
 
 def _save_response(state: RunState, event: Event) -> RunState:
@@ -394,7 +394,7 @@ def _host_returned(state: RunState, event: Event) -> RunState:
     host = str(event.data.get("host", ""))
     if host not in state.lost:
         return state
-    lost = {name: about for name, about in state.lost.items() if name != host}
+    lost = {name: entry for name, entry in state.lost.items() if name != host}
     return replace(state, lost=lost, spares=(*state.spares, host))
 
 
@@ -409,16 +409,18 @@ def _host_removed(state: RunState, event: Event) -> RunState:
 
 def _weights(state: RunState, event: Event) -> RunState:
     data = event.data
-    odd = tuple((int(replica), int(rank)) for replica, rank in data.get("odd", ()))
-    if not odd:
+    outliers = tuple((int(replica), int(rank)) for replica, rank in data.get("odd", ()))
+    if not outliers:
         return replace(state, divergence=None)
     clear, within = bool(data["clear"]), bool(data["within"])
-    return replace(state, divergence=Divergence(int(data["step"]), odd, clear, within, data["equal_at"], data["what"]))
+    return replace(
+        state, divergence=Divergence(int(data["step"]), outliers, clear, within, data["equal_at"], data["what"])
+    )
 
 
 def _host_slow(state: RunState, event: Event) -> RunState:
-    about = Straggler(float(event.data.get("since", event.t)), str(event.data.get("what", "")))
-    return replace(state, slow={**state.slow, str(event.data.get("host", "")): about})
+    entry = Straggler(float(event.data.get("since", event.t)), str(event.data.get("what", "")))
+    return replace(state, slow={**state.slow, str(event.data.get("host", "")): entry})
 
 
 def _end_straggler(state: RunState, host: str, t: float) -> RunState:
@@ -430,10 +432,10 @@ def _end_straggler(state: RunState, host: str, t: float) -> RunState:
 
 def _commits(state: RunState, event: Event) -> RunState:
     replicas = list(state.replicas)
-    for numbers, told in from_record(event):
+    for numbers, batch in from_record(event):
         for number in numbers:
-            if told.committed and number < len(replicas):
-                replicas[number] = _with_commit(replicas[number], told.last, told.train and told.train[1])
+            if batch.committed and number < len(replicas):
+                replicas[number] = _with_commit(replicas[number], batch.last, batch.train and batch.train[1])
     return replace(state, replicas=tuple(replicas))
 
 
@@ -481,7 +483,7 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
         return _committed(state, _with_training_step(replica, event.data.get("train_step")), event)
     if event.kind is Kind.PHASE:
         return _set_phases(state, [(replica.id, int(event.data.get("rank", 0)), str(event.data.get("phase", "")))])
-    if event.kind is Kind.AGENT_JOINED:  # it has passed its check
+    if event.kind is Kind.AGENT_JOINED:  # the node passed its health check
         state = _update_health(state, event)
     if event.kind is Kind.RANK_DONE:
         state = _set_phases(
@@ -518,42 +520,44 @@ def _committed(state: RunState, replica: Replica, event: Event) -> RunState:
 
 
 def _with_commit(replica: Replica, step: int, train_step: int | None) -> Replica:
-    """The replica once it has committed this step."""
-    further = replica.committed is not None and step > replica.committed  # so it does not write any more
+    """Returns the replica after it has committed this sync step."""
+    further = replica.committed is not None and step > replica.committed  # then its checkpoint is finished
     phases = dict.fromkeys(replica.phases, TRAIN) if further and replica.writing else replica.phases
     return fast_replace(replica, committed=step, furthest=_furthest(replica, train_step), phases=phases)
 
 
 def _ranks_leaving_phase(replica: Replica, rank: int) -> set[int]:
-    """The ranks whose phase is over when this one has ended well. The first one of a host speaks for all there, until
-    the last has ended."""
+    """Returns the ranks whose phase ends when `rank` exits with code 0. A node's first rank reports the phase for the
+    whole node, so its phase lasts until the node's last rank exits."""
     first = rank - rank % replica.ranks_per_host
     others = set(range(first, first + replica.ranks_per_host)) - replica.done_ranks - {rank}
     return {rank} - {first} if others else {rank, first}
 
 
-def _set_phases(state: RunState, said: Iterable[tuple[int, int, str]]) -> RunState:
-    """Each replica, one of its ranks, and what that does; '' when it has ended well."""
+def _set_phases(state: RunState, updates: Iterable[tuple[int, int, str]]) -> RunState:
+    """Applies (replica, rank, phase) updates. The phase is '' for a rank that exited with code 0."""
     replicas, written = list(state.replicas), False
-    for number, rank, phase in said:
+    for number, rank, phase in updates:
         if number < len(replicas) and replicas[number].state in RANKS_RUN | {State.ENDING}:
             before = replicas[number]
             replicas[number] = after = fast_replace(before, phases={**before.phases, rank: phase})
             written = written or (before.writing and not after.writing)
-    return replace(state, replicas=tuple(replicas), broken_off=None if written else state.broken_off)
+    return replace(state, replicas=tuple(replicas), interrupted_write=None if written else state.interrupted_write)
 
 
 def _after_failure(state: RunState, before: Replica, after: Replica, event: Event) -> RunState:
-    """A failure leaves a mark; and the checkpoint that was being written when its replica ended is not whole."""
+    """Adds a new failure to the run's history, and records a checkpoint that a failure or a stop interrupted."""
     failed = after.failure is not before.failure
     stopped = event.kind is Kind.STEP_ENDING and before.state in RANKS_RUN
     if (failed or stopped) and before.writing and before.committed is not None:
-        state = replace(state, broken_off=(before.id, before.committed))
+        state = replace(state, interrupted_write=(before.id, before.committed))
     if failed and after.failure:
-        mark = _failure_record(before, event, after.failure.cause)
-        state = _clear_suspicion(replace(state, marks=(*state.marks, mark)[-repeated_failures.MAX_HISTORY :]), mark)
-        if mark.cause == known_errors.GPU and mark.host:
-            state = replace(state, faulty=state.faulty | {mark.host})
+        record = _failure_record(before, event, after.failure.cause)
+        state = _clear_suspicion(
+            replace(state, failures=(*state.failures, record)[-repeated_failures.MAX_HISTORY :]), record
+        )
+        if record.cause == known_errors.GPU and record.host:
+            state = replace(state, faulty=state.faulty | {record.host})
     return state
 
 
@@ -585,17 +589,21 @@ def _has_recovered(r: Replica, failure: Event) -> bool:
     return r.state is State.TRAINING
 
 
-def _clear_suspicion(state: RunState, mark: repeated_failures.PastFailure) -> RunState:
-    """A failure that recurs without the suspected host was not that host's fault."""
+def _clear_suspicion(state: RunState, record: repeated_failures.PastFailure) -> RunState:
+    """Makes a suspected node a spare again if the same failure recurs without it."""
     for host, lost in state.lost.items():
         old = lost.suspected_of
-        if old and old.signature and (old.replica, old.signature) == (mark.replica, mark.signature) and not state.has_overcome(old):
-            state = _host_returned(state, Event(mark.t, Kind.HOST_RETURNED, data={"host": host}))
+        if (
+            old
+            and old.signature
+            and (old.replica, old.signature) == (record.replica, record.signature)
+            and not state.has_overcome(old)
+        ):
+            state = _host_returned(state, Event(record.t, Kind.HOST_RETURNED, data={"host": host}))
     return state
 
 
 def _failure_record(before: Replica, event: Event, cause: str) -> repeated_failures.PastFailure:
-    """The mark of a failure that this event is."""
     step, host = event.data.get("train_step"), str(event.data.get("host", ""))
     ran_long = step is None and _ran_long(before, event)
     sign = repeated_failures.signature(event.data, ran_long) if event.kind is Kind.RANK_FAILED else ""
@@ -603,7 +611,7 @@ def _failure_record(before: Replica, event: Event, cause: str) -> repeated_failu
 
 
 def _propagate_to_run(state: RunState, before: Replica, after: Replica, event: Event) -> RunState:
-    """What became of a replica can be news of its hosts, and of the end of the run."""
+    """Updates the run's nodes and its completion state after a replica's transition."""
     match event.kind:
         case Kind.RANK_DONE if state.stop and state.save and state.save.asked(after.id, after.attempt):
             return replace(state, left=state.left | {after.id})
@@ -621,11 +629,13 @@ def _propagate_to_run(state: RunState, before: Replica, after: Replica, event: E
 def _spare_taken(state: RunState, before: Replica, event: Event) -> RunState:
     bad, spare = str(event.data["bad"]), event.data["spare"]
     state = replace(state, spares=tuple(host for host in state.spares if host != spare))
-    if bad == spare or before.state is State.PARKED:  # listed since it was parked, unless it has returned
+    if bad == spare or before.state is State.PARKED:  # in `lost` since parking, unless it has returned
         return state
     state = _end_straggler(state, bad, event.t)
-    mark = next((m for m in reversed(state.marks) if m.replica == before.id), None) if event.data.get("trial") else None
-    # An outage may end just as the spare starts, so a storage or network error proves nothing against the host.
-    away = bad in before.suspects or (mark is not None and mark.cause in known_errors.TRANSIENT)
-    about = LostHost(event.t, before.failure.what if before.failure else "", away, mark)
-    return replace(state, lost={**state.lost, bad: about})
+    record = (
+        next((m for m in reversed(state.failures) if m.replica == before.id), None) if event.data.get("trial") else None
+    )
+    # An outage may end just as the spare starts, so a storage or network error proves nothing against the node.
+    away = bad in before.suspects or (record is not None and record.cause in known_errors.TRANSIENT)
+    entry = LostHost(event.t, before.failure.what if before.failure else "", away, record)
+    return replace(state, lost={**state.lost, bad: entry})

@@ -19,16 +19,16 @@ def freeze_argv(seconds: float, pids: Iterable[int]) -> list[str]:
 
 
 def descendants(pid: int, proc: Path = Path("/proc")) -> list[int]:
-    """The processes below one, parents first."""
-    found: list[int] = []
+    """Returns the PIDs of all descendants of a process, parents first."""
+    pids: list[int] = []
     for task in (proc / str(pid) / "task").glob("*/children"):
         try:
-            children = [int(word) for word in task.read_text().split()]
-        except OSError:  # it has ended
+            children = [int(text) for text in task.read_text().split()]
+        except OSError:  # the thread has exited
             continue
         for child in children:
-            found += [child, *descendants(child, proc)]
-    return found
+            pids += [child, *descendants(child, proc)]
+    return pids
 
 
 def main(seconds: float, pids: list[int]) -> None:

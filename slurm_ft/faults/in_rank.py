@@ -14,24 +14,24 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from slurm_ft.protocol import RankFault
 
-PIECE = 64 << 20
+CHUNK_BYTES = 64 << 20
 
 
 def execute(command: RankFault) -> None:
-    """What the agent has sent. Called in the thread that listens to the agent."""
+    """Executes a fault command. Runs in the thread that receives the agent's messages."""
     kind = command.get("type")
     if kind == "exit":
         os._exit(int(command["code"]))
-    elif kind == "hang":  # the main thread, between two of its bytecodes, while all other threads run on
-        ctypes.pythonapi.Py_AddPendingCall(_wait_for_ever, None)
-    elif kind == "gil-deadlock":  # as in an extension: a PyDLL's functions hold Python's lock
+    elif kind == "hang":  # blocks the main thread between two bytecodes; other threads keep running
+        ctypes.pythonapi.Py_AddPendingCall(_wait_forever, None)
+    elif kind == "gil-deadlock":  # PyDLL calls hold the GIL, like a stuck C extension
         libc = ctypes.PyDLL(None)
         while True:
             libc.pause()
     elif kind == "oom":
-        kept = []
+        chunks = []
         while True:
-            kept.append(bytearray(b"x") * PIECE)  # which touches it
+            chunks.append(bytearray(b"x") * CHUNK_BYTES)  # writing makes the pages resident
     elif kind == "comm-abort":
         _abort_communication()
 
@@ -44,11 +44,11 @@ def _wait(_: Any) -> int:
     return 0
 
 
-_wait_for_ever = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(_wait)
+_wait_forever = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(_wait)
 
 
 def _abort_communication() -> None:
-    """Break the connections of each torchft Manager's group, or abort torch's default group where there is none."""
+    """Breaks the connections of each torchft Manager's process group, or else aborts torch's default group."""
     survivors = sys.modules.get("slurm_ft.train.survivors")
     distributed = sys.modules.get("torch.distributed")
     if survivors is not None and survivors.abort_all():

@@ -16,8 +16,8 @@ from slurm_ft.faults.kinds import Target, parse_fault
 from slurm_ft.oom import memory_limit
 from slurm_ft.protocol import InProcessFault, RankFault
 
-AFTER_THE_ANSWER = 0.3
-"""Seconds in which the answer leaves this host before the host does."""
+NODE_FAULT_DELAY = 0.3
+"""Seconds to delay a node fault, so that the agent's response reaches the controller first."""
 SIGNALS = {"kill": signal.SIGKILL, "term": signal.SIGTERM, "segv": signal.SIGSEGV, "stop": signal.SIGSTOP}
 
 
@@ -28,26 +28,30 @@ def inject(
     send_signal: Callable[[int, int], bool],
     send: Callable[[int, RankFault], bool],
 ) -> str:
-    """Strike a rank or this host; gives what stands against it, or ''. `send_signal` sends a signal to a rank, and
-    `send` a packet; both say whether they have reached it."""
+    """Injects a fault into a rank or this node. Returns an error message, or '' on success.
+
+    `send_signal` signals a rank, and `send` sends it a command. Both return whether they reached the rank.
+    """
     try:
-        fault, number = parse_fault(kind)
+        fault, code = parse_fault(kind)
     except UsageError:
-        return f"the kind `{kind}` is unknown"
+        return f"`{kind}` is not a known fault kind"
     if fault.target is Target.HOST:
-        lasts = (fault.lasts if seconds is None else seconds) or 0.0
-        strike = partial(os.kill, os.getpid(), signal.SIGKILL) if fault.name == "agent" else partial(_freeze_all, lasts)
-        asyncio.get_running_loop().call_later(AFTER_THE_ANSWER, strike)
+        duration = (fault.lasts if seconds is None else seconds) or 0.0
+        action = (
+            partial(os.kill, os.getpid(), signal.SIGKILL) if fault.name == "agent" else partial(_freeze_all, duration)
+        )
+        asyncio.get_running_loop().call_later(NODE_FAULT_DELAY, action)
         return ""
     if fault.name in SIGNALS:
         return "" if send_signal(SIGNALS[fault.name], rank) else f"rank {rank} is not running"
     if fault.name == "oom" and not memory_limit():
-        return "the ranks' cgroup has no memory limit: the whole host would run out of memory"
+        return "the ranks' cgroup has no memory limit: the whole node would run out of memory"
     if send(
-        rank, {"type": "exit", "code": number} if fault.name == "exit" else {"type": cast(InProcessFault, fault.name)}
+        rank, {"type": "exit", "code": code} if fault.name == "exit" else {"type": cast(InProcessFault, fault.name)}
     ):
         return ""
-    return f"rank {rank} is no observed Python program; use kill, term or segv"
+    return f"rank {rank} is not a Python process that slurm-ft instruments; use kill, term or segv"
 
 
 def _freeze_all(seconds: float) -> None:

@@ -11,7 +11,7 @@ from slurm_ft.errors import UsageError
 
 
 class Target(StrEnum):
-    """What a fault strikes."""
+    """The part of a run that a fault affects."""
 
     RANK = "rank"
     HOST = "host"
@@ -20,7 +20,7 @@ class Target(StrEnum):
 
 @dataclass(frozen=True)
 class Fault:
-    """A kind of fault. One with `lasts` ends by itself after so many seconds, if not told otherwise."""
+    """A kind of fault. `lasts` is the default duration in seconds of a temporary fault."""
 
     name: str
     target: Target
@@ -33,23 +33,23 @@ _RANK, _HOST, _RUN = Target.RANK, Target.HOST, Target.RUN
 FAULTS = {
     fault.name: fault
     for fault in (
-        Fault("kill", _RANK, "SIGKILL"),
-        Fault("term", _RANK, "SIGTERM"),
-        Fault("segv", _RANK, "SIGSEGV"),
-        Fault("exit", _RANK, "leaves from within with code N"),
-        Fault("stop", _RANK, "SIGSTOP: it is halted and not ended"),
-        Fault("hang", _RANK, "its main thread waits for ever, the others run on"),
-        Fault("gil-deadlock", _RANK, "a thread takes Python's lock and never gives it back"),
-        Fault("oom", _RANK, "takes memory up to the limit of its cgroup; refused where there is none"),
-        Fault("comm-abort", _RANK, "its communication with the other replicas is aborted"),
-        Fault("agent", _HOST, "SIGKILL to the agent"),
-        Fault("srun", _HOST, "SIGKILL to the srun client of the step"),
-        Fault("host", _HOST, "all processes of the run on the host are frozen for good"),
-        Fault("partition", _HOST, "all processes of the run on the host are frozen, and thawed later", 30.0),
-        Fault("controller", _RUN, "SIGKILL to the controller"),
-        Fault("lighthouse", _RUN, "SIGKILL to the Lighthouse"),
-        Fault("disk-full", _RUN, "the log of events is refused as if the run folder were full", 10.0),
-        Fault("slow-fs", _RUN, "the log of events waits as if the run folder hung", 10.0),
+        Fault("kill", _RANK, "send SIGKILL to the rank"),
+        Fault("term", _RANK, "send SIGTERM to the rank"),
+        Fault("segv", _RANK, "send SIGSEGV to the rank"),
+        Fault("exit", _RANK, "make the rank exit with code N"),
+        Fault("stop", _RANK, "suspend the rank with SIGSTOP"),
+        Fault("hang", _RANK, "block the rank's main thread forever; other threads keep running"),
+        Fault("gil-deadlock", _RANK, "make a thread of the rank hold the GIL forever"),
+        Fault("oom", _RANK, "allocate memory up to the rank's cgroup limit; requires a limit"),
+        Fault("comm-abort", _RANK, "abort the rank's communication with the other replicas"),
+        Fault("agent", _HOST, "send SIGKILL to the agent"),
+        Fault("srun", _HOST, "send SIGKILL to the srun client of the job step"),
+        Fault("host", _HOST, "freeze the run's processes on the node permanently"),
+        Fault("partition", _HOST, "freeze the run's processes on the node temporarily", 30.0),
+        Fault("controller", _RUN, "send SIGKILL to the controller"),
+        Fault("lighthouse", _RUN, "send SIGKILL to the Lighthouse"),
+        Fault("disk-full", _RUN, "fail writes to the event log, like a full disk", 10.0),
+        Fault("slow-fs", _RUN, "block writes to the event log, like a hung file system", 10.0),
     )
 }
 
@@ -59,11 +59,11 @@ NEEDS_SPARE = frozenset({"host", "partition"})
 DEFAULT_FAULTS = tuple(
     "exit:1" if name == "exit" else name for name in FAULTS if name not in NEEDS_SLURM | NEEDS_LIMIT | NEEDS_SPARE
 )
-"""What a campaign uses when nothing is said: what works everywhere and costs no host."""
+"""The default faults of a campaign: those that work on every cluster and need no spare node."""
 
 
 def parse_fault(kind: str) -> tuple[Fault, int]:
-    """The fault and, for `exit:N`, its number (0 for the others). Raises UsageError for one that there is not."""
+    """Returns the fault and the exit code of `exit:N` (0 for other kinds). Raises UsageError for an unknown kind."""
     exits = re.fullmatch(r"exit:(\d{1,3})", kind)
     if exits and int(exits[1]) < 256:
         return FAULTS["exit"], int(exits[1])
@@ -71,4 +71,4 @@ def parse_fault(kind: str) -> tuple[Fault, int]:
         return FAULTS[kind], 0
     near = difflib.get_close_matches(kind, FAULTS, 1)
     guess = f"did you mean `{near[0]}`? " if near else ""
-    raise UsageError(f"`{kind}` is no kind of fault", f"{guess}`slurm-ft inject --help` lists them")
+    raise UsageError(f"`{kind}` is not a known fault kind", f"{guess}`slurm-ft inject --help` lists them")

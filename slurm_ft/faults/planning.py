@@ -11,7 +11,8 @@ from slurm_ft.faults.kinds import Target, parse_fault
 
 @dataclass(frozen=True)
 class PlannedFault:
-    """One fault of a campaign: `at` seconds after its beginning. `pick` and `pick_rank`, in [0, 1), choose whom."""
+    """A fault that is due `at` seconds into a campaign. `pick` and `pick_rank`, in [0, 1), select the replica and the
+    rank."""
 
     at: float
     kind: str
@@ -20,24 +21,24 @@ class PlannedFault:
 
 
 def schedule_faults(seed: int, kinds: Sequence[str], every: float, duration: float) -> Iterator[PlannedFault]:
-    """The strikes of a campaign: one in `every` seconds on average, from half to one and a half of that apart."""
-    dice = random.Random(seed)
+    """Yields faults for `duration` seconds, at random intervals of 0.5 to 1.5 times `every` seconds."""
+    rng = random.Random(seed)
     at = 0.0
-    while (at := at + every * dice.uniform(0.5, 1.5)) <= duration:
-        yield PlannedFault(at, dice.choice(kinds), dice.random(), dice.random())
+    while (at := at + every * rng.uniform(0.5, 1.5)) <= duration:
+        yield PlannedFault(at, rng.choice(kinds), rng.random(), rng.random())
 
 
-def choose_target(strike: PlannedFault, healthy: Sequence[int], ranks: int, hosts: int) -> tuple[int, int] | None:
-    """The replica and the rank to strike; None when it must not fall, because the last healthy replica would.
+def choose_target(fault: PlannedFault, healthy: Sequence[int], ranks: int, hosts: int) -> tuple[int, int] | None:
+    """Returns the (replica, rank) to inject the fault into, or None if that would hit the last healthy replica.
 
-    A rank stands for the host it is on; a replica has `ranks` ranks, evenly on `hosts` hosts.
+    `ranks` and `hosts` are counts per replica. For a node fault, the rank is the first one on that node.
     """
-    target = parse_fault(strike.kind)[0].target
+    target = parse_fault(fault.kind)[0].target
     if target is Target.RUN:
         return 0, 0
     if len(healthy) < 2:
         return None
-    replica = sorted(healthy)[int(strike.pick * len(healthy))]
+    replica = sorted(healthy)[int(fault.pick * len(healthy))]
     if target is Target.RANK:
-        return replica, int(strike.pick_rank * ranks)
-    return replica, int(strike.pick_rank * hosts) * (ranks // hosts)
+        return replica, int(fault.pick_rank * ranks)
+    return replica, int(fault.pick_rank * hosts) * (ranks // hosts)

@@ -216,7 +216,7 @@ def explain_all(ledger: Ledger, now: float, policy: Policy) -> dict[int, str]:
 
 def _after_the_end(replica: Replica, end_reason: str) -> str:
     if replica.state in FINAL:
-        return replica.why or ("all its ranks ended well" if replica.state is State.DONE else "it was stopped")
+        return replica.why or ("all ranks exited with code 0" if replica.state is State.DONE else "it was stopped")
     return f"the run ended while it was {replica.state}" + (f": {end_reason}" if end_reason else "")
 
 

@@ -1,1 +1,1 @@
-"""What to ask for, and what to expect of it: failures drawn from rates, repaired by the real decisions."""
+"""Recommends the size and settings of a run, and predicts its goodput by simulating the real restart policy."""

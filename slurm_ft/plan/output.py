@@ -10,46 +10,54 @@ from slurm_ft.observe.text import plural
 from slurm_ft.plan.advice import Choice, Plan, format_duration
 from slurm_ft.plan.rates import Rates
 
+LABELS = {
+    "hosts a replica": "nodes per replica",
+    "least replicas": "min replicas",
+    "synchronise": "sync",
+    "save": "checkpoint",
+}
+"""Display names for the keys of `Plan.choices`, which `--json` prints unchanged."""
 
-def plan_lines(found: Plan) -> Iterator[str]:
-    """The plan for people."""
-    setting, (middle, low, high) = found.setting, found.goodput
-    often = format_duration(1 / (setting.hosts * sum(setting.rates.values())))
+
+def plan_lines(plan: Plan) -> Iterator[str]:
+    """Yields the lines that `slurm-ft plan` prints."""
+    setting, (middle, low, high) = plan.setting, plan.goodput
+    mtbf = format_duration(1 / (setting.hosts * sum(setting.rates.values())))
     yield (
-        f"{plural(setting.hosts, 'host')} for {format_duration(setting.seconds)}: {plural(setting.replicas, 'replica')} of"
-        f" {plural(setting.nodes, 'host')}"
+        f"{plural(setting.hosts, 'node')} for {format_duration(setting.seconds)}:"
+        f" {plural(setting.replicas, 'replica')} of {plural(setting.nodes, 'node')}"
     )
-    yield f"a failure every {often} (rates: {found.wish.rates.source})"
+    yield f"a failure every {mtbf} (rates: {plan.inputs.rates.source})"
     yield ""
-    spread = f"{100 * low:.1f} to {100 * high:.1f} % in {len(found.outcomes)} simulated runs"
-    rows = {**found.choices, "goodput": Choice(f"{100 * middle:.1f} %", spread)}
+    spread = f"{100 * low:.1f} to {100 * high:.1f} % in {len(plan.outcomes)} simulated runs"
+    rows = {**plan.choices, "goodput": Choice(f"{100 * middle:.1f} %", spread)}
     width = max(len(choice.value) for choice in rows.values())
     for name, choice in rows.items():
-        yield f"  {name:<15}  {choice.value:<{width}}  {choice.why}"
-    if found.ended:
-        why = "too few replicas were left, or they failed again and again"
-        yield f"  {found.ended} of {len(found.outcomes)} runs ended early: {why}"
+        yield f"  {LABELS.get(name, name):<17}  {choice.value:<{width}}  {choice.why}"
+    if plan.ended:
+        why = "too few replicas were left, or they exhausted their restart budgets"
+        yield f"  {plan.ended} of {len(plan.outcomes)} runs ended early: {why}"
     yield ""
-    yield f"{found.submit}python train.py"
+    yield f"{plan.submit}python train.py"
 
 
-def plan_to_json(found: Plan) -> dict[str, Any]:
-    setting, (middle, low, high) = found.setting, found.goodput
+def plan_to_json(plan: Plan) -> dict[str, Any]:
+    setting, (middle, low, high) = plan.setting, plan.goodput
     names = ("hosts", "replicas", "spares", "min_replicas", "seconds", "step", "sync_steps")
     return {
         "schema": 1,
         **{name: getattr(setting, name) for name in names},
         "nodes_per_replica": setting.nodes,
-        "save_every": None if found.wish.state is None else round(setting.save_every, 1),
+        "save_every": None if plan.inputs.state is None else round(setting.save_every, 1),
         "goodput": {"median": round(middle, 5), "low": round(low, 5), "high": round(high, 5)},
-        "runs": len(found.outcomes),
-        "ended_early": found.ended,
-        "failures": median(outcome.failures for outcome in found.outcomes),
-        "reasons": {name: choice.why for name, choice in found.choices.items()},
-        "rates": {"source": found.wish.rates.source, "per_host_day": _a_day(found.wish.rates)},
-        "submit": found.submit.removesuffix(" -- "),
+        "runs": len(plan.outcomes),
+        "ended_early": plan.ended,
+        "failures": median(outcome.failures for outcome in plan.outcomes),
+        "reasons": {name: choice.why for name, choice in plan.choices.items()},
+        "rates": {"source": plan.inputs.rates.source, "per_host_day": _per_day(plan.inputs.rates)},
+        "submit": plan.submit.removesuffix(" -- "),
     }
 
 
-def _a_day(rates: Rates) -> dict[str, float]:
+def _per_day(rates: Rates) -> dict[str, float]:
     return {str(cause): float(f"{86_400 * rate:.4g}") for cause, rate in rates.of.items()}

@@ -1,4 +1,4 @@
-"""How often hosts fail, and how long repairs take: from a table, or from what a run has seen."""
+"""Failure rates and recovery times, from a table or measured in an earlier run."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from slurm_ft.plan.simulate import Cause, Recovery
 
 DAY = 86_400.0
 NODE_LOSS_CAUSES = ("agent lost", "host lost", "head lost")
-"""The causes of incidents that mean a lost host."""
+"""The values of `Incident.cause` that mean a lost node."""
 
 
 class Rates(NamedTuple):
-    """Failures of one host in a second, by cause, and whose they are."""
+    """Failures per node and second, by cause, and the source of these rates."""
 
     of: Mapping[Cause, float]
     source: str
@@ -38,30 +38,30 @@ class Rates(NamedTuple):
         return sum(self.of.values())
 
     def with_mtbf(self, seconds: float) -> Rates:
-        """As often as this says, and each cause with its share."""
-        source = f"--mtbf-host, with the shares of {self.source}"
+        """Scales the rates to this mean time between failures of a node, keeping the mix of causes."""
+        source = f"--mtbf-host, with the mix of causes of {self.source}"
         return Rates({cause: rate / self.total / seconds for cause, rate in self.of.items()}, source)
 
 
 def read_table(file: Path | None = None) -> Rates:
-    """The rates in a file like failures.toml, which is the default. Raises UsageError."""
-    hint = "copy the form of slurm_ft/plan/failures.toml: host_days, and a number for each cause in [failures]"
+    """Reads rates from a file, by default the bundled failures.toml. Raises UsageError if it is invalid."""
+    hint = "use the format of slurm_ft/plan/failures.toml: host_days, and a number for each cause in [failures]"
     try:
         text = (files("slurm_ft") / "plan/failures.toml" if file is None else file).read_text(encoding="utf-8")
         value = tomllib.loads(text)
         days, counts = float(value["host_days"]), {Cause(name): float(n) for name, n in value["failures"].items()}
     except OSError as error:
-        raise UsageError(f"`{file}` cannot be read: {error.strerror}") from None
+        raise UsageError(f"cannot read `{file}`: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise UsageError(f"`{file}` is no table of failures: {error}", hint) from None
+        raise UsageError(f"`{file}` is not a valid failure table: {error}", hint) from None
     if not (0 < days < float("inf") and min(counts.values(), default=-1.0) >= 0 < sum(counts.values()) < float("inf")):
-        raise UsageError(f"`{file}` has no failures in a time above 0", hint)
+        raise UsageError(f"`{file}` needs host_days above 0, at least one failure and no negative count", hint)
     return Rates({cause: n / days / DAY for cause, n in counts.items()}, str(value.get("source", file)))
 
 
 @dataclass(frozen=True)
 class RunStats:
-    """What a run tells of itself. `sync_steps` are the training steps from one commit to the next."""
+    """Measurements of an earlier run. `step` is the step time, and `sync_steps` the training steps per commit."""
 
     spec: RunSpec
     rates: Rates
@@ -71,13 +71,13 @@ class RunStats:
 
 
 def from_run(paths: RunPaths) -> RunStats:
-    """Raises UsageError for a run of which too little is known to plan another one."""
+    """Measures an earlier run. Raises UsageError if it has no failures or too few commits."""
     ledger, spec = ledger_of(paths), RunSpec.from_json(read_json(paths.spec))
-    incidents = [one for one in ledger.incidents.all if one.replica >= 0]
+    incidents = [incident for incident in ledger.incidents.all if incident.replica >= 0]
     seconds = spec.replica.hosts * measure(ledger).possible
     if not incidents or not seconds:
-        words = f"run {paths.root.name} has had no failure in {seconds / 3600:.0f} hours of its hosts"
-        raise UsageError(f"{words}: that does not say how often they fail", "leave out --from, or take a longer run")
+        message = f"run {paths.root.name} had no failure in {seconds / 3600:.0f} node-hours"
+        raise UsageError(f"{message}, so its failure rate is unknown", "omit --from, or use a longer run")
     counts = Counter(map(_cause, incidents))
     source = f"{plural(len(incidents), 'failure')} of run {paths.root.name}"
     rates = Rates({cause: n / seconds for cause, n in counts.items()}, source)
@@ -87,9 +87,9 @@ def from_run(paths: RunPaths) -> RunStats:
 
 
 def _peers_lost(ledger: Ledger, failures: int, interval: float) -> float | None:
-    """Seconds that a failure has cost each peer: what was lost or waited, but for the failed replicas' own part."""
-    found, peers = measure(ledger), len(ledger.state.replicas) - 1
-    return max(0.0, found.lost + found.waiting - failures * interval / 2) / failures / peers if peers else None
+    """Returns the mean seconds of lost work and waiting per failure and surviving replica, or None without peers."""
+    goodput, peers = measure(ledger), len(ledger.state.replicas) - 1
+    return max(0.0, goodput.lost + goodput.waiting - failures * interval / 2) / failures / peers if peers else None
 
 
 def _cause(incident: Incident) -> Cause:
@@ -101,37 +101,39 @@ def _cause(incident: Incident) -> Cause:
 
 
 def measure_recovery(incidents: Iterable[Incident]) -> Recovery:
-    """The median times of these repairs; what none of them shows is as measured elsewhere."""
-    seen: dict[str, list[float]] = {}
-    for one in incidents:
-        known, again = one.stages.get("detected"), one.stages.get("relaunched")
-        up = one.stages.get("joined", one.stages.get("progressed"))
-        cause, rung = _cause(one), {IN_PLACE: "clear", BY_STEP: "launch", SPARE: "spare"}.get(one.rung)
-        if known is not None and cause is not Cause.HANG:
-            seen.setdefault("host" if cause is Cause.HOST else "process", []).append(known)
-        if known is not None and again is not None and rung:
-            seen.setdefault(rung, []).append(max(0.0, again - known))
-        if again is not None and up is not None:
-            seen.setdefault("start", []).append(max(0.0, up - again))
-    return replace(Recovery(), **{name: median(values) for name, values in seen.items()})
+    """Returns the median duration of each recovery stage. Stages without measurements keep their defaults."""
+    durations: dict[str, list[float]] = {}
+    for incident in incidents:
+        detected, relaunched = incident.stages.get("detected"), incident.stages.get("relaunched")
+        joined = incident.stages.get("joined", incident.stages.get("progressed"))
+        cause, stage = _cause(incident), {IN_PLACE: "clear", BY_STEP: "launch", SPARE: "spare"}.get(incident.rung)
+        if detected is not None and cause is not Cause.HANG:
+            durations.setdefault("host" if cause is Cause.HOST else "process", []).append(detected)
+        if detected is not None and relaunched is not None and stage:
+            durations.setdefault(stage, []).append(max(0.0, relaunched - detected))
+        if relaunched is not None and joined is not None:
+            durations.setdefault("start", []).append(max(0.0, joined - relaunched))
+    return replace(Recovery(), **{name: median(values) for name, values in durations.items()})
 
 
 def _step_time(ledger: Ledger, paths: RunPaths) -> tuple[float, int]:
-    """Seconds of a training step, and steps from one commit to the next."""
-    paces = [pace for session in ledger.sessions for pace in _commit_intervals(session)]
-    if not paces:
-        hint = "leave out --from, and say how long a step takes with --step"
-        raise UsageError(f"run {paths.root.name} has not committed enough to show its pace", hint)
-    interval, steps = (median(values) for values in zip(*paces, strict=True))
+    """Returns the seconds per training step and the training steps per commit."""
+    samples = [sample for session in ledger.sessions for sample in _commit_intervals(session)]
+    if not samples:
+        hint = "omit --from, and give the step time with --step"
+        raise UsageError(f"run {paths.root.name} has too few commits to measure its step time", hint)
+    interval, steps = (median(values) for values in zip(*samples, strict=True))
     return interval / max(1, round(steps)), max(1, round(steps))
 
 
 def _commit_intervals(session: SessionLedger) -> Iterable[tuple[float, float]]:
-    """For each attempt the seconds and the training steps of a commit."""
+    """Yields the mean seconds and training steps per commit for each attempt."""
     for attempt in session.attempts.values():
-        told = sorted((vote.commits for vote in attempt.votes if vote.commits.committed), key=lambda one: one.first)
-        if told and told[-1].last > told[0].first:
-            commits, trained = told[-1].last - told[0].first, 1.0
-            if told[0].train and told[-1].train:
-                trained = (told[-1].train[1] - told[0].train[0]) / commits
-            yield (told[-1].ended - told[0].began) / commits, trained
+        batches = sorted(
+            (vote.commits for vote in attempt.votes if vote.commits.committed), key=lambda batch: batch.first
+        )
+        if batches and batches[-1].last > batches[0].first:
+            commits, trained = batches[-1].last - batches[0].first, 1.0
+            if batches[0].train and batches[-1].train:
+                trained = (batches[-1].train[1] - batches[0].train[0]) / commits
+            yield (batches[-1].ended - batches[0].began) / commits, trained

@@ -1,11 +1,10 @@
-"""A run of weeks in seconds: the controller's own loop and decisions, with a pretended clock and cluster.
+"""Simulates weeks of training in seconds, with the controller's real decision loop and a simulated clock and cluster.
 
-Failures are drawn from a seed. The loop is told of them as it would be by agents and steps, and what it does about them
-takes as long as `Recovery` says. Nothing happens between two failures, so only they cost time: the work that they throw
-away and the time in which replicas are missing are counted, in replica-seconds.
+Failures are drawn from a seed and reported to the loop as agents would report them. Each action takes the time given in
+`Recovery`. The clock skips the time between failures. Lost work and downtime are counted in replica-seconds.
 
-Replicas that train meet no decision, nor do those that are gone for good. So of a large run SIMULATED are simulated,
-which stand for all that train: a failure that hits another one hits one of them.
+Healthy and permanently lost replicas need no decisions, so at most SIMULATED replicas are modeled. A failure in any
+other replica is redirected to one of those.
 """
 
 from __future__ import annotations
@@ -28,34 +27,39 @@ from slurm_ft.core.timeouts import torchft_defaults
 from slurm_ft.errors import EXIT_LAUNCH
 
 SIMULATED = 32
-"""Replicas at most, and spares: many more than are needed at the same time."""
+"""The most replicas, and spares, to model. Far fewer than this recover at the same time."""
 HOSTS = 2
-"""Hosts of a replica at most, which fail as often as all of them: a repair is the same with two and with many."""
+"""The most nodes to model per replica. They receive the failures of all its nodes; recovery works the same way."""
 TERMINAL_EVENTS = frozenset({Kind.PARKED, Kind.STEP_ENDING, Kind.STEP_EXITED, Kind.STOP_REQUESTED, Kind.RUN_ENDED})
-"""After these a replica may be gone for good, or the run over."""
+"""Events after which a replica may be permanently lost or the run may be over."""
 TICK = 0.001
-"""Seconds by which the clock is surely beyond the time that was waited for."""
+"""Seconds added to a wait so that rounding cannot leave the clock before the deadline."""
 
 
 class Cause(StrEnum):
-    """What fails. Each is noticed and repaired in its own way."""
+    """The cause of a failure, which determines how it is detected and recovered from."""
 
-    PROCESS = "process"  # it ends; the same host serves again
-    GPU = "gpu"  # a process ends, and every other one on this host
-    HOST = "host"  # it is gone for good
+    PROCESS = "process"  # a process crashes, and can restart on the same node
+    GPU = "gpu"  # every process crashes on this node from now on
+    HOST = "host"  # the node is permanently lost
     HANG = "hang"
-    RUN = "run"  # all ends at once: power, file system, Slurm
+    RUN = "run"  # the whole run fails: power, file system or Slurm
 
 
 @dataclass(frozen=True)
 class Recovery:
-    """Seconds that the parts of a repair take; the values are those of docs/performance.md, but for `restart`.
+    """The duration of each recovery stage in seconds. All defaults except `restart` are from docs/performance.md.
 
-    `process` and `host`: until their end is known. `clear`: until the rest of an attempt is ended. `launch`: from the
-    order to start a step until its agents are there, `spare` the same where one stands by. `start`: from the start of
-    ranks until they ask for their peers. `connect`: until all have new connections, whenever one leaves or returns.
-    `peers`: what each peer loses by a failure, in place of what is worked out from these. `restart`: until a run that
-    has ended as a whole trains again; on Meta's clusters that takes 5 to 20 minutes (arXiv:2410.21680).
+    Attributes:
+        process: Detecting a crashed process.
+        host: Detecting a lost node.
+        clear: Stopping the remaining ranks.
+        launch: Launching a job step until its agents have connected.
+        spare: The same on a spare node with a standby agent.
+        start: Starting ranks until they ask for a quorum.
+        connect: Reconnecting the process group when a replica leaves or rejoins.
+        peers: The measured time that each peer loses per failure. None derives it from the other values.
+        restart: Resuming after the whole run has failed: 5 to 20 minutes on Meta's clusters (arXiv:2410.21680).
     """
 
     process: float = 0.02
@@ -71,11 +75,11 @@ class Recovery:
 
 @dataclass(frozen=True)
 class Setting:
-    """A run. Times are in seconds; `rates` are failures of one host in a second.
+    """The parameters of a simulated run. Times are in seconds, and `rates` are failures per node and second.
 
-    Replicas synchronise every `sync_steps` steps of `step` seconds, which takes `syncing`. One that comes back has its
-    peers' state after `healing`. A save every `save_every` takes `saving`, and all wait for it. Of the `policy` all but
-    `min_replicas` counts, which is said here.
+    A training step takes `step`. Replicas sync every `sync_steps` training steps, which takes `syncing`. A restarted
+    replica needs `healing` to copy a peer's state. Every `save_every`, a checkpoint blocks all replicas for `saving`.
+    `min_replicas` overrides the value in `policy`.
     """
 
     replicas: int
@@ -99,13 +103,16 @@ class Setting:
 
     @property
     def interval(self) -> float:
-        """Seconds from one synchronisation to the next."""
+        """Seconds from one sync step to the next."""
         return self.sync_steps * self.step + self.syncing
 
 
 class Outcome(NamedTuple):
-    """How a simulated run went. `goodput` is a share, as `slurm-ft report` counts it; `missing` are the replicas at the
-    end, and `ended` is when the run had to end early, because too many were missing."""
+    """The result of a simulated run.
+
+    `goodput` is a fraction, defined as in `slurm-ft report`. `missing` and `spares` count the missing replicas and
+    unused spares at the end. `ended` is the time at which the run ended early, if it did.
+    """
 
     goodput: float
     failures: int
@@ -115,73 +122,74 @@ class Outcome(NamedTuple):
 
 
 class Simulation:
-    """One run, drawn from a seed. It is the Supervisor's Effects and its clock. Failures come `at` these seconds, each
-    to a replica that trains, or at random by the setting's rates."""
+    """One simulated run, which serves as the Supervisor's Effects and clock.
+
+    If `at` is given, a training replica fails at each of those times. Otherwise failures follow the setting's rates.
+    """
 
     def __init__(self, setting: Setting, seed: int, at: Iterable[float] | None = None) -> None:
-        self._setting, self._dice, self.now = setting, random.Random(seed), 0.0
-        self._on_purpose = at is not None
-        self._strikes = self._drawn() if at is None else iter(at)
+        self._setting, self._rng, self.now = setting, random.Random(seed), 0.0
+        self._scripted = at is not None
+        self._failure_times = self._random_times() if at is None else iter(at)
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
-        self._failures, self._lost, self._much_changed = 0, 0.0, False
-        self._away: dict[int, float] = {}  # since when the work of a replica is lost
+        self._failures, self._lost, self._may_be_over = 0, 0.0, False
+        self._down_since: dict[int, float] = {}  # for each replica that is down, when its lost time began
         self._dead, self._faulty = set[str](), set[str]()
         self._simulated = min(setting.replicas, SIMULATED)
-        self._others, self._gone = setting.replicas - self._simulated, 0
-        self._reserve = setting.spares  # those that the controller does not know of yet
+        self._unmodeled, self._gone = setting.replicas - self._simulated, 0
+        self._reserve = setting.spares  # spares not yet added to the controller's state
         self._policy = setting.policy
         self._supervisor = self._new_supervisor(RunState())
         self._begin()
 
     def run(self) -> Outcome:
-        """Let it go to its end."""
         setting, ended = self._setting, None
         while self._queue and self._queue[0][0] < setting.seconds and ended is None:
-            self.now, _, what = heapq.heappop(self._queue)
-            what()
+            self.now, _, callback = heapq.heappop(self._queue)
+            callback()
             ended = self.now if self._is_over() else None
-        if ended is not None:  # what is left of the allocation is lost
+        if ended is not None:  # the rest of the allocation is lost
             self._lost += self._running * (setting.seconds - ended)
-        self._lost += sum(setting.seconds - since for since in self._away.values())
+        self._lost += sum(setting.seconds - since for since in self._down_since.values())
         share = max(0.0, 1.0 - self._lost / (setting.replicas * setting.seconds))
         saves = setting.saving / (setting.save_every + setting.saving)
         spares = self._reserve + len(self._supervisor.state.spares)
         return Outcome(share * (1.0 - saves), self._failures, setting.replicas - self._running, spares, ended)
 
     def _is_over(self) -> bool:
-        """Has the run ended, or is it being ended because too few are left?"""
-        if not self._much_changed:
+        """Returns whether the run has ended, or must end because too few replicas remain."""
+        if not self._may_be_over:
             return False
-        self._much_changed = False
+        self._may_be_over = False
         missing = sum(r.state in (State.PARKED, State.FAILED) for r in self._supervisor.state.replicas)
         if self._setting.replicas - self._gone - missing < self._setting.min_replicas:
-            return True  # it pauses in vain: no host returns here
+            return True  # waiting is pointless: simulated nodes never return
         for r in self._supervisor.state.replicas:
             if r.then is State.STOPPED or r.state is State.STOPPED:
                 return True
-            if r.state in (State.PARKED, State.FAILED) and self._others:
+            if r.state in (State.PARKED, State.FAILED) and self._unmodeled:
                 self._replace(r)
         return self._supervisor.state.ended is not None or self._supervisor.state.giving_up
 
     def _replace(self, r: Replica) -> None:
-        """One that is gone for good makes room for one of those that are not simulated."""
-        self._others, self._gone = self._others - 1, self._gone + 1
-        self._lost += self._setting.seconds - self._away.pop(r.id, self.now)
-        hosts = tuple(f"{r.id}-{place}-{self._gone}" for place in range(len(r.hosts)))
+        """Reuses the slot of a permanently lost replica for a replica that was not modeled so far."""
+        self._unmodeled, self._gone = self._unmodeled - 1, self._gone + 1
+        self._lost += self._setting.seconds - self._down_since.pop(r.id, self.now)
+        hosts = tuple(f"{r.id}-{index}-{self._gone}" for index in range(len(r.hosts)))
         other = Replica(r.id, hosts, attempt=r.attempt + 1, step=r.step + 1, pid=1, ever_joined=True)
         other = other.to(State.TRAINING, self.now, agents=dict.fromkeys(range(len(hosts)), 1), progressed=self.now)
         self._supervisor = self._new_supervisor(self._supervisor.state.with_replica(other))
 
     def _new_supervisor(self, state: RunState) -> Supervisor:
-        """One that goes on from this state. The others count as if they were there."""
-        policy = replace(self._policy, min_replicas=max(1, self._setting.min_replicas - self._others))
+        """Returns a Supervisor with this state. Replicas that are not modeled count toward `min_replicas`."""
+        policy = replace(self._policy, min_replicas=max(1, self._setting.min_replicas - self._unmodeled))
         supervisor = Supervisor(policy, self, self._recorded, lambda: self.now)
         supervisor.state = state
         return supervisor
 
     def _begin(self) -> None:
-        """All replicas train."""
+        """Brings all replicas to the state TRAINING and schedules the first failure."""
         take, hosts = self._supervisor.record, range(min(self._setting.nodes, HOSTS))
         names = [[f"{replica}-{host}" for host in hosts] for replica in range(self._simulated)]
         take(Kind.RUN_STARTED, session="", replicas=names, ranks_per_host=1)
@@ -191,67 +199,66 @@ class Simulation:
                 take(Kind.AGENT_JOINED, replica, step=1, index=index, port=1)
             take(Kind.RANKS_STARTED, replica, attempt=1)
             take(Kind.PROGRESSED, replica, attempt=1)
-        self._tidy()
-        self._next_strike()
+        self._prune()
+        self._schedule_failure()
 
-    def _after(self, seconds: float, what: Callable[[], None]) -> None:
-        heapq.heappush(self._queue, (self.now + seconds, next(self._numbers), what))
+    def _after(self, seconds: float, callback: Callable[[], None]) -> None:
+        heapq.heappush(self._queue, (self.now + seconds, next(self._numbers), callback))
 
-    def _tell(self, seconds: float, kind: Kind, replica: int, **data: Any) -> None:
-        """The controller hears of this after so many seconds, and acts."""
-        self._after(seconds, partial(self._hear, kind, replica, data))
+    def _send(self, seconds: float, kind: Kind, replica: int, **data: Any) -> None:
+        """Delivers an event to the Supervisor after `seconds`."""
+        self._after(seconds, partial(self._deliver, kind, replica, data))
 
-    def _hear(self, kind: Kind, replica: int, data: Mapping[str, Any]) -> None:
+    def _deliver(self, kind: Kind, replica: int, data: Mapping[str, Any]) -> None:
         self._supervisor.record(kind, replica, **data)
-        if not self._queue or self._queue[0][0] > self.now:  # or more is told at this moment
+        if not self._queue or self._queue[0][0] > self.now:  # deliver simultaneous events first
             self._supervisor.act()
 
     def _recorded(self, event: Event) -> None:
-        self._much_changed = self._much_changed or event.kind in TERMINAL_EVENTS
+        self._may_be_over = self._may_be_over or event.kind in TERMINAL_EVENTS
         if event.kind is Kind.DELAYED:
             self._after(event.data["until"] - self.now + TICK, lambda: self._supervisor.act())
 
     # --- failures ------------------------------------------------------------------------------------------------
 
-    def _drawn(self) -> Iterator[float]:
+    def _random_times(self) -> Iterator[float]:
         rate, at = self._setting.hosts * sum(self._setting.rates.values()), 0.0
         while rate > 0:
-            yield (at := at + self._dice.expovariate(rate))
+            yield (at := at + self._rng.expovariate(rate))
 
-    def _next_strike(self) -> None:
-        if (at := next(self._strikes, None)) is not None:
-            self._after(at - self.now, self._strike)
+    def _schedule_failure(self) -> None:
+        if (at := next(self._failure_times, None)) is not None:
+            self._after(at - self.now, self._inject)
 
-    def _strike(self) -> None:
-        """Something fails on one of all hosts."""
-        self._next_strike()
-        self._tidy()
+    def _inject(self) -> None:
+        """Injects a failure on a random node and schedules the next one."""
+        self._schedule_failure()
+        self._prune()
         causes = list(self._setting.rates)
-        (cause,) = self._dice.choices(causes, [self._setting.rates[cause] for cause in causes])
-        number, place = divmod(self._dice.randrange(self._setting.hosts), self._setting.nodes)
+        (cause,) = self._rng.choices(causes, [self._setting.rates[cause] for cause in causes])
+        number, index = divmod(self._rng.randrange(self._setting.hosts), self._setting.nodes)
         replicas = self._supervisor.state.replicas
-        if self._on_purpose:
-            number = self._dice.choice(self._training or [0])
+        if self._scripted:
+            number = self._rng.choice(self._training or [0])
         if cause is Cause.RUN:
             self._failures += 1
             self._lost += self._running * (self.now % self._setting.save_every + self._setting.recovery.restart)
         elif number >= self._setting.replicas:
             self._lose_spare(cause)
-        elif number < self._simulated + self._others:
+        elif number < self._simulated + self._unmodeled:
             if number >= self._simulated:
-                number = self._dice.choice(self._training or [0])
+                number = self._rng.choice(self._training or [0])
             if replicas[number].state in RANKS_RUN:
-                self._fail(replicas[number], replicas[number].hosts[place % HOSTS], cause)
+                self._fail(replicas[number], replicas[number].hosts[index % HOSTS], cause)
 
-    def _tidy(self) -> None:
-        """Forget past failures that no decision asks for any more, and fill up the spares: to look through long lists
-        would take most of the time."""
+    def _prune(self) -> None:
+        """Drops expired failures and refills the spares. Scanning long lists would otherwise dominate the run time."""
         state, old = self._supervisor.state, self.now - self._policy.host.seconds
         more = min(self._reserve, SIMULATED - len(state.spares))
         self._reserve -= more
         spares = (*state.spares, *(f"spare{next(self._numbers)}" for _ in range(more)))
-        marks = tuple(mark for mark in state.marks if mark.t > old)
-        self._supervisor.state = replace(state, marks=marks, spares=spares)
+        failures = tuple(record for record in state.failures if record.t > old)
+        self._supervisor.state = replace(state, failures=failures, spares=spares)
 
     def _lose_spare(self, cause: Cause) -> None:
         state = self._supervisor.state
@@ -264,7 +271,7 @@ class Simulation:
 
     @property
     def _running(self) -> int:
-        return self._setting.replicas - self._gone - len(self._away)
+        return self._setting.replicas - self._gone - len(self._down_since)
 
     def _fail(self, r: Replica, host: str, cause: Cause) -> None:
         self._failures += 1
@@ -272,41 +279,41 @@ class Simulation:
         recovery, attempt = self._setting.recovery, {"attempt": r.attempt, "rank": 0, "host": host}
         if cause is Cause.HOST:
             self._dead.add(host)
-            self._tell(recovery.host, Kind.AGENT_LOST, r.id, step=r.step, index=r.hosts.index(host), host=host)
+            self._send(recovery.host, Kind.AGENT_LOST, r.id, step=r.step, index=r.hosts.index(host), host=host)
         elif cause is Cause.HANG:
-            patience = max(self._policy.hang_after, FACTOR * self._setting.step)
-            self._tell(patience, Kind.RANK_FAILED, r.id, hung=True, **attempt)
+            timeout = max(self._policy.hang_after, FACTOR * self._setting.step)
+            self._send(timeout, Kind.RANK_FAILED, r.id, hung=True, **attempt)
         else:
             self._faulty |= {host} if cause is Cause.GPU else set()
-            self._tell(recovery.process, Kind.RANK_FAILED, r.id, **attempt)
+            self._send(recovery.process, Kind.RANK_FAILED, r.id, **attempt)
 
     def _cost(self, replica: int, cause: Cause) -> None:
-        """What is lost at once: the replica's work since it was last shared, and what its peers do again or wait."""
+        """Counts a failure's immediate cost: the replica's unsynced work, and the time its peers wait or repeat."""
         setting = self._setting
-        peers = self._running - (replica not in self._away)
-        kept = setting.interval if peers else setting.save_every
-        since = self.now % kept
-        self._away.setdefault(replica, self.now - since)
+        peers = self._running - (replica not in self._down_since)
+        period = setting.interval if peers else setting.save_every
+        since = self.now % period
+        self._down_since.setdefault(replica, self.now - since)
         self._lost += peers * (self._peer_loses(since, cause) if peers else 0.0)
 
     def _peer_loses(self, since: float, cause: Cause) -> float:
-        """Seconds that a failure costs each peer, so long after the last synchronisation."""
+        """Returns the seconds that each peer loses to a failure `since` seconds after the last sync step."""
         setting, recovery, each_step = self._setting, self._setting.recovery, self._setting.sync_steps == 1
         if recovery.peers is not None:
             return recovery.peers
-        if cause is Cause.HANG:  # it lives, so its peers wait for it once (controller/lighthouse.py)
+        if cause is Cause.HANG:  # its heartbeats continue, so its peers wait once (controller/lighthouse.py)
             group = torchft_defaults(self._policy)["process_group"]
             waits = group + max(5.0, 3 * setting.step) if each_step else min(60.0, max(5.0, 10 * setting.interval))
             return waits + recovery.connect
-        missed = self._policy.lighthouse.heartbeat_timeout_ms / 1000  # after that nobody waits for it
+        missed = self._policy.lighthouse.heartbeat_timeout_ms / 1000  # then the quorum stops waiting
         if cause is Cause.PROCESS:
             missed = min(missed, recovery.process + recovery.clear + recovery.start)
         if each_step:
             return since + missed + recovery.connect
-        again = setting.syncing if since > setting.interval - setting.syncing else 0.0
-        return again + max(0.0, since + missed - setting.interval) + recovery.connect
+        repeated = setting.syncing if since > setting.interval - setting.syncing else 0.0
+        return repeated + max(0.0, since + missed - setting.interval) + recovery.connect
 
-    # --- what the controller asks for --------------------------------------------------------------------------------
+    # --- Effects ----------------------------------------------------------------------------------------------------
 
     def hold(self) -> str:
         return ""
@@ -314,42 +321,42 @@ class Simulation:
     def launch(self, r: Replica, step: int) -> tuple[int, str]:
         dead = sorted(self._dead.intersection(r.hosts))
         if dead:
-            self._tell(1.0, Kind.STEP_EXITED, r.id, step=step, code=EXIT_LAUNCH, what=f"Node failure on {dead[0]}")
+            self._send(1.0, Kind.STEP_EXITED, r.id, step=step, code=EXIT_LAUNCH, what=f"Node failure on {dead[0]}")
             return 1, ""
-        stands_by = len(r.hosts) == 1 and r.restarts[-1:] and r.restarts[-1][1] == SPARE
-        up = self._setting.recovery.spare if stands_by else self._setting.recovery.launch
+        standby = len(r.hosts) == 1 and r.restarts[-1:] and r.restarts[-1][1] == SPARE
+        up = self._setting.recovery.spare if standby else self._setting.recovery.launch
         for index in range(len(r.hosts)):
-            self._tell(up, Kind.AGENT_JOINED, r.id, step=step, index=index, port=1)
+            self._send(up, Kind.AGENT_JOINED, r.id, step=step, index=index, port=1)
         return 1, ""
 
     def start_ranks(self, r: Replica) -> None:
         faulty = sorted(self._faulty.intersection(r.hosts))
         start = self._setting.recovery.start
         if faulty:
-            about = {"attempt": r.attempt, "rank": 0, "host": faulty[0], "signal": "SIGABRT"}
-            self._tell(start, Kind.RANK_FAILED, r.id, **about)
+            fields = {"attempt": r.attempt, "rank": 0, "host": faulty[0], "signal": "SIGABRT"}
+            self._send(start, Kind.RANK_FAILED, r.id, **fields)
             return
-        self._after(self._until_shared(start), partial(self._back, r.id, r.attempt))
+        self._after(self._time_to_rejoin(start), partial(self._rejoin, r.id, r.attempt))
 
-    def _until_shared(self, start: float) -> float:
-        """Seconds until ranks train that need so many to be ready: they get their peers' state when those synchronise
-        next, or read the last save."""
+    def _time_to_rejoin(self, start: float) -> float:
+        """Returns the seconds until restarted ranks train. After `start` seconds they heal at their peers' next sync
+        step, or load the last checkpoint if no peer is running."""
         if not self._running:
             return start + self._setting.saving
         interval = self._setting.interval
         return start + interval - (self.now + start) % interval + self._setting.healing
 
-    def _back(self, replica: int, attempt: int) -> None:
-        self._hear(Kind.PROGRESSED, replica, {"attempt": attempt})
+    def _rejoin(self, replica: int, attempt: int) -> None:
+        self._deliver(Kind.PROGRESSED, replica, {"attempt": attempt})
         r = self._supervisor.state.replicas[replica]
-        if r.state is State.TRAINING and r.attempt == attempt and replica in self._away:
-            self._lost += self.now - self._away.pop(replica)
-            if self._setting.recovery.peers is None:  # they wait with it
+        if r.state is State.TRAINING and r.attempt == attempt and replica in self._down_since:
+            self._lost += self.now - self._down_since.pop(replica)
+            if self._setting.recovery.peers is None:  # the peers wait while it heals
                 self._lost += (self._running - 1) * (self._setting.healing + self._setting.recovery.connect)
 
     def clear_ranks(self, r: Replica) -> None:
         for index in range(len(r.hosts)):
-            self._tell(self._setting.recovery.clear, Kind.AGENT_CLEARED, r.id, attempt=r.attempt, index=index, port=1)
+            self._send(self._setting.recovery.clear, Kind.AGENT_CLEARED, r.id, attempt=r.attempt, index=index, port=1)
 
     def end_step(self, r: Replica, grace: float) -> None:
-        self._tell(0.1, Kind.STEP_EXITED, r.id, step=r.step, code=0)
+        self._send(0.1, Kind.STEP_EXITED, r.id, step=r.step, code=0)

@@ -198,7 +198,7 @@ def test_slurm_is_away_and_only_what_needs_it_waits(managed, devcluster: DevClus
         job.until(Kind.PROGRESSED, 1, lambda e: e.data["attempt"] == 2)
         job.kill_agent(2)
         job.wait_until(lambda: len(_unanswered(job)) >= 2, SECONDS, "two launches without an answer")
-        why = "Slurm does not answer; its step is started in"
+        why = "Slurm does not respond; retrying the launch in"
         job.wait_until(lambda: why in job.slurm_ft("explain", str(job.run)), SECONDS, "it is explained")
     finally:
         devcluster.start_slurmctld()

@@ -45,7 +45,7 @@ def test_unfit_hosts_are_replaced_by_spares_that_are_fit(submit, tmp_path: Path,
     assert len(job.events(Kind.RANKS_STARTED, 1)) == 1
     drain = "scontrol update NodeName=node1 State=DRAIN Reason='slurm-ft: node1 is ill'"
     job.wait_until(lambda: drain in job.slurm_ft("explain", str(job.run), "0"), what="explain suggests draining node1")
-    assert "node2 failed its check: node2 is ill" in job.slurm_ft("explain", str(job.run), "1")
+    assert "node2 failed its health check: node2 is ill" in job.slurm_ft("explain", str(job.run), "1")
     assert drain in job.slurm_ft("report", str(job.run))
     job.slurm_ft("stop", str(job.run))
     job.finish(143)

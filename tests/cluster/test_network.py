@@ -259,7 +259,7 @@ def test_a_host_held_back_by_its_quota_is_replaced_and_one_with_a_slow_network_i
 
     cluster.slow(hosts[first], cpus=0.05)
     slow = job.until(Kind.HOST_SLOW, first)
-    assert slow.data["host"] == hosts[first] and "for its part of a step" in slow.data["what"]
+    assert slow.data["host"] == hosts[first] and "for its part of a training step" in slow.data["what"]
     assert job.until(Kind.HOST_REPLACED, first).data["bad"] == hosts[first]
     job.until(Kind.COMMIT, first, lambda e: e.data["committed"] and e.data["attempt"] == 2, 60)
 

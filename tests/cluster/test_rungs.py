@@ -40,7 +40,7 @@ def test_a_step_that_never_starts_and_one_that_srun_refuses_are_not_the_programs
     assert (tmp_path / "tries").read_text() == "x\n" * 3
     late, refused = (event.data for event in job.events(Kind.STEP_EXITED, 1))
     told = [event.data for kind in (Kind.STEP_ENDING, Kind.STEP_EXITED) for event in job.events(kind, 1)]
-    assert "agents did not report within 20 s" in str(told), told
+    assert "agents did not connect within 20 s" in str(told), told
     assert "srun" in str(refused) and "rank" not in str((late, refused))
     job.done()
     assert job.ended() == 0
@@ -54,7 +54,7 @@ def test_a_crash_at_the_same_step_again_and_again_ends_the_run_before_the_night_
     job: Job = submit("--replicas", "2", *budgets, "--", "python", str(PROGRAMS / "crash_at.py"), "4")
     out = job.finish(93)
     assert "ValueError: the data is broken at step 4" in out
-    assert "the same failure at step 4 3 times" in job.events(Kind.RUN_ENDED)[-1].data["why"]
+    assert "the same failure at training step 4 occurred 3 times" in job.events(Kind.RUN_ENDED)[-1].data["why"]
     assert job.events(Kind.PROGRESSED, 0), "it had trained"
 
 

@@ -20,7 +20,7 @@ def test_hangs_that_only_progress_shows_are_found_and_the_cause_is_known_to_be_o
     for attempt, kind in enumerate(("hang", "gil-deadlock"), 1):
         run.inject(1, kind)
         run.trains(1, attempt + 1)
-        assert "stood still" in run.until(Kind.RANK_FAILED, 1, attempt).data["what"]
+        assert "hang: no progress for" in run.until(Kind.RANK_FAILED, 1, attempt).data["what"]
     assert run.finished() == 0
     assert run.attempts(0) == [(1, "")]
 

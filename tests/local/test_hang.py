@@ -45,7 +45,7 @@ def test_one_that_hangs_when_the_training_is_finished_does_not_hold_the_run_up_f
         run.start_with(Policy(hang_after=0.2, kill_grace=0.3, stop_grace=0.3), replicas=2)
         assert run.finished() == 0
         assert run.until(Kind.RANK_FAILED, 1).data["hung"] is True
-        assert run.events(Kind.STEP_ENDING, 1)[-1].data["why"] == "the training was finished by its peers"
+        assert run.events(Kind.STEP_ENDING, 1)[-1].data["why"] == "other replicas finished the training"
 
 
 def test_a_stopped_rank_is_found_and_restarted_and_its_stacks_are_kept(run: Run) -> None:
@@ -59,8 +59,8 @@ def test_a_stopped_rank_is_found_and_restarted_and_its_stacks_are_kept(run: Run)
     assert run.finished() == 0
     (failure,) = run.events(Kind.RANK_FAILED, 1)
     assert failure.data["hung"] is True
-    assert failure.data["what"].startswith("it stood still for")
-    assert failure.data["what"].endswith(f"at step {failure.data['train_step']}")  # another step is another failure
+    assert failure.data["what"].startswith("hang: no progress for")
+    assert failure.data["what"].endswith(f"at training step {failure.data['train_step']}")
     assert 'program.py", line' in run.log(1, 1)
     assert not run.events(Kind.RANK_FAILED, 0)
 

@@ -102,7 +102,7 @@ def test_a_save_that_does_not_end_in_time_does_not_keep_the_run_from_stopping(ru
     run.until(Kind.PROGRESSED, 0)
     assert run.call("stop", str(run.paths.root)).returncode == 0
     assert run.ended()[0] == 143
-    assert run.events(Kind.SAVE_ENDED)[0].data["why"] == "no rank has answered in time"
+    assert run.events(Kind.SAVE_ENDED)[0].data["why"] == "no rank responded before the timeout"
     assert not run.paths.saved.exists()
 
 
@@ -146,7 +146,7 @@ def test_a_save_file_of_a_script_that_cannot_save_says_so_and_changes_nothing(ru
     run.trains(0)
     os.close(os.open(run.paths.save, os.O_CREAT))
     ended = run.until(Kind.SAVE_ENDED)
-    assert ended.data["why"] == "no rank can save"
+    assert ended.data["why"] == "no rank handles checkpoint requests"
     assert run.call("save", str(run.paths.root)).returncode == 1
     assert run.finished() == 0
 

@@ -40,7 +40,10 @@ def test_the_odd_one_of_three_is_named_with_its_host(run: Run) -> None:
     assert (event.data["odd"], event.data["clear"]) == ([[2, 0]], True)
     assert 0 < event.data["equal_at"] < event.data["step"]
     for command in ("status", "explain", "report"):
-        assert "replica 2 on local2 has other weights than the others" in run.call(command, str(run.paths.root)).stdout
+        assert (
+            "replica 2 on local2 has weights that diverged from the majority"
+            in run.call(command, str(run.paths.root)).stdout
+        )
 
 
 def ends(run: Run, attempts: list[int]) -> set[str]:

@@ -1,4 +1,4 @@
-"""Whatever happens in whatever order: hypothesis tells the stories."""
+"""Property test: hypothesis delivers random sequences of events to the real Supervisor."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ NUMBERS = st.integers(0, 2)
 
 
 class AnyHistory(RuleBasedStateMachine):
-    """Three replicas of two hosts. `World` itself fails when two steps or two attempts overlap, when the
-    Supervisor raises, or when it does not come to rest after an event."""
+    """Three replicas of two nodes. `World` itself fails if job steps or attempts overlap, or if the Supervisor raises
+    or leaves an action pending."""
 
     world: World
     old: list[Event]
@@ -50,7 +50,7 @@ class AnyHistory(RuleBasedStateMachine):
             self.world.fail(replica, rank=rank)
 
     @rule(replica=NUMBERS)
-    def all_ranks_end_well(self, replica: int) -> None:
+    def all_ranks_succeed(self, replica: int) -> None:
         if len(self.world.running.get(replica, ())) == 2 and self.state(replica) in RANKS_RUN:
             self.world.done(replica)
 
@@ -68,12 +68,12 @@ class AnyHistory(RuleBasedStateMachine):
     def a_host_fails_its_check(self, replica: int, index: int) -> None:
         waits = self.world.replica(replica).state in (State.LAUNCHING, State.CLEARING)
         if waits and replica in self.world.steps and not self.over():
-            self.world.unfit(replica, index % self.world.hosts)
+            self.world.unhealthy(replica, index % self.world.hosts)
 
-    @rule(number=st.integers(0, 1), word=st.sampled_from(["fit", "unfit"]))
-    def a_spare_is_checked(self, number: int, word: str) -> None:
+    @rule(number=st.integers(0, 1), status=st.sampled_from(["healthy", "unhealthy"]))
+    def a_spare_is_checked(self, number: int, status: str) -> None:
         if f"spare{number}" in self.world.supervisor.state.spares and not self.over():
-            self.world.spare(f"spare{number}", word)
+            self.world.spare(f"spare{number}", status)
 
     @rule(replica=NUMBERS)
     def a_step_exits(self, replica: int) -> None:
@@ -85,8 +85,8 @@ class AnyHistory(RuleBasedStateMachine):
         self.world.wait(seconds)
 
     @rule(data=st.data())
-    def something_is_told_again(self, data: Any) -> None:
-        """Late news: anything of an earlier attempt or step."""
+    def a_stale_event_arrives(self, data: Any) -> None:
+        """Redelivers an event of an earlier attempt or job step."""
         old = [e for e in self.world.recorded if e.replica is not None and self.is_old(e)]
         if old:
             event = data.draw(st.sampled_from(old))
@@ -103,9 +103,9 @@ class AnyHistory(RuleBasedStateMachine):
             return bool(event.data["step"] < replica.step)
         return False
 
-    @rule(word=st.sampled_from(["broken", "mended"]))
-    def the_launcher_changes(self, word: str) -> None:
-        self.world.launcher(word)
+    @rule(status=st.sampled_from(["broken", "fixed"]))
+    def the_launcher_changes(self, status: str) -> None:
+        self.world.launcher(status)
 
     @rule()
     def the_controller_dies(self) -> None:
@@ -113,7 +113,7 @@ class AnyHistory(RuleBasedStateMachine):
 
     @precondition(lambda self: len(self.world.recorded) > 40)
     @rule(code=st.sampled_from([143, 75]))
-    def a_stop_is_asked_for(self, code: int) -> None:
+    def a_stop_is_requested(self, code: int) -> None:
         if not self.over():
             self.world.stop(code)
 
@@ -122,7 +122,7 @@ class AnyHistory(RuleBasedStateMachine):
         self.world.quorum(0)
 
     @invariant()
-    def what_the_state_says_is_what_there_is(self) -> None:
+    def state_matches_the_cluster(self) -> None:
         for replica in self.world.supervisor.state.replicas:
             exists = replica.id in self.world.steps
             assert exists == (replica.state in STEP_EXISTS)
@@ -136,18 +136,18 @@ class AnyHistory(RuleBasedStateMachine):
         now = self.world.now
         for replica in self.world.supervisor.state.replicas:
             present = max((t for t, r in replica.restarts if r == "spare"), default=0.0)
-            for rung, budget in (("in place", POLICY.in_place), ("by step", POLICY.step)):
-                recent = [t for t, r in replica.restarts if r == rung and now - t < budget.seconds and t > present]
+            for level, budget in (("in place", POLICY.in_place), ("by step", POLICY.step)):
+                recent = [t for t, r in replica.restarts if r == level and now - t < budget.seconds and t > present]
                 assert len(recent) <= budget.restarts
 
     @invariant()
-    def no_host_is_in_two_places(self) -> None:
+    def no_node_is_assigned_twice(self) -> None:
         state = self.world.supervisor.state
         hosts = [host for replica in state.replicas for host in replica.hosts]
         assert len({*hosts, *state.spares}) == len(hosts) + len(state.spares)
 
     def teardown(self) -> None:
-        """However far it got, a stop brings it to an end."""
+        """Checks that a stop ends the run from any state."""
         if hasattr(self, "world"):
             if not self.over():
                 self.world.stop()

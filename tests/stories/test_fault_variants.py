@@ -14,10 +14,10 @@ pytestmark = pytest.mark.parametrize("seed", range(6))
 
 
 def simulation(seed, fault):
-    made = Simulation(seed, longest=400.0, plan=[(FAULT_AT, fault, 0)])
-    made.last_step = round(300.0 / made.interval)
-    made.flaky.clear()
-    return made
+    run = Simulation(seed, longest=400.0, plan=[(FAULT_AT, fault, 0)])
+    run.last_step = round(300.0 / run.interval)
+    run.flaky.clear()
+    return run
 
 
 def test_a_frozen_agent_is_replaced_after_the_agent_timeout(seed):

@@ -45,7 +45,7 @@ def test_known_errors_are_classified(text, cause):
 
 
 def recover(world, replica=0):
-    """Carries out the Supervisor's orders until the replica's ranks run again or the run is over."""
+    """Completes the Supervisor's commands until the replica's ranks run again or the run is over."""
     for _ in range(200):
         if world.code is not None or world.replica(replica).state is State.RUNNING:
             return
@@ -62,8 +62,8 @@ def recover(world, replica=0):
 
 def fail(world, error, index=1, step=None):
     r = world.replica(0)
-    about = {"attempt": r.attempt, "rank": index, "host": r.hosts[index], "train_step": step}
-    world.take(Kind.RANK_FAILED, 0, **about, traceback=traceback(error), code=1)
+    fields = {"attempt": r.attempt, "rank": index, "host": r.hosts[index], "train_step": step}
+    world.take(Kind.RANK_FAILED, 0, **fields, traceback=traceback(error), code=1)
     recover(world)
 
 

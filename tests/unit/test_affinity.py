@@ -85,4 +85,4 @@ def test_a_wrong_map_or_flag_is_an_error_with_a_hint() -> None:
     with pytest.raises(SpecError) as caught:
         RunSpec("x", ReplicaSpec(("true",)), host=wrong).validate()
     words = [what for what, _ in caught.value.problems]
-    assert words == ["--gpu-cpus: `9-8` is no list of CPUs", "srun_args holds `none`", "spare_check is -1"]
+    assert words == ["--gpu-cpus: `9-8` is not a list of CPUs", "srun_args contains `none`", "spare_check is -1"]

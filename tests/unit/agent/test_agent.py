@@ -356,7 +356,7 @@ def test_ranks_that_wait_for_a_lighthouse_which_stands_still_reach_the_next_head
         ("segv", 0, "", "rank 0 was killed by SIGSEGV"),
         ("kill", 7, "rank 7 is not running", ""),
         ("poke", 0, "the kind `poke` is unknown", ""),
-        ("exit:3", 0, "rank 0 is no observed Python program; use kill, term or segv", ""),
+        ("exit:3", 0, "rank 0 is not a Python process that slurm-ft instruments; use kill, term or segv", ""),
     ],
 )
 def test_a_rank_is_hurt_as_asked_or_it_is_said_why_not(

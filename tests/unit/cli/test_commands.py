@@ -179,7 +179,7 @@ def test_inject_dry_run_prints_the_request_and_writes_nothing(folder: Path, kind
 def test_inject_refuses_a_kind_that_there_is_not(folder: Path, kind: str) -> None:
     result = call(folder, "inject", "--replica", "2", "--kind", kind)
     assert result.exit_code == 2
-    assert "is no kind of fault" in result.stderr
+    assert "is not a known fault kind" in result.stderr
 
 
 def test_inject_into_a_run_that_has_ended_fails_with_a_hint(folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""Commits that are told as one: nothing of them is lost or told twice, and what a report needs stays true."""
+"""Batching neither loses nor duplicates commits, and does not change the report."""
 
 from __future__ import annotations
 
@@ -20,43 +20,47 @@ from slurm_ft.observe.ledger import Ledger
 from tests.histories import History, failed_run, healed_run
 
 
-def one(step: int, t: float, quorum: int = 1, **more: object) -> Commits:
+def single(step: int, t: float, quorum: int = 1, **more: object) -> Commits:
     return replace(Commits(step, step, t, t, quorum, train=(10 * step, 10 * step)), **more)
 
 
 def joined(*items: Commits) -> Commits:
     first, *others = items
     for item in others:
-        together = first.joined(item)
-        assert together is not None
-        first = together
+        merged = first.joined(item)
+        assert merged is not None
+        first = merged
     return first
 
 
-def test_what_follows_on_each_other_is_one() -> None:
-    together = joined(*(one(step, float(step), loss=float(step), tokens=100 * step) for step in range(5, 9)))
-    assert together == Commits(5, 8, 5.0, 8.0, 1, train=(50, 80), loss=6.5, tokens=800)
+def test_consecutive_commits_merge() -> None:
+    merged = joined(*(single(step, float(step), loss=float(step), tokens=100 * step) for step in range(5, 9)))
+    assert merged == Commits(5, 8, 5.0, 8.0, 1, train=(50, 80), loss=6.5, tokens=800)
 
 
-@pytest.mark.parametrize("other", [one(7, 7.0), one(6, 6.0, quorum=2), one(6, 6.0, committed=False), one(5, 6.0)])
-def test_a_gap_a_new_quorum_and_a_failed_vote_are_told_apart(other: Commits) -> None:
-    assert one(5, 5.0).joined(other) is None
+@pytest.mark.parametrize(
+    "other", [single(7, 7.0), single(6, 6.0, quorum=2), single(6, 6.0, committed=False), single(5, 6.0)]
+)
+def test_gap_new_quorum_or_failed_vote_prevents_merging(other: Commits) -> None:
+    assert single(5, 5.0).joined(other) is None
 
 
-def test_a_pause_is_remembered_beyond_twice_the_usual_time() -> None:
+def test_time_beyond_twice_the_step_time_counts_as_waiting() -> None:
     times = [0.0, 1.0, 2.0, 3.0, 13.0, 14.0]
-    together = joined(*(one(step, t) for step, t in enumerate(times)))
-    assert (together.waited, together.step_seconds) == (8.0, pytest.approx(1.2))
+    merged = joined(*(single(step, t) for step, t in enumerate(times)))
+    assert (merged.waited, merged.step_seconds) == (8.0, pytest.approx(1.2))
 
 
 @given(st.integers(0, 20), st.integers(1, 20), st.integers(-5, 50))
-def test_a_cut_leaves_all_there_is(first: int, count: int, at: int) -> None:
-    whole = replace(one(first, float(first)), last=first + count - 1, ended=first + count - 1.0, train=(0, count - 1))
-    before, after = whole.cut(at)
+def test_cut_preserves_all_commits(first: int, count: int, at: int) -> None:
+    batch = replace(
+        single(first, float(first)), last=first + count - 1, ended=first + count - 1.0, train=(0, count - 1)
+    )
+    before, after = batch.cut(at)
     assert sum(len(part) for part in (before, after) if part) == count
     assert all(part.first > at for part in [after] if part) and all(part.last <= at for part in [before] if part)
     if before and after:
-        assert before.joined(after) == whole
+        assert before.joined(after) == batch
 
 
 @given(st.sets(st.integers(0, 300)))
@@ -65,103 +69,103 @@ def test_replicas_are_written_as_ranges(numbers: set[int]) -> None:
         assert from_ranges(to_ranges(sorted(numbers))) == tuple(sorted(numbers))
 
 
-def told(seed: int) -> Iterator[tuple[int, int, Commits]]:
-    """What 4 replicas tell in an order that is drawn: replica, number of the news, commits. One misses step 30."""
-    dice, at = random.Random(seed), dict.fromkeys(range(4), 0)
+def random_messages(seed: int) -> Iterator[tuple[int, int, Commits]]:
+    """Yields (replica, sequence number, commits) for 4 replicas in random order. One fails sync step 30."""
+    rng, at = random.Random(seed), dict.fromkeys(range(4), 0)
     for n in range(200):
-        replica = dice.randrange(4)
-        count = dice.randint(1, 5)
+        replica = rng.randrange(4)
+        count = rng.randint(1, 5)
         if at[replica] + count > 60:
             continue
         first = at[replica]
         at[replica] += count
         if replica == 2 and first <= 30 < at[replica]:
             if first < 30:
-                yield replica, n, replace(one(first, float(first)), last=29, ended=29.0, train=None)
-            yield replica, n, one(30, 30.0, committed=False)
+                yield replica, n, replace(single(first, float(first)), last=29, ended=29.0, train=None)
+            yield replica, n, single(30, 30.0, committed=False)
             first = 31
         if first < at[replica]:
             yield (
                 replica,
                 n,
-                replace(one(first, float(first)), last=at[replica] - 1, ended=at[replica] - 1.0, train=None),
+                replace(single(first, float(first)), last=at[replica] - 1, ended=at[replica] - 1.0, train=None),
             )
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_log_holds_each_commit_once_whenever_it_is_written(seed: int) -> None:
-    dice, open_, log = random.Random(seed), OpenCommits(), list[Event]()
+    rng, open_, log = random.Random(seed), OpenCommits(), list[Event]()
     expected = set()
-    for replica, n, commits in told(seed):
+    for replica, n, commits in random_messages(seed):
         expected |= {(replica, step, commits.committed) for step in range(commits.first, commits.last + 1)}
         open_.add(replica, n, commits)
-        groups = dice.choice([list, open_.take_common, open_.take, lambda r=replica: open_.take(r)])()
+        groups = rng.choice([list, open_.take_common, open_.take, lambda r=replica: open_.take(r)])()
         log += [Event(0.0, Kind.COMMITS, None, to_record(groups))] if groups else []
     log.append(Event(0.0, Kind.COMMITS, None, to_record(open_.take())))
     assert not open_
     for events in (log, list(join_records(log))):
-        found = [(event.replica, event.data["step"], event.data["committed"]) for event in expand(events)]
-        assert sorted(found) == sorted(expected)
+        result = [(event.replica, event.data["step"], event.data["committed"]) for event in expand(events)]
+        assert sorted(result) == sorted(expected)
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_commits_that_were_told_one_by_one_are_read_as_few_and_each_is_there(seed: int) -> None:
-    dice, log = random.Random(seed), list[Event]()
+def test_join_commits_shrinks_the_log_without_loss(seed: int) -> None:
+    rng, log = random.Random(seed), list[Event]()
     for replica in range(3):
         log.append(Event(0.0, Kind.RANKS_STARTED, replica, {"attempt": 1}))
     for step in range(1, 400):
         for replica in range(3):
-            data = {"step": step, "committed": dice.random() > 0.002, "quorum_id": 1, "train_step": step, "attempt": 1}
+            data = {"step": step, "committed": rng.random() > 0.002, "quorum_id": 1, "train_step": step, "attempt": 1}
             log.append(Event(step + replica / 10, Kind.COMMIT, replica, data))
         if step % 50 == 0:
             log.append(Event(step + 0.5, Kind.PROGRESS, 0, {"step": step}))
     short = list(join_commits(log))
     assert len(short) < len(log) / 8
-    told = [
+    votes = [
         sorted((e.replica, e.data["step"], e.data["committed"]) for e in expand(events) if e.kind is Kind.COMMIT)
         for events in (log, short)
     ]
-    assert told[0] == told[1]
+    assert votes[0] == votes[1]
     assert [event.t for event in short] == sorted(event.t for event in short)
 
 
-def test_what_all_members_have_told_is_written_together() -> None:
+def test_take_common_stops_at_the_slowest_member() -> None:
     open_ = OpenCommits()
     for replica, last in enumerate((9, 10, 12)):
-        open_.add(replica, 5 + replica, replace(one(0, 0.0), last=last, ended=float(last), train=None))
+        open_.add(replica, 5 + replica, replace(single(0, 0.0), last=last, ended=float(last), train=None))
     ((replicas, commits),) = open_.take_common()
     assert (replicas, commits.first, commits.last, commits.ended) == ((0, 1, 2), 0, 9, 9.0)
     assert [open_.first_message(replica) for replica in range(3)] == [None, 6, 7]
     assert {replicas: (c.first, c.last) for replicas, c in open_.take()} == {(1,): (10, 10), (2,): (10, 12)}
 
 
-def test_a_damaged_group_costs_what_it_told() -> None:
-    good = to_record([((0, 1), one(5, 5.0))])["groups"][0]
+def test_malformed_groups_are_skipped() -> None:
+    good = to_record([((0, 1), single(5, 5.0))])["groups"][0]
     groups = [good, {**good, "replicas": "x-3"}, {**good, "steps": [1]}, {**good, "t": None}, 7, None]
     assert [replicas for replicas, _ in from_record(Event(0.0, Kind.COMMITS, None, {"groups": groups}))] == [(0, 1)]
 
 
-def test_a_lost_loss_is_seen() -> None:
-    assert math.isnan(joined(one(1, 1.0, loss=1.0), one(2, 2.0, loss=math.nan)).loss or 0.0)
+def test_nan_loss_survives_merging() -> None:
+    assert math.isnan(joined(single(1, 1.0, loss=1.0), single(2, 2.0, loss=math.nan)).loss or 0.0)
 
 
-def told_as_one(events: list[Event]) -> list[Event]:
-    """The same run, as a controller writes it whose agents tell but the first commit of each attempt together."""
-    found, open_, begun = list[Event](), OpenCommits(), set[tuple[int | None, int]]()
+def batched(events: list[Event]) -> list[Event]:
+    """Returns the same run with all commits batched, except the first of each attempt."""
+    result, open_, begun = list[Event](), OpenCommits(), set[tuple[int | None, int]]()
     for number, event in enumerate(events):
         key, data = (event.replica, event.data.get("attempt", 0)), event.data
         if event.kind is Kind.COMMIT and key in begun and event.replica is not None:
             train = data["train_step"], data["train_step"]
-            about = {"committed": data["committed"], "tokens": data["tokens"], "lost": data["lost"]}
-            commit = Commits(data["step"], data["step"], event.t, event.t, data["quorum_id"], train=train, **about)
+            fields = {"committed": data["committed"], "tokens": data["tokens"], "lost": data["lost"]}
+            commit = Commits(data["step"], data["step"], event.t, event.t, data["quorum_id"], train=train, **fields)
             open_.add(event.replica, number, commit)
             groups, alone = open_.take_common() if number % 10 == 0 else [], []
         else:
             begun |= {key} if event.kind is Kind.COMMIT else set()
             groups, alone = open_.take(event.replica if event.kind in REPLICA_LOCAL else None), [event]
-        found += [Event(event.t, Kind.COMMITS, None, to_record(groups))] if groups else []
-        found += alone
-    return found
+        result += [Event(event.t, Kind.COMMITS, None, to_record(groups))] if groups else []
+        result += alone
+    return result
 
 
 def waiting_run() -> list[Event]:
@@ -176,11 +180,11 @@ def waiting_run() -> list[Event]:
 
 
 @pytest.mark.parametrize("run", [healed_run, failed_run, waiting_run])
-def test_a_report_is_the_same(run: Callable[[], list[Event]]) -> None:
+def test_batching_does_not_change_the_report(run: Callable[[], list[Event]]) -> None:
     events = run()
-    alone, together = (report.compute(Ledger(told)) for told in (events, told_as_one(events)))
-    assert together.steps == alone.steps and together.tokens == alone.tokens
+    alone, merged = (report.compute(Ledger(log)) for log in (events, batched(events)))
+    assert merged.steps == alone.steps and merged.tokens == alone.tokens
     for name in ("basis", "possible", "useful", "waiting", "lost", "finished", "startup", "shutdown"):
-        assert getattr(together.goodput, name) == pytest.approx(getattr(alone.goodput, name), abs=0.01), name
-    assert [incident.stages for incident in together.incidents] == [incident.stages for incident in alone.incidents]
-    assert [i.survivor_commits for i in together.incidents] == [i.survivor_commits for i in alone.incidents]
+        assert getattr(merged.goodput, name) == pytest.approx(getattr(alone.goodput, name), abs=0.01), name
+    assert [incident.stages for incident in merged.incidents] == [incident.stages for incident in alone.incidents]
+    assert [i.survivor_commits for i in merged.incidents] == [i.survivor_commits for i in alone.incidents]

@@ -1,4 +1,4 @@
-"""The table, the decisions and the verdict by themselves; whole histories are in tests/stories."""
+"""State transitions, decisions and exit codes. tests/stories has complete scenarios."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ TABLE = {
     },
     S.BROKEN: {
         K.CLEARING: S.CLEARING, K.AGENT_LOST: S.LOST, K.STEP_EXITED: S.PENDING, K.STEP_ENDING: S.ENDING,
-        K.AGENT_CLEARED: S.READY,  # told to a controller that died before it could write it down
+        K.AGENT_CLEARED: S.READY,  # the previous controller crashed before logging CLEARING
     },
     S.CLEARING: {
         K.AGENT_CLEARED: S.READY, K.AGENT_LOST: S.LOST, K.STEP_EXITED: S.PENDING, K.STEP_ENDING: S.ENDING,
@@ -98,7 +98,7 @@ TABLE = {
 
 
 def in_state(state: State, **changes: Any) -> Replica:
-    """A replica of one host and one rank in its third attempt and second step, as it would be in this state."""
+    """Returns a one-rank replica in this state, in its third attempt and second job step."""
     exists = state not in FINAL | {S.PENDING, S.PARKED}
     known: dict[str, Any] = {"agents": {}, "addresses": {}}
     if exists and state is not S.LAUNCHING:
@@ -119,8 +119,8 @@ def after(replica: Replica, kind: Kind, **data: Any) -> Replica:
 
 @pytest.mark.parametrize("kind", Kind)
 @pytest.mark.parametrize("state", State)
-def test_every_event_in_every_state_leads_where_the_table_says_or_changes_nothing(state: State, kind: Kind) -> None:
-    if kind is K.RUN_STARTED:  # it begins everything anew
+def test_transitions_match_the_table(state: State, kind: Kind) -> None:
+    if kind is K.RUN_STARTED:  # resets the state
         return
     before = in_state(state)
     now = after(before, kind)
@@ -130,13 +130,13 @@ def test_every_event_in_every_state_leads_where_the_table_says_or_changes_nothin
         assert replace(now, committed=before.committed, phases=before.phases) == before
 
 
-def test_the_code_has_no_transition_that_this_table_does_not_know() -> None:
+def test_table_covers_all_transitions() -> None:
     assert {s: set(kinds) for s, kinds in TRANSITIONS.items()} == {s: set(kinds) for s, kinds in TABLE.items()}
 
 
 @pytest.mark.parametrize("kind", Kind)
 @pytest.mark.parametrize("state", State)
-def test_attempts_and_steps_never_go_down_and_a_failure_that_was_first_stays_first(state: State, kind: Kind) -> None:
+def test_counters_never_decrease_and_first_failure_is_preserved(state: State, kind: Kind) -> None:
     if kind is K.RUN_STARTED:
         return
     before = in_state(state, first_failure=CRASH)
@@ -148,21 +148,21 @@ def test_attempts_and_steps_never_go_down_and_a_failure_that_was_first_stays_fir
 
 @pytest.mark.parametrize("kind", [K.PROGRESSED, K.RANK_FAILED, K.RANK_DONE, K.AGENT_CLEARED, K.COMMIT, K.PHASE])
 @pytest.mark.parametrize("state", State)
-def test_news_of_an_older_attempt_changes_nothing(state: State, kind: Kind) -> None:
+def test_event_of_an_older_attempt_is_ignored(state: State, kind: Kind) -> None:
     before = in_state(state)
     assert after(before, kind, attempt=2) == before
 
 
 @pytest.mark.parametrize("kind", [K.AGENT_JOINED, K.AGENT_LOST, K.STEP_EXITED])
 @pytest.mark.parametrize("state", State)
-def test_news_of_an_older_step_changes_nothing(state: State, kind: Kind) -> None:
+def test_event_of_an_older_job_step_is_ignored(state: State, kind: Kind) -> None:
     before = in_state(state)
     assert after(before, kind, step=1) == before
 
 
 @pytest.mark.parametrize("replica", [None, -1, 1, 99])
 @pytest.mark.parametrize("kind", Kind)
-def test_news_of_a_replica_that_the_run_does_not_have_moves_no_replica(kind: Kind, replica: int | None) -> None:
+def test_event_of_an_unknown_replica_is_ignored(kind: Kind, replica: int | None) -> None:
     if kind is K.RUN_STARTED:
         return
     state = RunState((in_state(S.RUNNING),))
@@ -180,14 +180,14 @@ def test_only_the_first_stop_counts() -> None:
     assert (state.stop, state.stop_code) == ("time limit", 75)
 
 
-def test_a_stop_that_somebody_asks_for_while_the_time_limit_ends_the_run_is_a_stop() -> None:
+def test_user_stop_overrides_the_time_limit() -> None:
     state = RunState((in_state(S.TRAINING),))
     for why, reason, code in (("time limit", "other", 75), ("stop", "user_stop", 143), ("SIGTERM", "other", 143)):
         state = observe(state, Event(1.0, K.STOP_REQUESTED, None, {"why": why, "reason_code": reason, "code": code}))
     assert (state.stop, state.stop_code) == ("stop", 143)
 
 
-def test_a_host_whose_agent_reports_has_passed_its_check() -> None:
+def test_connected_agent_marks_its_node_healthy() -> None:
     state = RunState((in_state(S.LAUNCHING),), unhealthy={"a": "no GPU", "b": "no GPU"})
     joined = {"step": state.replicas[0].step, "index": 0, "host": "a", "port": 1, "address": ""}
     assert observe(state, Event(1.0, K.AGENT_JOINED, 0, joined)).unhealthy == {"b": "no GPU"}
@@ -199,13 +199,13 @@ def test_a_new_session_begins_with_new_replicas() -> None:
     assert state == RunState((Replica(0, ("a",), since=9.0),), started=9.0)
 
 
-def test_progress_forgives_earlier_failures() -> None:
+def test_progress_resets_the_failure_streak() -> None:
     now = after(in_state(S.RUNNING, streak=4), K.PROGRESSED)
     assert (now.streak, now.ever_joined) == (0, True)
 
 
-def test_a_step_that_is_ended_because_it_never_came_up_is_a_failure() -> None:
-    now = after(in_state(S.LAUNCHING), K.STEP_ENDING, then="PENDING", why="1 agents did not report within 120 s")
+def test_launch_timeout_is_a_failure() -> None:
+    now = after(in_state(S.LAUNCHING), K.STEP_ENDING, then="PENDING", why="1 agents did not connect within 120 s")
     assert now.failure is not None and now.failure.launch
     assert now.streak == 1
 
@@ -234,16 +234,16 @@ def test_nothing_is_decided_for_a_run_that_is_over_or_has_not_begun() -> None:
         (S.TRAINING, None),
         (S.BROKEN, ClearRanks(0)),
         (S.CLEARING, None),
-        (S.FINISHED, EndStep(0, S.DONE, "all its ranks ended well", 30.0)),
+        (S.FINISHED, EndStep(0, S.DONE, "all ranks exited with code 0", 30.0)),
         (S.ENDING, None),
     ],
 )
-def test_what_is_done_in_each_state_when_nothing_has_failed(state: State, action: object) -> None:
+def test_action_for_each_state_without_failures(state: State, action: object) -> None:
     assert choice(in_state(state), now=101.0)[0] == action
 
 
 @pytest.mark.parametrize("state", State)
-def test_every_state_has_a_reason_in_words(state: State) -> None:
+def test_every_state_has_a_status_message(state: State) -> None:
     assert choice(in_state(state, failure=CRASH), now=101.0)[1]
 
 
@@ -253,7 +253,7 @@ def test_a_stop_ends_every_replica_whatever_it_is_doing(state: State) -> None:
     if state is S.ENDING:
         assert action is None
     elif state is S.FINISHED:
-        assert action == EndStep(0, S.DONE, "all its ranks ended well", 30.0)
+        assert action == EndStep(0, S.DONE, "all ranks exited with code 0", 30.0)
     else:
         assert (action.then, action.why, reason) == (S.STOPPED, "it got SIGTERM", "it got SIGTERM")
         assert action.grace == (30.0 if state in (S.RUNNING, S.TRAINING) else 5.0)
@@ -262,30 +262,30 @@ def test_a_stop_ends_every_replica_whatever_it_is_doing(state: State) -> None:
 @pytest.mark.parametrize(
     ("streak", "seconds"), [(0, 0.0), (1, 0.0), (2, 1.0), (3, 2.0), (4, 4.0), (6, 16.0), (7, 30.0), (5000, 30.0)]
 )
-def test_a_repair_waits_longer_with_each_failure_that_follows_without_progress(streak: int, seconds: float) -> None:
+def test_backoff_doubles_up_to_the_maximum(streak: int, seconds: float) -> None:
     assert due(in_state(S.READY, failure=CRASH, streak=streak), POLICY) == 100.0 + seconds
 
 
-def test_a_repair_is_not_due_before_the_replica_is_there() -> None:
+def test_restart_is_not_due_before_the_replica_is_ready() -> None:
     assert due(replace(in_state(S.READY, failure=CRASH, streak=2), since=140.0), POLICY) == 140.0
 
 
 @given(st.lists(st.floats(0, 1000)), st.floats(0, 1000), st.floats(1, 1000))
-def test_a_budget_counts_the_repairs_of_its_rung_within_its_time(times: list[float], ago: float, window: float) -> None:
+def test_budget_counts_restarts_of_its_level_within_the_window(times: list[float], ago: float, window: float) -> None:
     now = 1000.0 + ago
-    restarts = tuple((t, rung) for t in times for rung in (IN_PLACE, BY_STEP))
+    restarts = tuple((t, level) for t in times for level in (IN_PLACE, BY_STEP))
     count = used(now, restarts, IN_PLACE, Budget(3, window), now)
     assert count == len([t for t in times if t > now - window or now - t < window])
 
 
 @given(st.lists(st.floats(0, 1000)), st.floats(0, 1000))
-def test_repairs_since_the_last_progress_count_however_long_ago(times: list[float], progressed: float) -> None:
+def test_restarts_since_the_last_progress_never_expire(times: list[float], progressed: float) -> None:
     restarts = tuple((t, IN_PLACE) for t in times)
     count = used(1e6, restarts, IN_PLACE, Budget(3, 1.0), progressed)
     assert count == len([t for t in times if t > progressed])
 
 
-def test_the_ladder_climbs_from_in_place_to_by_step_to_giving_up() -> None:
+def test_restart_levels_escalate() -> None:
     policy = Policy(in_place=Budget(2, 600.0), step=Budget(1, 600.0), backoff=0.0)
     replica = in_state(S.READY, failure=CRASH, streak=1)
     assert choice(replica, policy=policy)[0] == StartRanks(0, 4, IN_PLACE)
@@ -295,26 +295,26 @@ def test_the_ladder_climbs_from_in_place_to_by_step_to_giving_up() -> None:
     assert choice(pending, policy=policy)[0] == LaunchStep(0)
     replica = replace(replica, restarts=(*replica.restarts, (99.0, BY_STEP)))
     action, reason = choice(replica, policy=policy)
-    assert action == EndStep(0, S.FAILED, f"{CRASH.what}; 3 restarts are used up", 5.0)
+    assert action == EndStep(0, S.FAILED, f"{CRASH.what}; restart budget exhausted after 3 restarts", 5.0)
     assert reason == action.why
 
 
-def test_ranks_in_a_new_step_after_a_failure_are_not_a_repair_in_place() -> None:
+def test_ranks_in_a_new_job_step_are_not_an_in_place_restart() -> None:
     replica = in_state(S.READY, failure=CRASH, restarts=((150.0, BY_STEP),), streak=1)
     assert choice(replica)[0] == StartRanks(0, 4, "")
 
 
-def test_a_rung_with_a_budget_of_none_is_passed_over() -> None:
+def test_level_with_zero_budget_is_skipped() -> None:
     policy = Policy(in_place=Budget(0, 600.0), step=Budget(0, 600.0))
     action, _ = choice(in_state(S.READY, failure=CRASH, streak=1), policy=policy)
     assert (action.then, action.grace) == (S.FAILED, 5.0)
 
 
 @pytest.mark.parametrize(("passed", "ended"), [(119.9, False), (120.0, True)])
-def test_a_step_has_launch_timeout_to_come_up(passed: float, ended: bool) -> None:
+def test_launch_timeout(passed: float, ended: bool) -> None:
     action, reason = choice(in_state(S.LAUNCHING), now=100.0 + passed)
-    assert (action == EndStep(0, S.PENDING, "1 agents did not report within 120 s", 5.0)) is ended
-    assert ended or reason == "its step was started, 1 of 1 agents have not reported"
+    assert (action == EndStep(0, S.PENDING, "1 agents did not connect within 120 s", 5.0)) is ended
+    assert ended or reason == "job step launched; waiting for 1 of 1 agents to connect"
 
 
 def failed_and_others(left: int, failed: int) -> RunState:
@@ -323,7 +323,7 @@ def failed_and_others(left: int, failed: int) -> RunState:
 
 
 @pytest.mark.parametrize(("left", "failed", "fewest"), [(3, 0, 3), (2, 1, 2), (1, 3, 1)])
-def test_the_run_goes_on_while_enough_replicas_are_left(left: int, failed: int, fewest: int) -> None:
+def test_run_continues_with_enough_replicas(left: int, failed: int, fewest: int) -> None:
     assert decide(1.0, failed_and_others(left, failed), Policy(min_replicas=fewest))[0] == []
 
 
@@ -347,7 +347,7 @@ def test_a_replica_that_is_being_given_up_counts_as_lost_already() -> None:
 @pytest.mark.parametrize("state", sorted(set(State) - FINAL - {S.RUNNING, S.TRAINING, S.FINISHED, S.ENDING, S.PARKED}))
 def test_a_replica_that_does_not_train_is_not_waited_for_when_its_peers_are_done(state: State) -> None:
     action, _ = choice(in_state(state, failure=CRASH), collective=True, first_done=199.0)
-    assert (action.then, action.why) == (S.STOPPED, "the training was finished by its peers")
+    assert (action.then, action.why) == (S.STOPPED, "other replicas finished the training")
 
 
 @pytest.mark.parametrize(
@@ -356,13 +356,15 @@ def test_a_replica_that_does_not_train_is_not_waited_for_when_its_peers_are_done
         (1, None, 59.0, False),
         (1, None, 60.0, True),
         (2, 99, 59.0, False),
-        (2, 98, 600.0, False),  # it has a part in what was finished, and may be writing the last checkpoint
-        (2, None, 0.0, True),  # it has nothing to heal from any more
-        (2, 3, 1.5, False),  # its last commits may be on their way
-        (2, 3, 2.5, True),  # it came when its peers were about to leave, and trains from nothing, alone
+        (2, 98, 600.0, False),  # may be writing the last checkpoint
+        (2, None, 0.0, True),  # no peer is left to heal from
+        (2, 3, 1.5, False),  # its last commits may still be in flight
+        (2, 3, 2.5, True),  # restarted too late, and trains alone from scratch
     ],
 )
-def test_one_that_trains_has_finish_grace(attempt: int, committed: int | None, passed: float, ended: bool) -> None:
+def test_grace_period_after_a_peer_has_finished(
+    attempt: int, committed: int | None, passed: float, ended: bool
+) -> None:
     replica = replace(in_state(S.TRAINING), attempt=attempt, committed=committed)
     finished = replace(in_state(S.DONE), id=1, committed=99)
     state = RunState((replica, finished), started=0.0, collective=True, first_done=200.0)
@@ -370,20 +372,20 @@ def test_one_that_trains_has_finish_grace(attempt: int, committed: int | None, p
     assert bool(actions) is ended
 
 
-News = tuple[Kind, dict[str, Any]]
-COMMITTED: News = (K.COMMIT, {"attempt": 3, "step": 99, "committed": True})
-WRITES: News = (K.PHASE, {"attempt": 3, "phase": "checkpoint"})
-GOES_ON: News = (K.PHASE, {"attempt": 3, "phase": "train"})
-FAILS: News = (K.RANK_FAILED, {"attempt": 3})
-ENDS: News = (K.STEP_ENDING, {"then": "STOPPED", "why": "it is late"})
-GIVEN_UP: tuple[News, ...] = (ENDS, (K.STEP_EXITED, {}))
+Update = tuple[Kind, dict[str, Any]]
+COMMITTED: Update = (K.COMMIT, {"attempt": 3, "step": 99, "committed": True})
+WRITES: Update = (K.PHASE, {"attempt": 3, "phase": "checkpoint"})
+TRAINS: Update = (K.PHASE, {"attempt": 3, "phase": "train"})
+FAILS: Update = (K.RANK_FAILED, {"attempt": 3})
+ENDS: Update = (K.STEP_ENDING, {"then": "STOPPED", "why": "it is late"})
+GIVEN_UP: tuple[Update, ...] = (ENDS, (K.STEP_EXITED, {}))
 
 
-def ended_after_its_peer(*news: News) -> EndRun:
-    """How a run ends in which one replica finished at step 99 and another had this news."""
+def ended_after_its_peer(*updates: Update) -> EndRun:
+    """Returns how the run ends if one replica finished at sync step 99 and the other has these events."""
     finished = replace(in_state(S.DONE), id=1, committed=99)
     state = RunState((in_state(S.TRAINING), finished), started=0.0, collective=True, first_done=200.0)
-    for kind, data in news:
+    for kind, data in updates:
         state = observe(state, Event(250.0, kind, 0, data))
     (end,), _ = decide(300.0, state, Policy())
     assert isinstance(end, EndRun)
@@ -391,76 +393,77 @@ def ended_after_its_peer(*news: News) -> EndRun:
 
 
 @pytest.mark.parametrize("failure", [FAILS, (K.AGENT_LOST, {"host": "a"}), (K.STEP_EXITED, {"code": 1})])
-def test_a_run_whose_last_checkpoint_broke_off_does_not_end_well(failure: News) -> None:
+def test_interrupted_last_checkpoint_fails_the_run(failure: Update) -> None:
     end = ended_after_its_peer(COMMITTED, WRITES, failure, *GIVEN_UP)
     assert end.code == EXIT_FAILED
-    assert end.why == "1 of 2 replicas finished, but replica 0 did not write the last checkpoint to its end"
+    assert end.why == "1 of 2 replicas finished, but replica 0 did not finish writing the last checkpoint"
 
 
 @pytest.mark.parametrize(("step", "why"), [
-    (97, "1 of 2 replicas finished; replica 0 ended at step 97 of 99 and has other weights"),
+    (97, "1 of 2 replicas finished; replica 0 exited at sync step 97 of 99 with different weights"),
     (98, "2 of 2 replicas finished"),
 ])  # fmt: skip
-def test_a_replica_that_ended_behind_the_others_has_not_finished_their_training(step: int, why: str) -> None:
+def test_replica_that_exits_behind_does_not_count_as_finished(step: int, why: str) -> None:
     committed = (K.COMMIT, {"attempt": 3, "step": step, "committed": True})
     end = ended_after_its_peer(committed, (K.RANK_DONE, {"rank": 0}), (K.STEP_EXITED, {"code": 0}))
     assert (end.code, end.why) == (EXIT_DONE, why)
 
 
-def test_nor_when_the_replica_was_started_again_and_found_nothing_left_to_train() -> None:
+def test_restart_does_not_hide_an_interrupted_last_checkpoint() -> None:
     again = ((K.CLEARING, {}), (K.AGENT_CLEARED, {"index": 0, "port": 1}), (K.RANKS_STARTED, {"attempt": 4}))
     end = ended_after_its_peer(COMMITTED, WRITES, FAILS, *again, (K.RANK_DONE, {"rank": 0}), (K.STEP_EXITED, {}))
     assert (end.code, end.why[:24]) == (EXIT_FAILED, "2 of 2 replicas finished")
 
 
 @pytest.mark.parametrize(
-    "news",
+    "updates",
     [
         (COMMITTED, FAILS),  # it wrote nothing
-        (COMMITTED, WRITES, GOES_ON, FAILS),
-        (COMMITTED, WRITES, ENDS, GOES_ON),  # it was told to end, and wrote on to the end
-        (COMMITTED, WRITES, (K.RANK_DONE, {"attempt": 3, "rank": 0})),  # it said no more, and ended well
-        ((K.COMMIT, {"step": 50, "committed": True}), WRITES, FAILS),  # its peers went on, and wrote others
+        (COMMITTED, WRITES, TRAINS, FAILS),
+        (COMMITTED, WRITES, ENDS, TRAINS),  # finished writing after the stop
+        # Exited with code 0 while in the checkpoint phase.
+        (COMMITTED, WRITES, (K.RANK_DONE, {"attempt": 3, "rank": 0})),
+        ((K.COMMIT, {"step": 50, "committed": True}), WRITES, FAILS),  # an old checkpoint, superseded by the peers
     ],
 )
-def test_a_run_ends_well_when_no_last_checkpoint_was_lost(news: tuple[News, ...]) -> None:
-    assert ended_after_its_peer(*news, *GIVEN_UP).code == EXIT_DONE
+def test_run_succeeds_if_the_last_checkpoint_is_intact(updates: tuple[Update, ...]) -> None:
+    assert ended_after_its_peer(*updates, *GIVEN_UP).code == EXIT_DONE
 
 
-def test_a_stop_that_falls_into_the_last_checkpoint_is_a_stop() -> None:
+def test_stop_during_the_last_checkpoint_keeps_its_exit_code() -> None:
     stop = (K.STOP_REQUESTED, {"why": "the time limit is near", "code": 75})
     assert ended_after_its_peer(COMMITTED, WRITES, stop, *GIVEN_UP).code == 75
 
 
-def test_one_that_commits_further_has_written() -> None:
+def test_later_commit_ends_the_checkpoint_phase() -> None:
     further = (K.COMMIT, {"attempt": 3, "step": 100, "committed": True})
     assert ended_after_its_peer(COMMITTED, WRITES, further, FAILS, *GIVEN_UP).code == EXIT_DONE
 
 
-def test_a_launch_that_fails_later_does_not_break_the_checkpoint_off_once_more() -> None:
+def test_failed_launch_does_not_count_as_an_interrupted_checkpoint() -> None:
     state = RunState((in_state(S.TRAINING), replace(in_state(S.TRAINING), id=1)))
-    state = fold_on(state, (0, COMMITTED), (0, WRITES), (0, (K.STEP_EXITED, {"code": 1})), (1, WRITES), (1, GOES_ON))
+    state = apply(state, (0, COMMITTED), (0, WRITES), (0, (K.STEP_EXITED, {"code": 1})), (1, WRITES), (1, TRAINS))
     launched = (K.STEP_LAUNCHED, {"step": 3, "pid": 5})
-    assert fold_on(state, (0, launched), (0, (K.STEP_EXITED, {"step": 3, "code": 1}))).broken_off is None
+    assert apply(state, (0, launched), (0, (K.STEP_EXITED, {"step": 3, "code": 1}))).interrupted_write is None
 
 
-def test_a_checkpoint_that_broke_off_is_forgotten_when_one_is_written_to_its_end() -> None:
+def test_complete_checkpoint_supersedes_an_interrupted_one() -> None:
     state = RunState((replace(in_state(S.TRAINING), ranks_per_host=2), replace(in_state(S.TRAINING), id=1)))
-    state = fold_on(state, (1, WRITES), (1, COMMITTED), (1, FAILS))
-    assert state.broken_off == (1, 99)
+    state = apply(state, (1, WRITES), (1, COMMITTED), (1, FAILS))
+    assert state.interrupted_write == (1, 99)
     other_rank = (K.PHASE, {**WRITES[1], "rank": 1})
-    state = fold_on(state, (1, GOES_ON), (0, WRITES), (0, other_rank), (0, GOES_ON))
-    assert state.broken_off == (1, 99)  # late news of the dead, and one of two ranks
-    assert fold_on(state, (0, (K.PHASE, {**GOES_ON[1], "rank": 1}))).broken_off is None
+    state = apply(state, (1, TRAINS), (0, WRITES), (0, other_rank), (0, TRAINS))
+    assert state.interrupted_write == (1, 99)  # a stale event, and only one of two ranks has finished
+    assert apply(state, (0, (K.PHASE, {**TRAINS[1], "rank": 1}))).interrupted_write is None
 
 
-def fold_on(state: RunState, *news: tuple[int, News]) -> RunState:
-    for replica, (kind, data) in news:
+def apply(state: RunState, *updates: tuple[int, Update]) -> RunState:
+    for replica, (kind, data) in updates:
         state = observe(state, Event(250.0, kind, replica, data))
     return state
 
 
-def test_a_replica_that_waits_for_two_hosts_goes_on_when_it_has_both() -> None:
+def test_parked_replica_resumes_when_both_nodes_return() -> None:
     missing = replace(in_state(S.PENDING, suspects=("a", "b"), failure=CRASH), hosts=("a", "b", "c"))
     state = RunState((missing, replace(in_state(S.TRAINING), id=1, hosts=("d",))))
     state = observe(state, Event(1.0, K.PARKED, 0, {"why": "x"}))
@@ -472,7 +475,7 @@ def test_a_replica_that_waits_for_two_hosts_goes_on_when_it_has_both() -> None:
         assert (state.replicas[0].state, state.replicas[0].hosts, state.spares) == (then, ("a", "b", "c"), ())
 
 
-def test_without_a_quorum_nobody_is_left_behind() -> None:
+def test_independent_replica_continues_after_a_peer_has_finished() -> None:
     assert choice(in_state(S.TRAINING), now=1e6, collective=False, first_done=1.0)[0] is None
 
 
@@ -481,7 +484,7 @@ def test_without_a_quorum_nobody_is_left_behind() -> None:
 NEVER_UP = in_state(S.FAILED, failure=replace(CRASH, launch=True))
 NO_PROGRESS = in_state(S.FAILED, failure=CRASH)
 HAD_TRAINED = in_state(S.FAILED, failure=CRASH, ever_joined=True)
-COULD_NOT_COME_BACK = in_state(S.FAILED, failure=replace(CRASH, launch=True), ever_joined=True)
+RELAUNCH_FAILED = in_state(S.FAILED, failure=replace(CRASH, launch=True), ever_joined=True)
 DONE, STOPPED = in_state(S.DONE), in_state(S.STOPPED)
 
 
@@ -489,8 +492,8 @@ DONE, STOPPED = in_state(S.DONE), in_state(S.STOPPED)
     ("replicas", "fewest", "stop", "code"),
     [
         ([DONE, DONE], 2, 0, 0),
-        ([DONE, HAD_TRAINED], 1, 0, 1),  # they trained each for itself, and one failed
-        ([DONE, STOPPED], 2, 0, 1),  # it waited for a host, in vain
+        ([DONE, HAD_TRAINED], 1, 0, 1),  # one of two independent replicas failed
+        ([DONE, STOPPED], 2, 0, 1),  # its node never returned
         ([STOPPED, STOPPED], 2, 0, 1),  # both did
         ([DONE, HAD_TRAINED], 2, 0, 1),
         ([HAD_TRAINED, NO_PROGRESS], 1, 0, 1),
@@ -499,7 +502,7 @@ DONE, STOPPED = in_state(S.DONE), in_state(S.STOPPED)
         ([NO_PROGRESS, NEVER_UP], 1, 0, 93),
         ([NEVER_UP, NEVER_UP], 1, 0, 97),
         ([NEVER_UP, HAD_TRAINED], 1, 0, 1),
-        ([COULD_NOT_COME_BACK], 1, 0, 1),  # it had trained, and then its host died
+        ([RELAUNCH_FAILED], 1, 0, 1),  # it had trained, and then its host died
         ([STOPPED, STOPPED], 1, 143, 143),
         ([STOPPED, NO_PROGRESS], 1, 75, 75),
         ([DONE, DONE], 2, 143, 0),
@@ -507,7 +510,7 @@ DONE, STOPPED = in_state(S.DONE), in_state(S.STOPPED)
 )
 def test_the_exit_code_of_the_run(replicas: list[Replica], fewest: int, stop: int, code: int) -> None:
     numbered = tuple(replace(replica, id=number) for number, replica in enumerate(replicas))
-    state = RunState(numbered, stop="a stop was asked for" if stop else "", stop_code=stop)
+    state = RunState(numbered, stop="stop" if stop else "", stop_code=stop)
     actions, _ = decide(1.0, state, Policy(min_replicas=fewest))
     assert [action.code for action in actions if isinstance(action, EndRun)] == [code]
 
@@ -516,20 +519,20 @@ def test_the_exit_code_of_the_run(replicas: list[Replica], fewest: int, stop: in
 
 
 @pytest.mark.parametrize(
-    ("state", "says", "missed"),
+    ("state", "heartbeat", "missed"),
     [
         (S.RUNNING, {"attempt": 3, "told": 7}, False),
-        (S.RUNNING, {"attempt": 2, "told": 7}, True),  # the word to start was lost
-        (S.TRAINING, {"attempt": 3, "told": 8}, True),  # a rank's end, or a commit, was lost
-        (S.CLEARING, {"attempt": 3, "told": 8}, True),  # that it has cleared was lost
-        (S.CLEARING, {"attempt": 2, "told": 7}, False),  # it is still at it
+        (S.RUNNING, {"attempt": 2, "told": 7}, True),  # the start command was lost
+        (S.TRAINING, {"attempt": 3, "told": 8}, True),  # a rank exit or a commit was lost
+        (S.CLEARING, {"attempt": 3, "told": 8}, True),  # the `cleared` message was lost
+        (S.CLEARING, {"attempt": 2, "told": 7}, False),  # still clearing
     ],
 )
-def test_an_agents_sign_of_life_shows_what_was_lost(state: State, says: dict[str, Any], missed: bool) -> None:
-    assert is_out_of_sync(in_state(state), says, 7) is missed
+def test_heartbeat_reveals_lost_messages(state: State, heartbeat: dict[str, Any], missed: bool) -> None:
+    assert is_out_of_sync(in_state(state), heartbeat, 7) is missed
 
 
-# --- any log whatever --------------------------------------------------------------------------------------------
+# --- arbitrary logs -------------------------------------------------------------------------------------------------
 
 
 def events_of(kind: Kind) -> st.SearchStrategy[Event]:
@@ -545,7 +548,7 @@ START = Event(0.0, K.RUN_STARTED, None, {"replicas": [["a", "b"], ["c", "d"]], "
 
 
 @given(st.lists(st.sampled_from(Kind).flatmap(events_of), max_size=40), st.floats(0, 2e6))
-def test_no_log_whatever_makes_observe_or_decide_raise_and_final_states_are_final(log: list[Event], t: float) -> None:
+def test_arbitrary_logs_never_raise_or_leave_a_final_state(log: list[Event], t: float) -> None:
     state = observe(RunState(), START)
     for event in log:
         before, state = state, observe(state, event)

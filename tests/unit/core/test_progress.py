@@ -1,4 +1,4 @@
-"""What the controller and readers know of a training, from what replicas tell."""
+"""Progress tracking and sampling."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def test_a_sample_is_recorded_every_few_seconds_and_once_more_at_the_end() -> No
     assert training.sample(0, 100.0) is None
 
 
-def test_a_sample_tells_how_old_it_is_also_when_a_commit_brought_it() -> None:
-    """One that hangs right after a commit has not trained on until it was found out."""
+def test_sample_from_a_commit_has_an_age() -> None:
+    """The time between the last commit and the detection of a hang must not count as training."""
     training = RunProgress()
     training.started(0, 1)
     training.commit(0, {"committed": True, "step": 1, "train_step": 5, "attempt": 1}, 10.0)
@@ -43,39 +43,39 @@ def test_commits_are_counted_when_they_succeed() -> None:
     training = RunProgress()
     for step, committed in ((8, True), (9, False), (9, True)):
         training.commit(0, {"committed": committed, "step": step, "train_step": 3, "loss": 0.5})
-    known = training.of(0)
-    assert (len(known.committed), known.step, known.loss) == (2, 3, 0.5)
+    progress = training.of(0)
+    assert (len(progress.committed), progress.step, progress.loss) == (2, 3, 0.5)
 
 
 @pytest.mark.parametrize(
     ("steps", "count"),
     [
-        ([0, 1, 2, 3, 1, 2, 3], 4),  # back to a checkpoint
-        ([0, 1, 7, 8, 2, 3, 9], 7),  # healed further on, then back with all others, and healed again
+        ([0, 1, 2, 3, 1, 2, 3], 4),  # rolled back to a checkpoint
+        ([0, 1, 7, 8, 2, 3, 9], 7),  # healed, rolled back with all replicas, and healed again
         ([5, 3, 4, 5, 6], 4),
     ],
 )
-def test_a_step_that_is_committed_again_after_a_fall_back_counts_once(steps: list[int], count: int) -> None:
+def test_step_committed_again_after_a_rollback_counts_once(steps: list[int], count: int) -> None:
     training = RunProgress()
     for step in steps:
         training.commit(0, {"committed": True, "step": step})
     assert len(training.of(0).committed) == count == len(set(steps))
 
 
-def test_a_new_attempt_keeps_what_was_reached_and_forgets_who_it_was_in_quorums() -> None:
+def test_new_attempt_keeps_the_step_and_resets_the_torchft_id() -> None:
     training = RunProgress()
     training.progress(0, {"step": 3, "loss": 0.5})
     training.of(0).member = "replica_0"
     training.started(0, 2)
-    page = training.of(0)
-    assert (page.attempt, page.step, page.member) == (2, 3, None)
+    progress = training.of(0)
+    assert (progress.attempt, progress.step, progress.member) == (2, 3, None)
 
 
-def test_the_loss_is_kept_in_few_bins_however_long_a_run_goes_on() -> None:
+def test_loss_curve_has_bounded_size() -> None:
     curve = LossCurve()
     for step in range(0, 3_000_000, 100):
         curve.observe(Event(T0 + step, Kind.PROGRESS, 0, {"loss": 5.0 - step / 1e6}))
-    assert len(curve.bins) <= curve.MOST
+    assert len(curve.bins) <= curve.MAX_BINS
     points = curve.points(T0, T0 + 3e6, 100)
     assert len(points) <= 101
     assert all(loss == pytest.approx(5.0 - (t - T0) / 1e6) for t, loss in points)

@@ -1,4 +1,4 @@
-"""RW-24: the same crash again and again is told from bad luck, and a bad host from a bad program."""
+"""Detection of crash loops and of failing nodes."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ FloatingPointError: loss is NaN at step 1290
         ({"traceback": NAN, "code": 1}, "FloatingPointError at /home/u/train.py:33"),
         ({"traceback": "no Python here", "signal": "SIGSEGV", "code": -11}, "SIGSEGV"),
         ({"code": 3}, "exit code 3"),
-        ({"hung": True, "code": 3}, "it stood still"),
+        ({"hung": True, "code": 3}, "hang"),
         ({"traceback": NAN, "injected": True}, ""),
         ({}, ""),
     ],
 )
-def test_the_sign_of_a_failure_is_its_kind_and_its_place_not_its_words(data: dict[str, Any], expected: str) -> None:
+def test_signature_uses_type_and_location_but_not_the_message(data: dict[str, Any], expected: str) -> None:
     assert signature(data) == expected
 
 
-def marks(*items: tuple[int, str, int | None]) -> list[PastFailure]:
+def failures(*items: tuple[int, str, int | None]) -> list[PastFailure]:
     return [PastFailure(float(n), replica, f"n{replica}", what, step) for n, (replica, what, step) in enumerate(items)]
 
 
@@ -42,28 +42,28 @@ A, B = "A at x:1", "B at x:2"
 
 
 @pytest.mark.parametrize(
-    ("found", "replicas", "again"),
+    ("history", "replicas", "expected"),
     [
-        (marks(*[(0, A, 5)] * 3), [0], True),
-        (marks(*[(0, A, 5)] * 2), [0], False),
-        (marks((0, A, 5), (0, A, 6), (0, A, 7)), [0], False),
-        (marks((0, A, 5), (0, B, 5), (0, A, 5)), [0], False),
-        (marks(*[(0, A, 5)] * 3), [0, 1], False),
-        (marks(*[(0, A, 5), (1, A, 5)] * 3), [0, 1, 2], True),
-        (marks(*[(0, A, None)] * 3), [0], True),
-        (marks(*[(0, A, 5)] * 3, (0, "", None)), [0], False),
+        (failures(*[(0, A, 5)] * 3), [0], True),
+        (failures(*[(0, A, 5)] * 2), [0], False),
+        (failures((0, A, 5), (0, A, 6), (0, A, 7)), [0], False),
+        (failures((0, A, 5), (0, B, 5), (0, A, 5)), [0], False),
+        (failures(*[(0, A, 5)] * 3), [0, 1], False),
+        (failures(*[(0, A, 5), (1, A, 5)] * 3), [0, 1, 2], True),
+        (failures(*[(0, A, None)] * 3), [0], True),
+        (failures(*[(0, A, 5)] * 3, (0, "", None)), [0], False),
     ],
-    ids=["thrice", "twice", "it gets on", "another failure between", "one of two replicas", "two of three", "no step",
+    ids=["thrice", "twice", "progress", "another failure between", "one of two replicas", "two of three", "no step",
          "a lost host comes after"],
 )  # fmt: skip
-def test_only_the_same_failure_at_the_same_step_in_most_replicas_is_no_use(
-    found: list[PastFailure], replicas: list[int], again: bool
+def test_crash_loop_needs_the_same_failure_and_step_in_most_replicas(
+    history: list[PastFailure], replicas: list[int], expected: bool
 ) -> None:
-    assert bool(crash_loop(found, replicas, 3)) is again
-    assert not crash_loop(found, replicas, 0)
+    assert bool(crash_loop(history, replicas, 3)) is expected
+    assert not crash_loop(history, replicas, 0)
 
 
-def test_a_host_is_worn_out_when_far_more_fails_there_than_elsewhere() -> None:
+def test_node_is_blamed_if_it_fails_far_more_than_others() -> None:
     here = [PastFailure(float(n), n % 2, "bad", A, n) for n in range(5)]
     assert failing_hosts(here, 10.0, Budget(4, 100.0)) == {"bad"}
     assert failing_hosts(here, 10.0, Budget(5, 100.0)) == frozenset()
@@ -81,7 +81,7 @@ def crash(world: World, replica: int, step: int | None = 1290) -> None:
     world.take(Kind.RANK_FAILED, replica, what="rank 0 exited with code 1: FloatingPointError", **data)
 
 
-def test_a_run_that_fails_at_the_same_step_in_all_replicas_ends_with_93_before_its_budgets_do() -> None:
+def test_crash_loop_exits_93_before_the_budget_is_exhausted() -> None:
     world = World(replicas=2, policy=Policy(in_place=Budget(100, 600.0), backoff=0.0))
     world.up(0), world.up(1)
     for _ in range(2):
@@ -96,10 +96,13 @@ def test_a_run_that_fails_at_the_same_step_in_all_replicas_ends_with_93_before_i
     world.settle()
     assert world.code == 93
     why = world.recorded[-1].data["why"]
-    assert why == "the same failure at step 1290 3 times in 2 of 2 replicas: FloatingPointError at /home/u/train.py:33"
+    assert (
+        why == "the same failure at training step 1290 occurred 3 times in 2 of 2 replicas: "
+        "FloatingPointError at /home/u/train.py:33"
+    )
 
 
-def test_a_run_that_gets_further_each_time_goes_on() -> None:
+def test_run_that_progresses_between_crashes_continues() -> None:
     world = World(policy=Policy(in_place=Budget(100, 600.0), backoff=0.0))
     world.up(0)
     for step in range(10):
@@ -109,7 +112,7 @@ def test_a_run_that_gets_further_each_time_goes_on() -> None:
     assert world.code is None
 
 
-def test_a_host_that_wears_replicas_out_is_replaced_by_a_spare() -> None:
+def test_spare_replaces_a_failing_node() -> None:
     policy = Policy(in_place=Budget(100, 600.0), host=Budget(2, 1800.0), backoff=0.0)
     world = World(replicas=2, spares=1, policy=policy)
     world.up(0), world.up(1)
@@ -123,7 +126,7 @@ def test_a_host_that_wears_replicas_out_is_replaced_by_a_spare() -> None:
     assert world.replica(1).hosts == ("spare0",)
 
 
-def test_a_pause_before_a_repair_is_an_event_with_a_due_time_and_survives_the_controller() -> None:
+def test_backoff_survives_a_controller_restart() -> None:
     world = World(policy=Policy(in_place=Budget(9, 600.0), backoff=8.0))
     world.up(0)
     for _ in range(2):

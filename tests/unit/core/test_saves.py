@@ -1,4 +1,4 @@
-"""A save that was asked for: whom it waits for, and when what was written is a whole."""
+"""Checkpoint requests: pending responses and completeness."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.saves import Outcome, Save
 
 
-def begun(replicas: int = 2, hosts: int = 1) -> Save:
+def request(replicas: int = 2, hosts: int = 1) -> Save:
     attempts = {str(replica): 1 for replica in range(replicas)}
     data = {"id": "s", "within": 60.0, "why": "", "attempts": attempts, "hosts": dict.fromkeys(attempts, hosts)}
     return saves.requested(Event(100.0, Kind.SAVE_REQUESTED, None, data))
@@ -31,8 +31,8 @@ def answered(save: Save, replica: int, rank: int = 0, step: int = 7, **more: Any
 RUNNING = {0: 1, 1: 1}
 
 
-def test_agents_are_waited_for_then_their_ranks_then_nobody() -> None:
-    save = begun()
+def test_request_waits_for_agents_and_then_ranks() -> None:
+    save = request()
     assert saves.waits_for(save, RUNNING, 101.0, False) == {(0, 0), (1, 0)}
     save = asked(asked(save, 0, [0, 1]), 1, [0])
     assert saves.waits_for(save, RUNNING, 101.0, False) == {(0, 0), (0, 1), (1, 0)}
@@ -45,37 +45,39 @@ def test_agents_are_waited_for_then_their_ranks_then_nobody() -> None:
     [({}, 101.0), ({0: 2, 1: 2}, 101.0), (RUNNING, 160.0)],
     ids=["the replicas are gone", "they have started again", "the time is over"],
 )
-def test_nobody_is_waited_for_in_vain(running: dict[int, int], now: float) -> None:
-    assert not saves.waits_for(asked(begun(), 0, [0]), running, now, True)
+def test_request_stops_waiting_after_an_exit_restart_or_timeout(running: dict[int, int], now: float) -> None:
+    assert not saves.waits_for(asked(request(), 0, [0]), running, now, True)
 
 
 def test_ranks_that_got_a_signal_are_waited_for_only_when_the_run_stops() -> None:
-    save = asked(asked(begun(), 0, [], (0,)), 1, [], (0,))
+    save = asked(asked(request(), 0, [], (0,)), 1, [], (0,))
     assert not saves.waits_for(save, RUNNING, 101.0, False)
     assert saves.waits_for(save, RUNNING, 101.0, True) == {(0, 0), (1, 0)}
-    assert saves.outcome(save, False) == Outcome(False, "the ranks were asked by a signal, which has no answer")
+    assert saves.outcome(save, False) == Outcome(
+        False, "the ranks received --save-signal, so they cannot confirm a checkpoint"
+    )
 
 
-def test_an_answer_that_overtakes_its_agents_word_is_not_asked_for_again() -> None:
-    save = asked(answered(begun(1), 0), 0, [0])
+def test_rank_may_respond_before_its_agent() -> None:
+    save = asked(answered(request(1), 0), 0, [0])
     assert not saves.waits_for(save, {0: 1}, 101.0, False)
 
 
 def test_a_torchft_run_is_saved_when_one_whole_replica_has_written() -> None:
-    save = asked(asked(begun(), 0, [0]), 1, [0])
+    save = asked(asked(request(), 0, [0]), 1, [0])
     save = answered(answered(save, 0, step=20, path="/ckpt/step-20"), 1, step=19, wrote=False)
     assert saves.outcome(save, True) == Outcome(True, "written by replica 0", 20, "/ckpt/step-20")
 
 
 def test_independent_replicas_are_saved_when_all_have_written() -> None:
-    save = answered(asked(asked(begun(), 0, [0]), 1, [0]), 0, step=20)
+    save = answered(asked(asked(request(), 0, [0]), 1, [0]), 0, step=20)
     assert saves.outcome(save, False) == Outcome(False, "not all ranks of replica 1 have saved")
-    whole = saves.outcome(answered(save, 1, step=18, path="/b"), False)
-    assert whole == Outcome(True, "written by replicas 0, 1", 18, "/b", {0: (20, ""), 1: (18, "/b")})
-    assert whole.data["parts"] == {"0": [20, ""], "1": [18, "/b"]}
+    complete = saves.outcome(answered(save, 1, step=18, path="/b"), False)
+    assert complete == Outcome(True, "written by replicas 0, 1", 18, "/b", {0: (20, ""), 1: (18, "/b")})
+    assert complete.data["parts"] == {"0": [20, ""], "1": [18, "/b"]}
 
 
-def test_nor_without_one_that_was_being_started_again_and_could_not_be_asked() -> None:
+def test_restarting_independent_replica_makes_the_checkpoint_incomplete() -> None:
     data = {"id": "s", "within": 60.0, "attempts": {"0": 1}, "hosts": {"0": 1}, "replicas": [0, 2]}
     save = saves.requested(Event(100.0, Kind.SAVE_REQUESTED, None, data))
     save = answered(asked(save, 0, [0]), 0, path="/a")
@@ -84,9 +86,9 @@ def test_nor_without_one_that_was_being_started_again_and_could_not_be_asked() -
 
 
 @pytest.mark.parametrize("second", [{"step": 8}, {"error": "OSError: full"}, None], ids=["step", "error", "silent"])
-def test_a_replica_of_which_one_rank_has_not_saved_the_same_step_is_not_whole(second: dict[str, Any] | None) -> None:
-    """RW-57: a folder that was never completed is not what a run resumes from."""
-    save = answered(asked(begun(1), 0, [0, 1]), 0, 0, 7, path="/ckpt")
+def test_all_ranks_must_save_the_same_step(second: dict[str, Any] | None) -> None:
+    """A run must not resume from an incomplete checkpoint."""
+    save = answered(asked(request(1), 0, [0, 1]), 0, 0, 7, path="/ckpt")
     if second is not None:
         save = answered(save, 0, 1, **{"step": 7, **second})
     result = saves.outcome(save, True)
@@ -94,14 +96,14 @@ def test_a_replica_of_which_one_rank_has_not_saved_the_same_step_is_not_whole(se
     assert "OSError: full" in result.why or "error" not in (second or {})
 
 
-def test_nobody_who_can_save_is_not_a_save() -> None:
-    assert saves.outcome(asked(begun(1), 0, []), False) == Outcome(False, "no rank can save")
+def test_request_fails_if_no_rank_handles_it() -> None:
+    assert saves.outcome(asked(request(1), 0, []), False) == Outcome(False, "no rank handles checkpoint requests")
 
 
-def test_the_marker_names_complete_saves_only_and_the_newest_last() -> None:
+def test_index_lists_complete_checkpoints_in_order() -> None:
     def ended(step: int, complete: bool) -> Event:
         return Event(float(step), Kind.SAVE_ENDED, None, {"step": step, "complete": complete, "path": "", "id": "x"})
 
-    found = Index([ended(1, True), ended(2, False), ended(3, True)]).to_json()
-    assert [item["step"] for item in found["saves"]] == [1, 3]
+    result = Index([ended(1, True), ended(2, False), ended(3, True)]).to_json()
+    assert [item["step"] for item in result["saves"]] == [1, 3]
     assert len(Index(ended(n, True) for n in range(30)).to_json()["saves"]) == 10

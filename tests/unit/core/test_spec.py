@@ -27,7 +27,7 @@ def test_a_good_spec_validates_to_itself() -> None:
     assert GOOD.validate() is GOOD
 
 
-def test_the_hosts_of_a_run_are_those_of_its_replicas_and_the_spares() -> None:
+def test_node_count_includes_spares() -> None:
     assert GOOD.hosts == 7
     assert GOOD.replica.ranks == 8
 
@@ -49,16 +49,16 @@ def test_one_error_names_everything_that_is_wrong_each_with_a_hint() -> None:
             lighthouse=Lighthouse(quorum_tick_ms=0),
         ),
     )
-    found = problems(wrong)
-    for word in (
+    result = problems(wrong)
+    for text in (
         "no command", "--nodes-per-replica is 0", "--ranks-per-node is -1", "sets SLURM_JOB_ID",
         "--restarts-in-place is -1",
         "in_place.seconds", "step.seconds", "backoff is 5.0", "kill_grace is 0.0", "lighthouse.quorum_tick_ms is 0",
         "`my run`", "--replicas is 0", "--spares is -1", "--min-replicas is 0", "`pbs`",
     ):  # fmt: skip
-        assert any(word in what for what in found), word
-    assert len(found) == 15
-    assert all(found.values())
+        assert any(text in what for what in result), text
+    assert len(result) == 15
+    assert all(result.values())
 
 
 def test_the_message_counts_the_problems_and_shows_each_hint_below_its_problem() -> None:
@@ -71,14 +71,14 @@ def test_the_message_counts_the_problems_and_shows_each_hint_below_its_problem()
 
 
 @pytest.mark.parametrize("fewest", [0, -1, 4])
-def test_the_fewest_replicas_lie_between_one_and_all(fewest: int) -> None:
-    found = problems(dataclasses.replace(GOOD, policy=Policy(min_replicas=fewest)))
-    assert list(found) == [f"--min-replicas is {fewest} with 3 replicas"]
+def test_min_replicas_must_be_between_one_and_replicas(fewest: int) -> None:
+    result = problems(dataclasses.replace(GOOD, policy=Policy(min_replicas=fewest)))
+    assert list(result) == [f"--min-replicas is {fewest} with 3 replicas"]
 
 
 @pytest.mark.parametrize("name", ["", "a b", "a/b", "x" * 101, "lr=3e-4;bs#1", "a\n"])
-def test_a_name_that_is_no_folder_name_is_refused(name: str) -> None:
-    assert any("not fit for a folder" in what for what in problems(dataclasses.replace(GOOD, name=name)))
+def test_invalid_run_name_is_rejected(name: str) -> None:
+    assert any("not a valid run name" in what for what in problems(dataclasses.replace(GOOD, name=name)))
 
 
 @pytest.mark.parametrize("name", ["hang_after", "slow_after", "save_within", "outage_timeout", "reconnect_timeout"])
@@ -88,7 +88,7 @@ def test_nan_is_not_a_time(name):
 
 
 @pytest.mark.parametrize("restarts", [0, 1, 100])
-def test_a_rung_may_be_turned_off(restarts: int) -> None:
+def test_restart_level_may_be_disabled(restarts: int) -> None:
     dataclasses.replace(GOOD, policy=Policy(in_place=Budget(restarts, 1.0))).validate()
 
 
@@ -97,17 +97,17 @@ def test_a_rung_may_be_turned_off(restarts: int) -> None:
 
 def changed(*path: str, to: Any) -> dict[str, Any]:
     value = json.loads(json.dumps(GOOD.to_json()))
-    place = value
+    parent = value
     for name in path[:-1]:
-        place = place[name]
-    place[path[-1]] = to
+        parent = parent[name]
+    parent[path[-1]] = to
     return value
 
 
 times = st.floats(0.001, 1e6)
 counts = st.integers(0, 1000)
 budgets = st.builds(Budget, counts, times)
-words = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), max_size=20)
+texts = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), max_size=20)
 policies = st.builds(
     Policy,
     min_replicas=st.just(1),
@@ -124,10 +124,10 @@ specs = st.builds(
     name=st.text("abcXYZ019._=+-", min_size=1, max_size=100),
     replica=st.builds(
         ReplicaSpec,
-        command=st.lists(words, min_size=1).map(tuple),
+        command=st.lists(texts, min_size=1).map(tuple),
         hosts=st.integers(1, 1000),
         ranks_per_host=st.integers(1, 16),
-        environment=st.dictionaries(st.text("ABC_", min_size=1), words),
+        environment=st.dictionaries(st.text("ABC_", min_size=1), texts),
     ),
     replicas=st.integers(1, 1000),
     spares=counts,
@@ -137,12 +137,12 @@ specs = st.builds(
 
 
 @given(specs)
-def test_a_spec_comes_back_from_json_as_it_was(spec: RunSpec) -> None:
+def test_spec_round_trips_through_json(spec: RunSpec) -> None:
     assert RunSpec.from_json(json.loads(json.dumps(spec.to_json()))) == spec
 
 
 @pytest.mark.parametrize(
-    ("value", "words"),
+    ("value", "texts"),
     [
         (changed("replcas", to=3), ["run.replcas is unknown", "did you mean `replicas`?"]),
         (
@@ -151,7 +151,7 @@ def test_a_spec_comes_back_from_json_as_it_was(spec: RunSpec) -> None:
         ),
         (changed("policy", "kill_grase", to=3), ["run.policy.kill_grase is unknown", "`kill_grace`"]),
         (changed("policy", "in_place", "seconds", to="10"), ["run.policy.in_place.seconds is '10'", "give a number"]),
-        (changed("replicas", to="three"), ["run.replicas is 'three'", "give a whole number"]),
+        (changed("replicas", to="three"), ["run.replicas is 'three'", "give an integer"]),
         (changed("replicas", to=True), ["run.replicas is True"]),
         (changed("replicas", to=None), ["run.replicas is None"]),
         (changed("replicas", to=[3]), ["run.replicas is [3]"]),
@@ -167,24 +167,24 @@ def test_a_spec_comes_back_from_json_as_it_was(spec: RunSpec) -> None:
         ({}, ["run is incomplete"]),
     ],
 )
-def test_a_wrong_run_json_is_a_spec_error_that_says_where(value: dict[str, Any], words: list[str]) -> None:
+def test_invalid_run_json_error_names_the_key(value: dict[str, Any], texts: list[str]) -> None:
     with pytest.raises(SpecError) as caught:
         RunSpec.from_json(value)
-    for word in words:
-        assert word in caught.value.message
+    for text in texts:
+        assert text in caught.value.message
 
 
-def test_an_integer_is_taken_for_a_time() -> None:
+def test_integer_is_accepted_as_a_time() -> None:
     assert RunSpec.from_json(changed("policy", "backoff_max", to=60)).policy.backoff_max == 60.0
 
 
-def test_what_run_json_does_not_say_has_its_default() -> None:
+def test_omitted_keys_get_defaults() -> None:
     value = {"name": "x", "replica": {"command": ["true"]}}
     assert RunSpec.from_json(value) == RunSpec("x", ReplicaSpec(("true",)))
 
 
-def test_a_run_is_the_same_whoever_is_told_of_it(tmp_path: Path) -> None:
-    """A setting that came later does not keep an old run from going on in its folder."""
+def test_on_event_may_change_on_resume(tmp_path: Path) -> None:
+    """Changing `on_event` must not prevent a run from resuming."""
     open_run(RunPaths(tmp_path), GOOD)
-    open_run(RunPaths(tmp_path), told := replace(GOOD, on_event="mail me"))
-    assert RunSpec.from_json(json.loads(json.dumps(told.to_json()))).on_event == "mail me"
+    open_run(RunPaths(tmp_path), updated := replace(GOOD, on_event="mail me"))
+    assert RunSpec.from_json(json.loads(json.dumps(updated.to_json()))).on_event == "mail me"

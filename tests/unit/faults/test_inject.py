@@ -1,4 +1,4 @@
-"""Faults on purpose: real processes that are frozen, hung or held."""
+"""Injects hangs, GIL deadlocks and freezes into real processes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from slurm_ft.faults.freeze import descendants, freeze_argv
 from tests.processes import state
 from tests.waiting import wait_until
 
-SUFFER = """
+PROGRAM = """
 import sys, threading, time
 from slurm_ft.faults.in_rank import execute
 beats = [0]
@@ -28,13 +28,13 @@ for i in range(10**9):
 """
 
 
-def _last_words(kind: str) -> tuple[set[str], subprocess.Popen[str]]:
-    """What a program still says once the fault has had time to strike: the words of 20 quiet reads."""
-    process = subprocess.Popen([sys.executable, "-c", SUFFER, kind], stdout=subprocess.PIPE, text=True)
+def _output_after_fault(kind: str) -> tuple[set[str], subprocess.Popen[str]]:
+    """Returns the distinct lines that a program still prints after the fault, and its process."""
+    process = subprocess.Popen([sys.executable, "-c", PROGRAM, kind], stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
     seen: list[str] = []
     while len(seen) < 60:
-        # A new Python takes its time; one that talks every 10 ms has no reason to be silent for a second.
+        # Startup may be slow. After that it prints every 10 ms, so one second without output means that it is blocked.
         ready, _, _ = select.select([process.stdout], [], [], 1.0 if seen else 30.0)
         if not ready:
             break
@@ -42,15 +42,15 @@ def _last_words(kind: str) -> tuple[set[str], subprocess.Popen[str]]:
     if not seen:
         process.kill()
         process.communicate()
-        pytest.fail("it never said a word")
+        pytest.fail("the program printed nothing")
     return set(seen[-20:]) if len(seen) >= 60 else set(), process
 
 
-@pytest.mark.parametrize(("kind", "goes_on"), [("hang", {"beat"}), ("gil-deadlock", set())])
-def test_a_hang_stops_the_main_thread_and_a_deadlock_with_the_lock_stops_all(kind: str, goes_on: set[str]) -> None:
-    said, process = _last_words(kind)
+@pytest.mark.parametrize(("kind", "running"), [("hang", {"beat"}), ("gil-deadlock", set())])
+def test_hang_blocks_the_main_thread_and_gil_deadlock_blocks_all(kind: str, running: set[str]) -> None:
+    output, process = _output_after_fault(kind)
     try:
-        assert said == goes_on
+        assert output == running
         assert process.poll() is None
     finally:
         process.kill()
@@ -61,7 +61,7 @@ def freeze(seconds: float, *pids: int) -> None:
     subprocess.run(freeze_argv(seconds, pids), check=True)
 
 
-def test_a_frozen_host_is_found_with_all_below_it_and_thaws() -> None:
+def test_process_tree_is_frozen_and_resumed() -> None:
     script = "sleep 60 & echo $!; wait"
     with subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, text=True, process_group=0) as parent:
         assert parent.stdout is not None

@@ -75,7 +75,7 @@ def test_rw_04_the_first_error_is_the_cause_and_what_it_causes_elsewhere_is_not(
         world.fail(0, f"rank {rank} was killed by SIGABRT", rank=rank)
     failure = world.replica(0).failure
     assert failure is not None and failure.rank == 13 and "HIP failure" in failure.what
-    assert len(world.supervisor.state.marks) == 1
+    assert len(world.supervisor.state.failures) == 1
 
 
 def test_rw_13_no_site_default_decides_when_the_rest_of_a_step_is_killed() -> None:

@@ -24,7 +24,7 @@ def training() -> History:
 
 def test_a_training_replica_says_how_its_next_failure_would_be_repaired() -> None:
     (found,) = explained(training().sorted())
-    assert found.reason == "it trains since 99 s"
+    assert found.reason == "training for 99 s"
     assert found.next == "if a rank fails, its ranks are restarted in place (0 of 3 used in the last 600 s)"
 
 

@@ -139,7 +139,7 @@ def test_a_run_without_torchft_is_well_again_with_its_first_progress() -> None:
 
 def test_a_replica_whose_peers_finished_first_says_so() -> None:
     h = two_training().killed(5.0, 0).cleared(5.1, 0)
-    h.at(5.2, Kind.STEP_ENDING, 0, step=1, then="STOPPED", why="the training was finished by its peers")
+    h.at(5.2, Kind.STEP_ENDING, 0, step=1, then="STOPPED", why="any message", reason_code="peers_finished")
     h.at(5.4, Kind.STEP_EXITED, 0, step=1, code=0, what="", age=0.0)
     (incident,) = incidents(h.sorted())
     assert incident.outcome == "finished"

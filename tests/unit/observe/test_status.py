@@ -16,10 +16,10 @@ STATE: dict[str, Any] = {
     "replicas": [
         {"id": 0, "state": "TRAINING", "hosts": ["node1", "node2", "node3"], "step": 20, "attempt": 1, "restarts": 0,
          "committed": 20, "loss": 3.25, "tokens": 20480, "phase": "train", "since": T0 + 5, "quorum_id": 2,
-         "reason": "it trains since 25 s"},
+         "reason": "training for 25 s"},
         {"id": 1, "state": "READY", "hosts": ["node4"], "step": None, "attempt": 2, "restarts": 1, "committed": 3,
          "loss": None, "tokens": None, "phase": None, "since": T0 + 29, "quorum_id": None,
-         "reason": "rank 0 was killed by SIGKILL; restarted in place"},
+         "reason": "rank 0 was killed by SIGKILL; restarting in place"},
     ],
 }  # fmt: skip
 

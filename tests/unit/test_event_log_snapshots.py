@@ -1,4 +1,4 @@
-"""A long log is read once: the next reader begins where the last one ended, and is told the same."""
+"""A reader that starts from a snapshot gets the same result as one that replays the whole log."""
 
 from __future__ import annotations
 
@@ -24,41 +24,39 @@ def paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunPaths:
     return write_run(tmp_path / "run", healed_run())
 
 
-def told(found: Ledger) -> dict[str, Any]:
-    return report.to_json(report.compute(found))
+def report_json(result: Ledger) -> dict[str, Any]:
+    return report.to_json(report.compute(result))
 
 
 def reads_from(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Where in the log each reader begins."""
-    begins = list[int]()
+    """Returns a list that collects the start offset of each reader."""
+    offsets = list[int]()
 
-    class Noted(Follower):
+    class RecordingFollower(Follower):
         def __init__(self, path: Path, position: int = 0, *more: int) -> None:
             super().__init__(path, position, *more)
-            begins.append(position)
+            offsets.append(position)
 
-    monkeypatch.setattr(event_log, "Follower", Noted)
-    return begins
+    monkeypatch.setattr(event_log, "Follower", RecordingFollower)
+    return offsets
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_log_that_is_read_in_pieces_tells_the_same(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
+def test_incremental_reads_equal_a_full_replay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(event_log, "SNAPSHOT_MIN_BYTES", 1)
-    dice, paths, begins = random.Random(seed), write_run(tmp_path / "run", []), reads_from(monkeypatch)
+    rng, paths, offsets = random.Random(seed), write_run(tmp_path / "run", []), reads_from(monkeypatch)
     lines = "".join(event.to_line() for event in (*healed_run(), *failed_run()))
     while lines:
-        cut = dice.randrange(1, 4000)  # anywhere, also within a line
+        cut = rng.randrange(1, 4000)  # anywhere, also within a line
         with paths.events.open("a") as log:
             log.write(lines[:cut])
         lines = lines[cut:]
-        found = ledger.ledger_of(paths)
-    assert len(begins) > 3 and begins == sorted(begins), "each begins where the last one has ended"
-    assert told(found) == told(Ledger([*healed_run(), *failed_run()]))
+        result = ledger.ledger_of(paths)
+    assert len(offsets) > 3 and offsets == sorted(offsets), "each read continues from the previous one"
+    assert report_json(result) == report_json(Ledger([*healed_run(), *failed_run()]))
 
 
-def test_a_controller_that_follows_knows_what_the_last_one_did_and_which_epoch_counts(paths: RunPaths) -> None:
+def test_snapshot_preserves_state_and_epoch(paths: RunPaths) -> None:
     with paths.events.open("a") as log:
         log.write(Event(0.0, Kind.HEAD_STARTED, None, {"host": "b"}, 3).to_line())
     first, _ = event_log.fold_cached(History(), paths.events, paths.history)
@@ -74,7 +72,7 @@ def damage_the_log(paths: RunPaths) -> None:
     paths.events.write_bytes(text.replace(b'"replica":1', b'"replica":7', 1))
 
 
-def cut_the_log(paths: RunPaths) -> None:
+def truncate_the_log(paths: RunPaths) -> None:
     paths.events.write_bytes(paths.events.read_bytes()[:-200])
 
 
@@ -82,42 +80,42 @@ def damage_the_snapshot(paths: RunPaths) -> None:
     paths.ledger.write_bytes(paths.ledger.read_bytes()[:-50])
 
 
-def open_it_to_others(paths: RunPaths) -> None:
+def make_group_writable(paths: RunPaths) -> None:
     paths.ledger.chmod(0o620)
 
 
-def be_of_other_code(paths: RunPaths) -> None:
+def change_source_hash(paths: RunPaths) -> None:
     paths.ledger.write_bytes(b"0" + paths.ledger.read_bytes()[1:] if paths.ledger.read_bytes()[:1] != b"0" else b"1")
 
 
 @pytest.mark.parametrize(
-    "harm", [damage_the_log, cut_the_log, damage_the_snapshot, open_it_to_others, be_of_other_code]
+    "harm", [damage_the_log, truncate_the_log, damage_the_snapshot, make_group_writable, change_source_hash]
 )
-def test_what_is_wrong_with_a_snapshot_costs_time_alone(
+def test_invalid_snapshot_falls_back_to_a_full_replay(
     paths: RunPaths, monkeypatch: pytest.MonkeyPatch, harm: Any
 ) -> None:
     ledger.ledger_of(paths)
     harm(paths)
-    begins = reads_from(monkeypatch)
-    assert told(ledger.ledger_of(paths)) == told(Ledger(Follower(paths.events).poll()))
+    offsets = reads_from(monkeypatch)
+    assert report_json(ledger.ledger_of(paths)) == report_json(Ledger(Follower(paths.events).poll()))
     ledger.ledger_of(paths)
-    assert begins[0] == 0 and begins[1] > 0, "it was read from its beginning, and kept again"
+    assert offsets[0] == 0 and offsets[1] > 0, "a full replay writes a new snapshot"
 
 
-def test_a_damaged_line_costs_what_it_told_and_the_report_says_so(paths: RunPaths) -> None:
+def test_report_counts_corrupt_lines(paths: RunPaths) -> None:
     lines = paths.events.read_text().splitlines()
     newer = '{"t":1.0,"event":"of a newer version"}'
     paths.events.write_text("\n".join([*lines, lines[-2][:20], "", newer, ""]))
-    for _ in range(2):  # from the log, and from what was kept of it
-        found = report.of_run(paths)
-        assert found.damaged == 1 and len(found.incidents) == 1
-    assert "1 line of events.jsonl cannot be read: what it told is missing" in report.lines(found)
+    for _ in range(2):  # first from the log, then from the snapshot
+        result = report.of_run(paths)
+        assert result.damaged == 1 and len(result.incidents) == 1
+    assert "1 line of events.jsonl cannot be read: what it told is missing" in report.lines(result)
 
 
-def test_a_folder_that_cannot_be_written_is_read_all_the_same(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_only_run_folder_can_be_read(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise PermissionError
 
     monkeypatch.setattr(event_log, "write_atomic", refuse)
-    assert told(ledger.ledger_of(paths)) == told(Ledger(healed_run()))
+    assert report_json(ledger.ledger_of(paths)) == report_json(Ledger(healed_run()))
     assert not paths.ledger.exists()

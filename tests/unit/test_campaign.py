@@ -1,4 +1,4 @@
-"""A campaign of faults against a run whose events are written by hand."""
+"""Fault campaigns against a synthetic event log."""
 
 from __future__ import annotations
 
@@ -35,35 +35,37 @@ def append(paths: RunPaths, *events: Event) -> None:
         file.writelines(event.to_line() for event in events)
 
 
-def blows(paths: RunPaths, *strikes: PlannedFault, after: Event | None = None) -> list[InjectionResult]:
-    """What came of the strikes; each takes a rank down, as the run's own events say, `after` comes with the first."""
-    clock, told = Clock(), list[InjectionResult]()
+def inject_all(paths: RunPaths, *faults: PlannedFault, after: Event | None = None) -> list[InjectionResult]:
+    """Runs a campaign in which each fault kills a rank and then logs the event `after`."""
+    clock, results = Clock(), list[InjectionResult]()
 
-    def striker(strike: PlannedFault, replica: int | None, rank: int) -> str:
+    def inject(fault: PlannedFault, replica: int | None, rank: int) -> str:
         if replica is not None:
             append(paths, History(2).killed(clock.now + 3, replica).events[-1])
         if after is not None:
             append(paths, after)
         return ""
 
-    run_campaign(strikes, RunWatch(paths), 1, 1, striker, told.append, clock.wait, clock)
-    return told
+    run_campaign(faults, RunWatch(paths), 1, 1, inject, results.append, clock.wait, clock)
+    return results
 
 
-def test_the_second_strike_spares_the_only_replica_that_is_left(tmp_path: Path) -> None:
+def test_last_healthy_replica_is_spared(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", two_training().sorted())
-    first, second = blows(paths, PlannedFault(1, "kill", 0.9, 0.0), PlannedFault(2, "kill", 0.0, 0.0))
+    first, second = inject_all(paths, PlannedFault(1, "kill", 0.9, 0.0), PlannedFault(2, "kill", 0.0, 0.0))
     assert (first.replica, first.error) == (1, "")
     assert second.error == "the last healthy replica is spared"
 
 
-def test_a_fault_of_the_run_falls_whoever_is_healthy(tmp_path: Path) -> None:
+def test_run_level_fault_needs_no_healthy_replica(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", two_training().killed(3, 0).killed(3, 1).sorted())
-    (blow,) = blows(paths, PlannedFault(1, "controller", 0.9, 0.0))
-    assert (blow.replica, blow.error) == (None, "")
+    (result,) = inject_all(paths, PlannedFault(1, "controller", 0.9, 0.0))
+    assert (result.replica, result.error) == (None, "")
 
 
 def test_a_campaign_ends_with_its_run(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", two_training().sorted())
     end = Event(9.0, Kind.RUN_ENDED, None, {"code": 0, "why": ""})
-    assert len(blows(paths, PlannedFault(1, "lighthouse", 0, 0), PlannedFault(2, "lighthouse", 0, 0), after=end)) == 1
+    assert (
+        len(inject_all(paths, PlannedFault(1, "lighthouse", 0, 0), PlannedFault(2, "lighthouse", 0, 0), after=end)) == 1
+    )

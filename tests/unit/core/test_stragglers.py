@@ -1,4 +1,4 @@
-"""Which host is called slow, what is no alarm, what follows, and how it reads."""
+"""Straggler detection, replacement and reporting."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.histories import T0, History
 SPAN = 60.0
 SECONDS = 90
 Shares = Callable[[int], float]
-"""The share that is told in each second."""
+"""Maps a second to the share reported in it."""
 
 
 def noisy(share: float, seed: int, noise: float = 0.15) -> Shares:
@@ -37,20 +37,20 @@ def noisy(share: float, seed: int, noise: float = 0.15) -> Shares:
 
 
 def judged(*hosts: Shares, seconds: int = SECONDS, every: int = 1) -> dict[int, Slowdown | None]:
-    """What is found when these hosts have told their shares for so long."""
-    memory = SampleWindow[int](SPAN)
+    """Returns the results after these nodes have reported for `seconds`."""
+    window = SampleWindow[int](SPAN)
     for t in range(0, seconds, every):
         for host, share in enumerate(hosts):
-            memory.add(host, t + host / 10, share(t))
-    return dict(memory.judge(range(len(hosts)), float(seconds)))
+            window.add(host, t + host / 10, share(t))
+    return dict(window.judge(range(len(hosts)), float(seconds)))
 
 
-def test_a_host_that_works_longer_than_its_peers_is_slow_and_what_that_costs_them_is_known() -> None:
-    found = judged(noisy(0.4, 1), noisy(0.9, 2, 0.05), noisy(0.4, 3))
-    slower = found[1]
-    assert slower is not None and slower.times == pytest.approx(2.2, abs=0.3)
-    assert slower.cost == pytest.approx(0.5, abs=0.1)
-    assert (found[0], found[2]) == (None, None)
+def test_straggler_is_detected_with_slowdown_and_cost() -> None:
+    result = judged(noisy(0.4, 1), noisy(0.9, 2, 0.05), noisy(0.4, 3))
+    slowdown = result[1]
+    assert slowdown is not None and slowdown.times == pytest.approx(2.2, abs=0.3)
+    assert slowdown.cost == pytest.approx(0.5, abs=0.1)
+    assert (result[0], result[2]) == (None, None)
 
 
 @pytest.mark.parametrize(
@@ -65,13 +65,13 @@ def test_a_host_that_works_longer_than_its_peers_is_slow_and_what_that_costs_the
         [lambda _: 0.001, lambda _: 0.05],
     ],
     ids=["noise", "one slow step", "all are slow", "20 s of a checkpoint", "not for long enough", "all become slow",
-         "worth no word"],
+         "negligible cost"],
 )  # fmt: skip
-def test_what_is_no_alarm(hosts: Sequence[Shares]) -> None:
-    assert [slower for slower in judged(*hosts).values() if slower] == []
+def test_no_false_alarms(hosts: Sequence[Shares]) -> None:
+    assert [slowdown for slowdown in judged(*hosts).values() if slowdown] == []
 
 
-def test_of_a_host_that_has_said_little_nothing_is_said() -> None:
+def test_too_few_samples_are_inconclusive() -> None:
     slow = (lambda _: 0.4), (lambda _: 0.9)
     assert judged(*slow, seconds=40) == {}
     assert judged(*slow, seconds=90, every=30) == {}
@@ -84,103 +84,102 @@ def test_of_a_host_that_has_said_little_nothing_is_said() -> None:
 HOSTS = ("a", "b", "c", "d")
 
 
-def run(hosts: int = 1, seconds: int = SECONDS, **paces: Callable[[int], dict[str, Any]]) -> dict[str, Any]:
-    """What is said of each name when the hosts have told this for so long; `hosts` belong to one replica."""
-    replicas = [Replica(i, HOSTS[i * hosts : (i + 1) * hosts], 1, State.TRAINING) for i in range(len(paces) // hosts)]
+def run(hosts: int = 1, seconds: int = SECONDS, **samples: Callable[[int], dict[str, Any]]) -> dict[str, Any]:
+    """Returns the last event for each node after `seconds` of these reports. `hosts` is the nodes per replica."""
+    replicas = [Replica(i, HOSTS[i * hosts : (i + 1) * hosts], 1, State.TRAINING) for i in range(len(samples) // hosts)]
     clock, events = [0.0], list[tuple[Kind, int, dict[str, Any]]]()
     state = RunState(tuple(replicas))
 
-    def take(kind: Kind, replica: int, **about: Any) -> None:
+    def take(kind: Kind, replica: int, **fields: Any) -> None:
         nonlocal state
-        events.append((kind, replica, about))
-        state = observe(state, Event(clock[0], kind, replica, about))
+        events.append((kind, replica, fields))
+        state = observe(state, Event(clock[0], kind, replica, fields))
 
-    watch = StragglerDetector(SPAN, lambda: state, take)
+    detector = StragglerDetector(SPAN, lambda: state, take)
     for t in range(seconds):
         clock[0] = float(t)
         for r in replicas:
             for index, host in enumerate(r.hosts):
-                watch.add(r.id, index, host, paces[host](t), float(t))
-        watch.check(float(t))
-    return {about["host"]: (kind, replica, about.get("what", "")) for kind, replica, about in events}
+                detector.add(r.id, index, host, samples[host](t), float(t))
+        detector.check(float(t))
+    return {fields["host"]: (kind, replica, fields.get("what", "")) for kind, replica, fields in events}
 
 
 def works(share: float, **more: Any) -> Callable[[int], dict[str, Any]]:
     return lambda _: {"work": share, **more}
 
 
-def test_a_slow_replica_is_named_once_and_is_said_to_have_caught_up() -> None:
+def test_straggler_and_its_recovery_are_reported() -> None:
     kind, replica, what = run(a=works(0.3), b=works(0.9), c=works(0.3))["b"]
     assert (kind, replica) == (Kind.HOST_SLOW, 1)
-    assert what.startswith("b takes 3.0 times as long as its peers for its part of a step, ")
+    assert what.startswith("b takes 3.0 times as long as its peers for its part of a training step, ")
     assert what.endswith("which costs the others 60 % of their time")
     after = run(a=works(0.3), b=lambda t: {"work": 0.9 if t < 100 else 0.3}, c=works(0.3), seconds=160)
     assert after == {"b": (Kind.HOST_STEADY, 1, "")}
 
 
-def test_within_a_replica_the_host_is_named_that_never_waits() -> None:
+def test_straggler_within_a_replica_is_the_node_that_never_waits() -> None:
     fast, slow = works(0.3, runs=0.4), works(0.9, runs=0.4)
     inside = {"a": fast, "b": fast, "c": slow, "d": works(0.9, runs=0.99)}
-    found = run(hosts=2, **inside)
-    assert {name: kind for name, (kind, *_) in found.items()} == {"d": Kind.HOST_SLOW}
-    alike = {**inside, "d": slow}  # as with accelerators, for which a thread tells nothing
+    result = run(hosts=2, **inside)
+    assert {name: kind for name, (kind, *_) in result.items()} == {"d": Kind.HOST_SLOW}
+    alike = {**inside, "d": slow}  # as on GPUs, where thread time reveals nothing
     assert {name: kind for name, (kind, *_) in run(hosts=2, **alike).items()} == {"one of c, d": Kind.HOST_SLOW}
-    waits = {**inside, "c": works(0.3, runs=0.1), "d": works(0.3, runs=0.5)}  # it writes a log, and holds nobody up
+    waits = {**inside, "c": works(0.3, runs=0.1), "d": works(0.3, runs=0.5)}  # busy with logging, but delays nobody
     assert run(hosts=2, **waits) == {}
 
 
-def test_what_three_real_replicas_have_told() -> None:
-    """On a busy machine: node2 has a tenth of a processor until node4 takes its place, then node3 a network of 1 Mbit a
-    second."""
-    paces, found, hosts = Utilization(4.0), dict[str, str](), dict[int, str]()
+def test_recorded_samples_of_three_replicas() -> None:
+    """Recorded under load: node2 gets 10% of a CPU until node4 replaces it, then node3 is limited to 1 Mbit/s."""
+    samples, result, hosts = Utilization(4.0), dict[str, str](), dict[int, str]()
     for line in (Path(__file__).parents[2] / "recorded" / "paces.jsonl").read_text().splitlines():
-        told = json.loads(line)
-        if hosts.get(told["replica"]) != told["host"]:
-            hosts[told["replica"]] = told["host"]
-            paces.started(Replica(told["replica"], (told["host"],)))
-        paces.add(told["replica"], 0, told["host"], told["pace"], told["t"])
+        reported = json.loads(line)
+        if hosts.get(reported["replica"]) != reported["host"]:
+            hosts[reported["replica"]] = reported["host"]
+            samples.started(Replica(reported["replica"], (reported["host"],)))
+        samples.add(reported["replica"], 0, reported["host"], reported["pace"], reported["t"])
         replicas = [Replica(number, (host,)) for number, host in hosts.items()]
-        found |= {name: what for name, _, what, slower in paces.find(replicas, told["t"]) if slower}
-    assert found == {"node2": WORK, "node3": NETWORK}
+        result |= {name: what for name, _, what, slowdown in samples.find(replicas, reported["t"]) if slowdown}
+    assert result == {"node2": WORK, "node3": NETWORK}
 
 
 def ring(*shares: float) -> dict[str, Callable[[int], dict[str, Any]]]:
-    """Each host sends to the next one, and its link is in use for this share of the time."""
+    """Returns reports for a ring of nodes whose outgoing links are busy for these shares of the time."""
     ends = [f"10.0.0.{i}>10.0.0.{(i + 1) % len(shares)}" for i in range(len(shares))]
     to_files = [f"10.0.0.{i}>10.9.9.9" for i in range(len(shares))]
     return {HOSTS[i]: works(0.3, links={ends[i]: shares[i], to_files[i]: 0.9}) for i in range(len(shares))}
 
 
-def test_a_slow_network_is_that_of_the_host_which_has_no_fast_link() -> None:
-    found = run(**ring(0.02, 0.8, 0.8, 0.02))  # from b to c, and from c to d
-    assert {name: kind for name, (kind, *_) in found.items()} == {"c": Kind.HOST_SLOW}
-    assert found["c"][2].startswith("the network of c takes 40 times as long as that of its peers, which costs")
-    assert run(**ring(0.8, 0.8)) == {}, "of two hosts nobody knows which one it is"
+def test_network_straggler_is_the_node_without_a_fast_link() -> None:
+    result = run(**ring(0.02, 0.8, 0.8, 0.02))  # from b to c, and from c to d
+    assert {name: kind for name, (kind, *_) in result.items()} == {"c": Kind.HOST_SLOW}
+    assert result["c"][2].startswith("the network of c takes 40 times as long as that of its peers, which costs")
+    assert run(**ring(0.8, 0.8)) == {}, "two nodes cannot be told apart"
 
 
-def test_what_was_told_of_a_link_long_ago_counts_no_more() -> None:
+def test_link_samples_expire() -> None:
     links = Links(SPAN)
     links.add("a", "10.0.0.1", "10.0.0.2", 0.2, 0.0)
     links.add("b", "10.0.0.2", "10.0.0.1", 0.5, 1.0)
-    assert links.best("a", 2.0) == 0.5, "as the end says that waits longer"
+    assert links.best("a", 2.0) == 0.5, "the worse direction counts"
     assert links.best("a", SPAN + 2.0) is None
 
 
-# --- what follows --------------------------------------------------------------------------------------------------
+# --- replacement and reporting --------------------------------------------------------------------------------------
 
 
 SLOW = {"host": "node2", "since": T0 + 30, "times": 2.1, "cost": 0.4, "what": "node2 takes 2.1 times as long"}
 
 
 def history() -> History:
-    made = History(3)
-    made.events[0] = replace(made.events[0], data={**made.events[0].data, "spares": ["node9"]})
+    log = History(3)
+    log.events[0] = replace(log.events[0], data={**log.events[0].data, "spares": ["node9"]})
     for replica in range(3):
-        made.launch(1, replica).ranks(2, replica).joins(3, replica).commit(5, replica, 1).progressed(5, replica)
-    return made.at(90, Kind.HOST_SLOW, 1, **SLOW)
+        log.launch(1, replica).ranks(2, replica).joins(3, replica).commit(5, replica, 1).progressed(5, replica)
+    return log.at(90, Kind.HOST_SLOW, 1, **SLOW)
 
 
-def test_a_spare_takes_the_place_of_a_slow_host_where_that_is_wanted() -> None:
+def test_replace_slow_swaps_in_a_spare() -> None:
     state, policy = fold(history().sorted()), Policy(replace_slow=True)
     now = T0 + 100
     assert decide(now, state, Policy())[0] == []
@@ -196,13 +195,13 @@ def test_a_spare_takes_the_place_of_a_slow_host_where_that_is_wanted() -> None:
     assert state.lost["node2"].why == SLOW["what"] and not state.lost["node2"].away
 
 
-def test_it_stays_while_a_peer_is_being_repaired() -> None:
+def test_straggler_is_not_replaced_while_a_peer_restarts() -> None:
     state = fold(history().killed(91, 0).sorted())
     actions, _ = decide(T0 + 100, state, Policy(replace_slow=True))
     assert [action.replica for action in actions if not isinstance(action, TakeSpare)] == [0]  # type: ignore[union-attr]
 
 
-def test_status_explain_and_report_name_it_and_the_report_remembers_it() -> None:
+def test_status_and_report_show_stragglers() -> None:
     ledger = Ledger(history().sorted())
     (note,) = status.from_ledger(ledger, ledger.last or 0.0).notes
     assert note.startswith("since ") and note.endswith("node2 takes 2.1 times as long")
@@ -212,10 +211,10 @@ def test_status_explain_and_report_name_it_and_the_report_remembers_it() -> None
     assert [line for line in report.lines(after) if line.startswith("slow host: from ")]
 
 
-# --- what a rank tells ---------------------------------------------------------------------------------------------
+# --- measurement in the ranks ---------------------------------------------------------------------------------------
 
 
-def test_a_lap_holds_what_is_worked_before_the_first_reduction_without_the_waits() -> None:
+def test_work_time_excludes_waits_and_ends_at_the_first_reduction() -> None:
     now = [0.0]
 
     def work(seconds: float) -> None:
@@ -235,44 +234,44 @@ def test_a_lap_holds_what_is_worked_before_the_first_reduction_without_the_waits
     assert lap.next() == 3.0
 
 
-def test_a_meter_tells_shares_and_a_vote_that_was_not_usual_begins_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[Mapping[str, Any]] = []
+def test_meter_reports_shares_and_resets_after_an_irregular_vote(monkeypatch: pytest.MonkeyPatch) -> None:
+    reported: list[Mapping[str, Any]] = []
     now = [100.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
-    monkeypatch.setattr(time, "thread_time", lambda: 0.0)  # a look takes no time, whatever this process has open
+    monkeypatch.setattr(time, "thread_time", lambda: 0.0)  # makes sampling free, however many sockets are open
     monkeypatch.setattr(utilization, "links", dict)
     monkeypatch.setattr(utilization, "runnable_seconds", lambda: now[0] / 2)
-    meter = utilization.Meter(lambda kind, **fields: told.append(fields))
+    meter = utilization.Meter(lambda kind, **fields: reported.append(fields))
     for seconds, work in ((0.0, 0.1), (0.6, 0.3), (0.6, 0.3), (5.0, None), (1.0, 0.2)):
         now[0] += seconds
         meter.on_vote(work)
         meter.on_optimizer_step()
-    assert told == [{"work": 0.5, "runs": 0.5, "links": {}}, {"work": 0.2, "runs": 0.5, "links": {}}]
+    assert reported == [{"work": 0.5, "runs": 0.5, "links": {}}, {"work": 0.2, "runs": 0.5, "links": {}}]
 
 
-def test_the_kernel_tells_how_much_has_arrived_at_another_host() -> None:
+def test_link_counters_show_delivered_bytes() -> None:
     with socket.create_server(("127.0.0.2", 0)) as server:
         with socket.create_connection(server.getsockname(), source_address=("127.0.0.1", 0)) as client:
-            there, _ = server.accept()
+            peer, _ = server.accept()
             before = utilization.links()
             size = 1 << 16
             client.sendall(bytes(size))
             left = size
             while left:
-                left -= len(there.recv(left))
+                left -= len(peer.recv(left))
             after = utilization.links()
-            there.close()
+            peer.close()
     (link,) = [key for key, (ends, _, _) in after.items() if ends == "127.0.0.1>127.0.0.2"]
     assert after[link][2] - before[link][2] == size
 
 
-def test_links_count_by_the_time_in_which_they_are_used_and_those_that_carry_little_not_at_all() -> None:
+def test_link_shares_ignore_links_with_little_traffic() -> None:
     before = {"1": ("a>b", 1.0, 1000), "2": ("a>c", 5.0, 0)}
     after = {"1": ("a>b", 1.5, 9000), "2": ("a>c", 5.9, 10), "3": ("a>b", 0.2, 1000)}
     assert utilization.link_utilization(before, after, 2.0) == {"a>b": 0.25}
 
 
-def test_an_agent_tells_the_most_of_its_ranks_once() -> None:
+def test_agent_reports_the_maximum_of_its_ranks_once() -> None:
     observed = ReportAggregator(1, lambda message: None)
     observed.handle_packet(0, {"type": "pace", "m": 0, "work": 0.2, "runs": 0.9, "links": {"a>b": 0.1}})
     observed.handle_packet(1, {"type": "pace", "m": 0, "work": 0.3, "runs": 0.5, "links": {"a>b": 0.4, "a>c": 0.2}})

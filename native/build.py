@@ -1,8 +1,8 @@
-"""Builds the native libraries with g++ alone: which ones can be built here, and how. Standard library only.
+"""Builds the native libraries using only g++ and the Python standard library.
 
-`setup.py`, `scripts/build_native` and the tests load this file by its path. `libraries()` is the plan: what was found
-and what follows; `build()` carries it out. `host` and `fabric` are always built, `cuda` when there is a `cuda.h`, and
-`rocm` when there are HIP headers of version 7 or newer. Nothing of CUDA, ROCm or libfabric is linked.
+`setup.py`, `scripts/build_native` and the tests load this file by path. `libraries()` plans the build and `build()`
+runs it. `host` and `fabric` are always built, `cuda` requires `cuda.h`, and `rocm` requires HIP 7 headers or newer. The
+libraries do not link to CUDA, ROCm or libfabric.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ ALWAYS = ("host", "fabric")
 OLDEST_HIP = (7, 0)
 TIMEOUT = 300
 
-# Our own C++ runtime inside: torch and conda bring others, older or newer.
+# The C++ runtime is linked statically, because torch and conda ship other versions of it.
 FLAGS = ("-std=c++17", "-fPIC", "-fvisibility=hidden", "-Wall", "-Wextra", "-pthread")
-# Only the host library computes; the others pass calls on.
-OPTIMISE = {"host": "-O3", "fabric": "-O1", "cuda": "-O1", "rocm": "-O1"}
+# Only the host library does arithmetic. The others just forward calls.
+OPTIMIZE = {"host": "-O3", "fabric": "-O1", "cuda": "-O1", "rocm": "-O1"}
 LINK = ("-shared", "-static-libstdc++", "-static-libgcc", "-ldl")
 ROCM_DEFINES = ("-D__HIP_PLATFORM_AMD__", "-DUSE_ROCM")
 SOURCES = {
@@ -42,7 +42,7 @@ class BuildError(Exception):
 
 @dataclass(frozen=True)
 class Library:
-    """One library: its platform, and the compiler's arguments; or why it cannot be built here."""
+    """The build plan for one library: its compiler arguments, or in `missing` the reason why it cannot be built."""
 
     platform: str
     arguments: tuple[str, ...] = ()
@@ -58,52 +58,56 @@ def compiler(environ: Mapping[str, str]) -> str | None:
 
 
 def chosen_platforms(environ: Mapping[str, str]) -> tuple[str, ...]:
-    """GPU_PLATFORM=rocm|cuda|host (a list is fine) restricts what is built; host is always there."""
-    words = {word for word in re.split(r"[\s,]+", environ.get("GPU_PLATFORM", "auto").lower()) if word}
-    unknown = words - set(PLATFORMS) - {"auto"}
+    """Returns the platforms that GPU_PLATFORM selects. The host platform is always included."""
+    requested = {item for item in re.split(r"[\s,]+", environ.get("GPU_PLATFORM", "auto").lower()) if item}
+    unknown = requested - set(PLATFORMS) - {"auto"}
     if unknown:
         raise BuildError(f"GPU_PLATFORM={environ['GPU_PLATFORM']}: use auto, or some of {', '.join(PLATFORMS)}")
-    return PLATFORMS if not words or "auto" in words else tuple(p for p in PLATFORMS if p == "host" or p in words)
+    return (
+        PLATFORMS
+        if not requested or "auto" in requested
+        else tuple(p for p in PLATFORMS if p == "host" or p in requested)
+    )
 
 
 def cuda_include(environ: Mapping[str, str]) -> Path | None:
-    places = [environ.get("CUDA_HOME"), environ.get("CUDA_PATH"), "/usr/local/cuda", "/usr"]
-    return next((p for place in places if place and ((p := Path(place, "include")) / "cuda.h").is_file()), None)
+    roots = [environ.get("CUDA_HOME"), environ.get("CUDA_PATH"), "/usr/local/cuda", "/usr"]
+    return next((p for root in roots if root and ((p := Path(root, "include")) / "cuda.h").is_file()), None)
 
 
 def hip_version(include: Path) -> tuple[int, int] | None:
-    """From hip/hip_version.h: a distribution's packages have no other file that says it."""
+    """Reads the version from hip/hip_version.h, the only file that has it in distribution packages."""
     try:
         text = (include / "hip" / "hip_version.h").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return None
-    found = [re.search(rf"#define HIP_VERSION_{part} (\d+)", text) for part in ("MAJOR", "MINOR")]
-    return (int(found[0][1]), int(found[1][1])) if found[0] and found[1] else None
+    matches = [re.search(rf"#define HIP_VERSION_{part} (\d+)", text) for part in ("MAJOR", "MINOR")]
+    return (int(matches[0][1]), int(matches[1][1])) if matches[0] and matches[1] else None
 
 
 def hip_include(environ: Mapping[str, str]) -> tuple[Path | None, str]:
-    """The folder with new enough HIP headers, or None and why."""
-    why = "no HIP headers (ROCM_PATH, /opt/rocm, /usr/include)"
-    for place in (environ.get("ROCM_PATH"), environ.get("HIP_PATH"), "/opt/rocm", "/usr"):
-        if not place or (version := hip_version(Path(place, "include"))) is None:
+    """Returns (directory, "") for supported HIP headers, or (None, reason) if there are none."""
+    reason = "no HIP headers (ROCM_PATH, /opt/rocm, /usr/include)"
+    for root in (environ.get("ROCM_PATH"), environ.get("HIP_PATH"), "/opt/rocm", "/usr"):
+        if not root or (version := hip_version(Path(root, "include"))) is None:
             continue
         if version >= OLDEST_HIP:
-            return Path(place, "include"), ""
-        why = f"the HIP headers in {place} are of {version[0]}.{version[1]}, 7.0 is the oldest that works"
-    return None, why
+            return Path(root, "include"), ""
+        reason = f"the HIP headers in {root} have version {version[0]}.{version[1]}, but 7.0 or newer is required"
+    return None, reason
 
 
 def arguments(platform: str, include: Path | None = None, native: Path = NATIVE) -> tuple[str, ...]:
-    """All arguments but the output, for sources below `native`."""
+    """Returns the compiler arguments for a platform, except the output file."""
     vendor = () if include is None or include == Path("/usr/include") else ("-isystem", str(include))
     defines = ROCM_DEFINES if platform == "rocm" else ()
     folders = (f"-I{native / 'include'}", f"-I{native / 'src'}")
     sources = tuple(str(native / source) for source in SOURCES[platform])
-    return (*FLAGS, OPTIMISE[platform], *defines, *folders, *vendor, *sources, *LINK)
+    return (*FLAGS, OPTIMIZE[platform], *defines, *folders, *vendor, *sources, *LINK)
 
 
 def libraries(environ: Mapping[str, str]) -> list[Library]:
-    """The plan: what is always built and each chosen platform, with how to build it or why it cannot be."""
+    """Returns the build plans for the host and fabric libraries and for each selected GPU platform."""
     plan = []
     for platform in dict.fromkeys((*ALWAYS, *chosen_platforms(environ))):
         include, missing = None, ""
@@ -116,13 +120,15 @@ def libraries(environ: Mapping[str, str]) -> list[Library]:
 
 
 def compile_library(cxx: str, options: Iterable[str], output: Path) -> None:
-    """Compiles to a temporary name and renames: a running process keeps the library that it has."""
+    """Compiles to a temporary file and renames it, so that processes using the old library are unaffected."""
     output.parent.mkdir(parents=True, exist_ok=True)
     temporary = output.with_name(f".{output.name}.{os.getpid()}")
     try:
-        done = subprocess.run([cxx, *options, "-o", str(temporary)], capture_output=True, text=True, timeout=TIMEOUT)
-        if done.returncode != 0:
-            raise BuildError(f"{output.name}: {cxx} ended with {done.returncode}:\n{done.stderr.strip()[-2000:]}")
+        result = subprocess.run([cxx, *options, "-o", str(temporary)], capture_output=True, text=True, timeout=TIMEOUT)
+        if result.returncode != 0:
+            raise BuildError(
+                f"{output.name}: {cxx} exited with code {result.returncode}:\n{result.stderr.strip()[-2000:]}"
+            )
         os.replace(temporary, output)
     except (OSError, subprocess.TimeoutExpired) as error:
         raise BuildError(f"{output.name}: {error}") from error
@@ -130,11 +136,13 @@ def compile_library(cxx: str, options: Iterable[str], output: Path) -> None:
         temporary.unlink(missing_ok=True)
 
 
-def build(folder: Path, environ: Mapping[str, str], say: Callable[[str], None] = print) -> list[Path]:
-    """Builds into `folder` as SLURM_FT_NATIVE=auto|required|off says; gives the libraries that are there now.
+def build(folder: Path, environ: Mapping[str, str], log: Callable[[str], None] = print) -> list[Path]:
+    """Builds the libraries into `folder` and returns their paths.
 
-    What an earlier build left there is removed first: a stale library must not get into a wheel whose compiler failed.
-    `auto` never fails. `required` fails when a platform that GPU_PLATFORM names cannot be built, or none of them.
+    SLURM_FT_NATIVE sets the mode. `auto` skips libraries that cannot be built. `required` raises BuildError if the host
+    library, the fabric library or a platform named in GPU_PLATFORM fails. `off` builds nothing.
+
+    Old libraries are removed first, so that a failed build cannot leave a stale one in a wheel.
     """
     mode = environ.get("SLURM_FT_NATIVE", "auto").lower() or "auto"
     if mode not in ("auto", "required", "off"):
@@ -142,18 +150,18 @@ def build(folder: Path, environ: Mapping[str, str], say: Callable[[str], None] =
     for platform in SOURCES:
         (folder / file_name(platform)).unlink(missing_ok=True)
     if mode == "off":
-        say("native libraries: off")
+        log("native libraries: off")
         return []
     try:
-        return _build(folder, environ, say, mode == "required")
+        return _build(folder, environ, log, mode == "required")
     except BuildError as error:
         if mode == "required":
             raise
-        say(f"native libraries: {error}")
+        log(f"native libraries: {error}")
         return []
 
 
-def _build(folder: Path, environ: Mapping[str, str], say: Callable[[str], None], required: bool) -> list[Path]:
+def _build(folder: Path, environ: Mapping[str, str], log: Callable[[str], None], required: bool) -> list[Path]:
     plan = libraries(environ)
     cxx = compiler(environ)
     if cxx is None:
@@ -171,13 +179,13 @@ def _build(folder: Path, environ: Mapping[str, str], say: Callable[[str], None],
 
     with ThreadPoolExecutor(len(plan)) as pool:
         errors = list(pool.map(attempt, plan))
-    made = []
+    paths = []
     for library, error in zip(plan, errors, strict=True):
         if error is None:
-            say(f"native library {library.platform}: built")
-            made.append(folder / file_name(library.platform))
+            log(f"native library {library.platform}: built")
+            paths.append(folder / file_name(library.platform))
         elif required and (library.platform in ALWAYS or library.platform in named):
             raise error
         else:
-            say(f"native library {library.platform}: not built: {error}")
-    return made
+            log(f"native library {library.platform}: not built: {error}")
+    return paths

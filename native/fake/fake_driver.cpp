@@ -1,13 +1,13 @@
-// A driver for tests only: the calls of native/src/gpu.cpp over memfd and mprotect. Built as libcuda.so.1, and its
-// hipified twin as libamdhip64.so.7. Compiled against the vendor's headers, so that every signature is the real one.
+// A fake driver for tests: the calls of native/src/gpu.cpp on memfd and mprotect. Built as libcuda.so.1, and its
+// HIP version as libamdhip64.so.7. Compiled against the vendor's headers, so that every signature is the real one.
 //
-// Set by the environment, read at each call:
-//   FAKE_GPUS=n          devices (2)
-//   FAKE_VERSION=n       of the driver or the HIP runtime
+// Environment variables, read on every call:
+//   FAKE_GPUS=n          the number of devices (default 2)
+//   FAKE_VERSION=n       the version of the driver or the HIP runtime
 //   FAKE_VMM=0           devices without virtual memory management
 //   FAKE_FAIL=memMap:2   the second memMap of the process fails; names are those of the table in gpu.cpp
-//   FAKE_BUGS=a,b        known faults of ROCm releases:
-//       export_once      a second export gives the number of the first descriptor, open or not
+//   FAKE_BUGS=a,b        known bugs of ROCm releases:
+//       export_once      a second export returns the number of the first descriptor, open or not
 //       access_needs_fd  access cannot be set once the imported descriptor is closed
 #include <cstdint>
 #include <cstdio>
@@ -35,8 +35,8 @@ constexpr size_t DEVICE_BYTES = size_t{1} << 34;
 
 struct Allocation {
     int memory;         // a memfd
-    int exported = -1;  // the number that the first export gave
-    int imported = -1;  // the number that the import was given
+    int exported = -1;  // the descriptor returned by the first export
+    int imported = -1;  // the descriptor passed to the import
 };
 
 struct Range {
@@ -45,7 +45,7 @@ struct Range {
 };
 
 std::mutex mutex;
-std::map<Allocation*, int> allocations;  // and their references: the handle, and the mapping
+std::map<Allocation*, int> allocations;  // reference counts: one for the handle, one for the mapping
 std::map<uintptr_t, Range> ranges;
 std::map<std::string, int> calls;
 thread_local CUresult sticky = CUDA_SUCCESS;
@@ -59,9 +59,9 @@ const char* setting(const char* name) {
     return value != nullptr ? value : "";
 }
 
-int number(const char* name, int otherwise) {
+int number(const char* name, int fallback) {
     const char* value = setting(name);
-    return *value != '\0' ? std::atoi(value) : otherwise;
+    return *value != '\0' ? std::atoi(value) : fallback;
 }
 
 bool bug(const char* name) { return std::strstr(setting("FAKE_BUGS"), name) != nullptr; }
@@ -87,7 +87,7 @@ CUresult enter(const char* name) {
 
 bool has_device(int device) { return device >= 0 && device < number("FAKE_GPUS", 2); }
 
-CUresult need_context() {
+CUresult require_context() {
 #ifdef USE_ROCM
     return CUDA_SUCCESS;
 #else
@@ -105,8 +105,8 @@ void drop(Allocation* allocation) {
 
 uintptr_t at(CUdeviceptr address) { return (uintptr_t)address; }
 
-// The range in which an address lies.
-std::map<uintptr_t, Range>::iterator around(uintptr_t address) {
+// Returns the range that contains an address.
+std::map<uintptr_t, Range>::iterator find_range(uintptr_t address) {
     auto next = ranges.upper_bound(address);
     if (next == ranges.begin()) return ranges.end();
     --next;
@@ -128,7 +128,7 @@ using Word = unsigned int;
 
 extern "C" {
 
-// For the tests: what is still allocated, reserved and mapped.
+// Reports the numbers of live allocations, reservations and mappings, and resets the call counts.
 __attribute__((visibility("default"))) void fake_gpu_live(int* found) {
     std::lock_guard<std::mutex> lock(mutex);
     found[0] = static_cast<int>(allocations.size());
@@ -198,7 +198,7 @@ CUresult cuGetErrorString(CUresult error, const char** text) {
 
 CUresult cuMemGetInfo(size_t* free_bytes, size_t* bytes) {
     FAKE(memInfo);
-    if (need_context() != CUDA_SUCCESS) return need_context();
+    if (require_context() != CUDA_SUCCESS) return require_context();
     *bytes = DEVICE_BYTES;
     *free_bytes = DEVICE_BYTES / 2;
     return CUDA_SUCCESS;
@@ -222,10 +222,10 @@ CUresult cuMemCreate(CUmemGenericAllocationHandle* handle, size_t bytes, const C
     if (bytes > DEVICE_BYTES) return leave(CUDA_ERROR_OUT_OF_MEMORY);
     int memory = static_cast<int>(syscall(SYS_memfd_create, "fake-gpu", MFD_CLOEXEC));
     if (memory < 0 || ftruncate(memory, static_cast<off_t>(bytes)) != 0) return leave(CUDA_ERROR_OUT_OF_MEMORY);
-    auto* made = new Allocation{memory};
+    auto* created = new Allocation{memory};
     std::lock_guard<std::mutex> lock(mutex);
-    allocations[made] = 1;
-    *handle = reinterpret_cast<CUmemGenericAllocationHandle>(made);
+    allocations[created] = 1;
+    *handle = reinterpret_cast<CUmemGenericAllocationHandle>(created);
     return CUDA_SUCCESS;
 }
 
@@ -256,15 +256,15 @@ CUresult cuMemImportFromShareableHandle(CUmemGenericAllocationHandle* handle, vo
 #else
     bool by_value = true;
 #endif
-    // As the real one: the wrong form is a pointer that is none.
+    // As in the real driver, passing a value where a pointer is expected crashes.
     int fd = by_value ? static_cast<int>(reinterpret_cast<uintptr_t>(descriptor)) : *static_cast<int*>(descriptor);
     int memory = fcntl(fd, F_DUPFD_CLOEXEC, 0);
     if (memory < 0) return leave(CUDA_ERROR_INVALID_VALUE);
-    auto* made = new Allocation{memory};
-    made->imported = fd;
+    auto* created = new Allocation{memory};
+    created->imported = fd;
     std::lock_guard<std::mutex> lock(mutex);
-    allocations[made] = 1;
-    *handle = reinterpret_cast<CUmemGenericAllocationHandle>(made);
+    allocations[created] = 1;
+    *handle = reinterpret_cast<CUmemGenericAllocationHandle>(created);
     return CUDA_SUCCESS;
 }
 
@@ -294,9 +294,9 @@ CUresult cuMemMap(CUdeviceptr address, size_t bytes, size_t, CUmemGenericAllocat
     std::lock_guard<std::mutex> lock(mutex);
     auto* allocation = reinterpret_cast<Allocation*>(handle);
     auto found = ranges.find(at(address));
-    struct stat facts{};
-    if (found == ranges.end() || allocations.count(allocation) == 0 || fstat(allocation->memory, &facts) != 0 ||
-        static_cast<size_t>(facts.st_size) < bytes)
+    struct stat stats{};
+    if (found == ranges.end() || allocations.count(allocation) == 0 || fstat(allocation->memory, &stats) != 0 ||
+        static_cast<size_t>(stats.st_size) < bytes)
         return leave(CUDA_ERROR_INVALID_VALUE);
     void* start =
         mmap(reinterpret_cast<void*>(at(address)), bytes, PROT_NONE, MAP_SHARED | MAP_FIXED, allocation->memory, 0);
@@ -333,7 +333,7 @@ CUresult cuMemSetAccess(CUdeviceptr address, size_t bytes, const CUmemAccessDesc
 CUresult cuMemGetAddressRange(CUdeviceptr* base, size_t* bytes, CUdeviceptr address) {
     FAKE(memRange);
     std::lock_guard<std::mutex> lock(mutex);
-    auto found = around(at(address));
+    auto found = find_range(at(address));
     if (found == ranges.end() || found->second.mapped == nullptr) return leave(CUDA_ERROR_INVALID_VALUE);
     *base = (CUdeviceptr)found->first;
     *bytes = found->second.bytes;  // like HIP: no check for null
@@ -344,7 +344,7 @@ CUresult cuMemGetHandleForAddressRange(void* result, CUdeviceptr address, size_t
                                        unsigned long long) {
     FAKE(rangeHandle);
     std::lock_guard<std::mutex> lock(mutex);
-    auto found = around(at(address));
+    auto found = find_range(at(address));
     if (found == ranges.end() || found->second.mapped == nullptr || type != CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD)
         return leave(CUDA_ERROR_INVALID_VALUE);
     *static_cast<int*>(result) = dup(found->second.mapped->memory);
@@ -353,35 +353,35 @@ CUresult cuMemGetHandleForAddressRange(void* result, CUdeviceptr address, size_t
 
 CUresult cuMemcpyHtoD(CUdeviceptr target, const void* source, size_t bytes) {
     FAKE(copyIn);
-    if (need_context() != CUDA_SUCCESS) return need_context();
+    if (require_context() != CUDA_SUCCESS) return require_context();
     std::memcpy(reinterpret_cast<void*>(at(target)), source, bytes);
     return CUDA_SUCCESS;
 }
 
 CUresult cuMemcpyDtoH(void* target, CUdeviceptr source, size_t bytes) {
     FAKE(copyOut);
-    if (need_context() != CUDA_SUCCESS) return need_context();
+    if (require_context() != CUDA_SUCCESS) return require_context();
     std::memcpy(target, reinterpret_cast<void*>(at(source)), bytes);
     return CUDA_SUCCESS;
 }
 
 CUresult FAKE_SET_WORDS(CUdeviceptr target, Word value, size_t count, CUstream) {
     FAKE(setWords);
-    if (need_context() != CUDA_SUCCESS) return need_context();
+    if (require_context() != CUDA_SUCCESS) return require_context();
     for (size_t i = 0; i < count; ++i) reinterpret_cast<Word*>(at(target))[i] = value;
     return CUDA_SUCCESS;
 }
 
 CUresult FAKE_STREAM_CREATE(CUstream* stream, unsigned int) {
     FAKE(streamCreate);
-    if (need_context() != CUDA_SUCCESS) return need_context();
+    if (require_context() != CUDA_SUCCESS) return require_context();
     *stream = reinterpret_cast<CUstream>(new FakeStream);
     return CUDA_SUCCESS;
 }
 
 CUresult cuStreamDestroy(CUstream stream) {
     FAKE(streamDestroy);
-    reinterpret_cast<FakeStream*>(stream)->magic = 0;  // not deleted: what ends on it may come late
+    reinterpret_cast<FakeStream*>(stream)->magic = 0;  // leaked: operations may still complete on it
     return CUDA_SUCCESS;
 }
 

@@ -2,11 +2,11 @@
 // backend does the work; device memory of the fake driver is ordinary memory to it.
 //
 //   FAKE_NCCL_ABORT_HANGS=1    ncclCommAbort never returns
-//   FAKE_NCCL_FAIL=AllReduce   that call gives ncclInvalidUsage
+//   FAKE_NCCL_FAIL=AllReduce   that call returns ncclInvalidUsage
 //   FAKE_NCCL_ERROR_AFTER=n    after n operations the asynchronous error is ncclRemoteError
-//   FAKE_NCCL_WRONG=n          rank n of the first group computes wrongly, also in groups that come of it
-//   FAKE_NCCL_SLOW=n           and this one is slow
-//   FAKE_NCCL_ROOT=1           as with the real ones, a group's id is good only while its maker lives
+//   FAKE_NCCL_WRONG=n          rank n of the first group produces wrong results, also in derived groups
+//   FAKE_NCCL_SLOW=n           rank n of the first group is slow
+//   FAKE_NCCL_ROOT=1           as in real NCCL, a group ID is valid only while its creator is alive
 // Compiled with FAKE_OLD it has none of the optional calls.
 #include <cstdlib>
 #include <cstring>
@@ -23,15 +23,15 @@
 namespace sft::nccl {
 
 struct Opaque {
-    explicit Opaque(std::shared_ptr<Communicator> made, int my_rank = 0, int my_card = 0)
-        : comm(std::move(made)), rank(my_rank), card(my_card) {}
+    explicit Opaque(std::shared_ptr<Communicator> created, int my_rank = 0, int my_gpu = 0)
+        : comm(std::move(created)), rank(my_rank), gpu(my_gpu) {}
     std::shared_ptr<Communicator> comm;
     int rank;
-    int card;  // the rank in the first group
+    int gpu;  // the rank in the first group
     std::mutex mutex;
     bool set_up = false;
     int operations = 0;
-    int hesitate = 0;  // as many more answers "in progress"
+    int busy_polls = 0;  // the number of further polls that return IN_PROGRESS
     std::set<FakeStream*> streams;
     Result error = SUCCESS;
 };
@@ -45,19 +45,19 @@ using namespace sft::nccl;
 
 constexpr auto INVALID_USAGE = static_cast<Result>(5);
 constexpr auto SYSTEM_ERROR = static_cast<Result>(2);
-constexpr int FOR_EVER = 1 << 30;
+constexpr int FOREVER = 1 << 30;
 
 const char* setting(const char* name) {
     const char* value = std::getenv(name);
     return value != nullptr ? value : "";
 }
 
-bool is_card(const char* name, int card) {
+bool selects_gpu(const char* name, int gpu) {
     const char* value = setting(name);
-    return *value != '\0' && std::atoi(value) == card;
+    return *value != '\0' && std::atoi(value) == gpu;
 }
 
-constexpr size_t MAKER = sizeof(UniqueId::bytes) - sizeof(pid_t);  // where an id has the number of its maker
+constexpr size_t PID_OFFSET = sizeof(UniqueId::bytes) - sizeof(pid_t);  // offset of the creator's pid in an ID
 
 template <class F>
 Result guarded(const char* name, F&& body) {
@@ -78,13 +78,13 @@ Result watch(Opaque* comm, Stream stream) {
         std::lock_guard<std::mutex> lock(comm->mutex);
         comm->streams.insert(busy);
         comm->operations += 1;
-        comm->hesitate = 2;
+        comm->busy_polls = 2;
         int limit = std::atoi(setting("FAKE_NCCL_ERROR_AFTER"));
         if (limit > 0 && comm->operations > limit) comm->error = REMOTE_ERROR;
     }
     std::thread([work = comm->comm, comm, busy] {
         try {
-            work->wait(FOR_EVER);
+            work->wait(FOREVER);
             busy->pending -= 1;
         } catch (const Error& error) {
             if (error.status == SFT_ABORTED) return;
@@ -109,8 +109,8 @@ FAKE_API Result ncclGetVersion(int* version) {
 FAKE_API Result ncclGetUniqueId(UniqueId* id) {
     return guarded("GetUniqueId", [&] {
         backend().unique_id(reinterpret_cast<uint8_t*>(id->bytes));
-        pid_t maker = getpid();
-        std::memcpy(id->bytes + MAKER, &maker, sizeof maker);
+        pid_t creator = getpid();
+        std::memcpy(id->bytes + PID_OFFSET, &creator, sizeof creator);
         return SUCCESS;
     });
 }
@@ -118,9 +118,9 @@ FAKE_API Result ncclGetUniqueId(UniqueId* id) {
 FAKE_API Result ncclCommInitRankConfig(Comm* comm, int ranks, UniqueId id, int rank, Config* config) {
     return guarded("InitRankConfig", [&] {
         if (config->magic != 0xcafebeef || config->blocking != 0) return INVALID_USAGE;
-        pid_t maker;
-        std::memcpy(&maker, id.bytes + MAKER, sizeof maker);
-        if (*setting("FAKE_NCCL_ROOT") == '1' && kill(maker, 0) != 0) return SYSTEM_ERROR;
+        pid_t creator;
+        std::memcpy(&creator, id.bytes + PID_OFFSET, sizeof creator);
+        if (*setting("FAKE_NCCL_ROOT") == '1' && kill(creator, 0) != 0) return SYSTEM_ERROR;
         *comm = new Opaque(backend().join(0, reinterpret_cast<uint8_t*>(id.bytes), rank, ranks), rank, rank);
         return IN_PROGRESS;
     });
@@ -131,7 +131,7 @@ FAKE_API Result ncclCommGetAsyncError(Comm comm, Result* result) {
         std::lock_guard<std::mutex> lock(comm->mutex);
         *result = comm->error;
         if (comm->error == SUCCESS && !comm->set_up) comm->set_up = comm->comm->state() == SFT_OK;
-        if (comm->error == SUCCESS && (!comm->set_up || comm->hesitate-- > 0)) *result = IN_PROGRESS;
+        if (comm->error == SUCCESS && (!comm->set_up || comm->busy_polls-- > 0)) *result = IN_PROGRESS;
         return SUCCESS;
     });
 }
@@ -139,9 +139,9 @@ FAKE_API Result ncclCommGetAsyncError(Comm comm, Result* result) {
 FAKE_API Result ncclAllReduce(const void* send, void* receive, size_t count, int type, int reduction, Comm comm,
                               Stream stream) {
     return guarded("AllReduce", [&] {
-        if (comm->hesitate > 0) return INVALID_USAGE;  // the call before is not over
-        if (is_card("FAKE_NCCL_SLOW", comm->card)) usleep(300'000);
-        if (is_card("FAKE_NCCL_WRONG", comm->card) && count > 0) *static_cast<char*>(const_cast<void*>(send)) = 42;
+        if (comm->busy_polls > 0) return INVALID_USAGE;  // the previous call is still in progress
+        if (selects_gpu("FAKE_NCCL_SLOW", comm->gpu)) usleep(300'000);
+        if (selects_gpu("FAKE_NCCL_WRONG", comm->gpu) && count > 0) *static_cast<char*>(const_cast<void*>(send)) = 42;
         comm->comm->all_reduce(send, receive, count, type, reduction, 0);
         return watch(comm, stream);
     });
@@ -149,7 +149,7 @@ FAKE_API Result ncclAllReduce(const void* send, void* receive, size_t count, int
 
 FAKE_API Result ncclBroadcast(const void*, void* buffer, size_t count, int type, int root, Comm comm, Stream stream) {
     return guarded("Broadcast", [&] {
-        if (comm->hesitate > 0) return INVALID_USAGE;
+        if (comm->busy_polls > 0) return INVALID_USAGE;
         comm->comm->broadcast(buffer, count, type, root, 0);
         return watch(comm, stream);
     });
@@ -161,13 +161,13 @@ FAKE_API Result ncclCommAbort(Comm comm) {
         comm->comm->abort(0);
         std::lock_guard<std::mutex> lock(comm->mutex);
         for (auto* stream : comm->streams) stream->pending = 0;
-        return SUCCESS;  // not deleted: its watchers may still be there
+        return SUCCESS;  // leaked: watcher threads may still use it
     });
 }
 
 FAKE_API Result ncclCommFinalize(Comm comm) {
     return guarded("Finalize", [&] {
-        comm->hesitate = 2;
+        comm->busy_polls = 2;
         return IN_PROGRESS;
     });
 }
@@ -194,12 +194,12 @@ FAKE_API const char* ncclGetErrorString(Result) { return "a fake error"; }
 #ifndef FAKE_OLD
 FAKE_API const char* ncclGetLastError(Comm) { return "and its detail"; }
 
-FAKE_API Result ncclCommSplit(Comm comm, int colour, int key, Comm* child, Config* config) {
+FAKE_API Result ncclCommSplit(Comm comm, int color, int key, Comm* child, Config* config) {
     return guarded("Split", [&] {
         if (config->magic != 0xcafebeef) return INVALID_USAGE;
-        auto made = comm->comm->split(colour, key);
-        comm->hesitate = 2;
-        if (made) *child = new Opaque(made, 0, comm->card);
+        auto created = comm->comm->split(color, key);
+        comm->busy_polls = 2;
+        if (created) *child = new Opaque(created, 0, comm->gpu);
         return IN_PROGRESS;
     });
 }
@@ -207,10 +207,10 @@ FAKE_API Result ncclCommSplit(Comm comm, int colour, int key, Comm* child, Confi
 FAKE_API Result ncclCommShrink(Comm comm, int* excluded, int count, Comm* child, Config* config, int flags) {
     return guarded("Shrink", [&] {
         if (config->magic != 0xcafebeef || flags != SHRINK_ABORT) return INVALID_USAGE;
-        auto made = comm->comm->shrink(std::vector<int>(excluded, excluded + count));
+        auto created = comm->comm->shrink(std::vector<int>(excluded, excluded + count));
         comm->error = SUCCESS;
-        comm->hesitate = 2;
-        *child = new Opaque(made, 0, comm->card);
+        comm->busy_polls = 2;
+        *child = new Opaque(created, 0, comm->gpu);
         return IN_PROGRESS;
     });
 }

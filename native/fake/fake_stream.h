@@ -1,4 +1,4 @@
-// What the fake driver and the fake collectives agree on: a stream is a count of what is under way on it.
+// The stream type shared by the fake driver and the fake NCCL: a count of pending operations.
 #pragma once
 
 #include <atomic>

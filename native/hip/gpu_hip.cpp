@@ -1,18 +1,18 @@
 // Made by scripts/hipify from native/src/gpu.cpp. Edit that, then run it again.
-// The GPU backend, written once in the CUDA dialect. scripts/hipify makes its twin, native/hip/gpu_hip.cpp.
+// The GPU backend, written with CUDA names. scripts/hipify generates native/hip/gpu_hip.cpp from it.
 //
-// Only the vendor's headers are needed to build it. Each function is called through a table that is filled at run time;
-// the table's members have names of our own, so that hipify has to translate only the second column of the list, and
-// with it the text that dlsym gets.
+// Building needs only the vendor's headers. Driver functions are called through a table that is filled at run time. Its
+// members have neutral names, so hipify translates only the second column of each list, which dlsym looks up.
 //
-// Where HIP behaves differently, the code is inside USE_ROCM or says so:
-//   - an error sticks until it is asked for (hipGetLastError), and would be reported by the next good call;
-//   - before 7.1 the import takes a pointer to the descriptor, later the descriptor itself;
-//   - a second export after the first descriptor was closed gives a dead one: export once, keep it, pass on copies;
-//   - an imported descriptor must stay open until access was set;
-//   - hipMemGetAddressRange faults when one of its results is not wanted;
-//   - a dma-buf of a part does not tell its offset: export the whole allocation and count ourselves;
-//   - there is no context to make current, the device is a property of the thread.
+// HIP differs in these ways, each handled under USE_ROCM or noted in a comment:
+//
+//   - Errors are sticky until hipGetLastError, and the next successful call would report them.
+//   - Before 7.1, the import takes a pointer to the descriptor instead of its value.
+//   - Exporting again after closing the first descriptor returns a dead one. So export once and duplicate it.
+//   - An imported descriptor must stay open until access has been set.
+//   - hipMemGetAddressRange crashes if an output pointer is null.
+//   - A dma-buf of a subrange does not report its offset. So export the whole allocation and compute the offset.
+//   - There is no current context. The current device is per thread.
 #include <algorithm>
 #include <atomic>
 #include <chrono>
@@ -58,8 +58,8 @@
     _(streamWait, hipStreamSynchronize)
 #define SFT_DRIVER_OPTIONAL(_) _(rangeHandle, cuMemGetHandleForAddressRange)
 
-// hipify would make hipMemsetAsync, which counts bytes, of hipMemsetAsync, and a name that does not exist of
-// hipStreamCreate__: these two are therefore written for both.
+// hipify mistranslates the setWords function (to one that counts bytes) and the streamCreate function (to a name that
+// does not exist), so both are spelled out for each platform.
 #ifdef USE_ROCM
 #define SFT_PLATFORM(_)                       \
     _(setWords, hipMemsetD32Async)            \
@@ -77,7 +77,7 @@
     _(contextUse, hipCtxSetCurrent)
 #endif
 
-// In two steps, so that hipMemGetAddressRange becomes what the header makes of it, such as hipMemGetAddressRange.
+// Two levels, so that the header's macros are expanded first. They add version suffixes such as _v2.
 #define SFT_TEXT2(x) #x
 #define SFT_TEXT(x) SFT_TEXT2(x)
 
@@ -89,19 +89,19 @@ namespace {
 constexpr const char* PLATFORM = "rocm";
 constexpr const char* DRIVER_STEM = "libamdhip64.so";
 constexpr const char* COLLECTIVES_STEM = "librccl.so";
-constexpr int OLDEST = 70000000;           // 7.0
+constexpr int MIN_VERSION = 70000000;      // 7.0
 constexpr int IMPORT_BY_VALUE = 70100000;  // 7.1
-std::vector<std::string> below_rocm(const std::string& name) {
+std::vector<std::string> rocm_paths(const std::string& name) {
     const char* root = std::getenv("ROCM_PATH");
     return {name, std::string(root != nullptr && *root != '\0' ? root : "/opt/rocm") + "/lib/" + name};
 }
-std::vector<std::string> driver_names() { return below_rocm("libamdhip64.so.7"); }
-std::vector<std::string> collectives_names() { return below_rocm("librccl.so.1"); }
+std::vector<std::string> driver_names() { return rocm_paths("libamdhip64.so.7"); }
+std::vector<std::string> collectives_names() { return rocm_paths("librccl.so.1"); }
 #else
 constexpr const char* PLATFORM = "cuda";
 constexpr const char* DRIVER_STEM = "libcuda.so";
 constexpr const char* COLLECTIVES_STEM = "libnccl.so";
-constexpr int OLDEST = 11070;  // the first with cuMemGetHandleForAddressRange
+constexpr int MIN_VERSION = 11070;  // the first with cuMemGetHandleForAddressRange
 std::vector<std::string> driver_names() { return {"libcuda.so.1"}; }
 std::vector<std::string> collectives_names() { return {"libnccl.so.2"}; }
 #endif
@@ -123,8 +123,8 @@ struct Collectives {
 Driver driver;
 Collectives collectives;
 
-// Clears what would stick to the thread. Must follow every call that did not succeed.
-void forget_error() {
+// Clears HIP's sticky per-thread error. Must follow every failed call.
+void clear_error() {
 #ifdef USE_ROCM
     (void)driver.clearError();
 #endif
@@ -139,60 +139,59 @@ int status_of(hipError_t result) {
 
 void check(hipError_t result, const char* call) {
     if (result == hipSuccess) return;
-    forget_error();
+    clear_error();
     const char* text = nullptr;
     if (driver.errorString(result, &text) != hipSuccess || text == nullptr) {
-        forget_error();
-        text = "no text for it";
+        clear_error();
+        text = "unknown error";
     }
     fail(status_of(result), "%s: %s (%d)", call, text, static_cast<int>(result));
 }
 
 #define SFT_CALL(name, ...) check(driver.name(__VA_ARGS__), Driver::name##Text)
-// On the way out of a failure, where nothing more can be reported.
-#define SFT_QUIETLY(name, ...)                                        \
-    do {                                                              \
-        if (driver.name(__VA_ARGS__) != hipSuccess) forget_error(); \
+// Ignores errors. For cleanup paths, which cannot report them.
+#define SFT_QUIETLY(name, ...)                                       \
+    do {                                                             \
+        if (driver.name(__VA_ARGS__) != hipSuccess) clear_error(); \
     } while (false)
 
-// Makes a device the thread's own for a while, and gives back what was there: torch has its own idea of it.
-class OnDevice {
+// Makes a device current for a scope, then restores the previous one, on which torch relies.
+class DeviceGuard {
   public:
 #ifdef USE_ROCM
-    explicit OnDevice(int device) {
-        SFT_CALL(currentDevice, &before_);
-        if (before_ == device) return;
+    explicit DeviceGuard(int device) {
+        SFT_CALL(currentDevice, &previous_);
+        if (previous_ == device) return;
         SFT_CALL(useDevice, device);
         changed_ = true;
     }
-    ~OnDevice() {
-        if (changed_) SFT_QUIETLY(useDevice, before_);
+    ~DeviceGuard() {
+        if (changed_) SFT_QUIETLY(useDevice, previous_);
     }
 
   private:
-    int before_ = 0;
+    int previous_ = 0;
 #else
-    explicit OnDevice(int device) {
+    explicit DeviceGuard(int device) {
         hipDevice_t handle;
         hipCtx_t context;
         SFT_CALL(deviceGet, &handle, device);
-        SFT_CALL(contextCurrent, &before_);
-        // The primary context is the one that torch uses. It is retained for good: once a call is enough, more do no
-        // harm.
+        SFT_CALL(contextCurrent, &previous_);
+        // torch uses the primary context too. It is never released, so retaining it repeatedly is harmless.
         SFT_CALL(contextRetain, &context, handle);
-        if (context == before_) return;
+        if (context == previous_) return;
         SFT_CALL(contextUse, context);
         changed_ = true;
     }
-    ~OnDevice() {
-        if (changed_) SFT_QUIETLY(contextUse, before_);
+    ~DeviceGuard() {
+        if (changed_) SFT_QUIETLY(contextUse, previous_);
     }
 
   private:
-    hipCtx_t before_ = nullptr;
+    hipCtx_t previous_ = nullptr;
 #endif
-    OnDevice(const OnDevice&) = delete;
-    OnDevice& operator=(const OnDevice&) = delete;
+    DeviceGuard(const DeviceGuard&) = delete;
+    DeviceGuard& operator=(const DeviceGuard&) = delete;
     bool changed_ = false;
 };
 
@@ -206,7 +205,7 @@ hipMemAllocationProp allocation(int device) {
     prop.location.type = hipMemLocationTypeDevice;
     prop.location.id = device;
 #ifndef USE_ROCM
-    // CUDA wants to know before it allocates that a network device may read it; HIP does not ask.
+    // CUDA needs the RDMA flag at allocation time. HIP does not.
     int capable = 0;
     SFT_QUIETLY(deviceAttribute, &capable, CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WITH_CUDA_VMM_SUPPORTED, device);
     prop.allocFlags.gpuDirectRDMACapable = capable != 0;
@@ -236,9 +235,9 @@ hipStream_t stream_of(uint64_t stream) { return reinterpret_cast<hipStream_t>(st
 
 class GpuMemory : public Memory {
   public:
-    // Makes it, and exports it once: a later second export may not work.
+    // Allocates memory and exports it once, because a second export may fail.
     GpuMemory(int device, uint64_t bytes) : device_(device), bytes_(bytes), imported_(false) {
-        OnDevice on(device);
+        DeviceGuard guard(device);
         reserved_ = rounded(bytes, device);
         hipMemAllocationProp prop = allocation(device);
         SFT_CALL(memCreate, &handle_, reserved_, &prop, 0);
@@ -252,16 +251,15 @@ class GpuMemory : public Memory {
         });
     }
 
-    // Maps one that another process made. Our copy of the descriptor stays open: beyond the setting of access, and for
-    // export.
+    // Maps another process's allocation. The descriptor stays open, as setting access and re-exporting need it.
     GpuMemory(int device, uint64_t bytes, Fd fd) : device_(device), bytes_(bytes), imported_(true), fd_(std::move(fd)) {
-        OnDevice on(device);
+        DeviceGuard guard(device);
         reserved_ = rounded(bytes, device);
-        // A dma-buf tells its size; where the descriptor does not, the driver has to notice.
+        // A dma-buf reports its size through lseek. For other descriptors, the driver must validate the size.
         off_t size = lseek(fd_.get(), 0, SEEK_END);
         if (size >= 0) lseek(fd_.get(), 0, SEEK_SET);
         if (size > 0 && static_cast<uint64_t>(size) < reserved_)
-            fail(SFT_INVALID, "the descriptor has %lld bytes, %llu were asked for", static_cast<long long>(size),
+            fail(SFT_INVALID, "the descriptor has %lld bytes, %llu were requested", static_cast<long long>(size),
                  static_cast<unsigned long long>(bytes));
         int number = fd_.get();
         void* descriptor = reinterpret_cast<void*>(static_cast<uintptr_t>(number));
@@ -277,9 +275,9 @@ class GpuMemory : public Memory {
 
     ~GpuMemory() override {
         try {
-            OnDevice on(device_);
+            DeviceGuard guard(device_);
             undo();
-        } catch (const Error&) {  // the driver is shutting down: it takes the memory with it
+        } catch (const Error&) {  // the driver is shutting down and frees the memory itself
         }
     }
 
@@ -288,15 +286,15 @@ class GpuMemory : public Memory {
     }
     Fd export_fd() override { return duplicate(fd_.get(), SFT_SYSTEM); }
     void write(uint64_t offset, const void* source, uint64_t bytes) override {
-        OnDevice on(device_);
+        DeviceGuard guard(device_);
         SFT_CALL(copyIn, at(offset), source, bytes);
     }
     void read(uint64_t offset, void* target, uint64_t bytes) override {
-        OnDevice on(device_);
+        DeviceGuard guard(device_);
         SFT_CALL(copyOut, target, at(offset), bytes);
     }
     void flag(uint64_t offset, uint32_t value, uint64_t stream) override {
-        OnDevice on(device_);
+        DeviceGuard guard(device_);
         SFT_CALL(setWords, at(offset), value, 1, stream_of(stream));
         if (stream == 0) SFT_CALL(streamWait, stream_of(stream));
     }
@@ -356,9 +354,9 @@ void check_nccl(nccl::Result result, const char* call, nccl::Comm comm) {
 
 #define SFT_NCCL(name, comm, ...) check_nccl(collectives.name(__VA_ARGS__), "nccl " #name, comm)
 
-// What a split or shrink gives, once the parent is done with it. The library writes here when it likes, so it lives on.
-struct Birth {
-    nccl::Comm made = nullptr;
+// The result of a pending split or shrink. NCCL writes to it asynchronously, so it must outlive the call.
+struct PendingChild {
+    nccl::Comm created = nullptr;
     nccl::Config config;
     std::vector<int> excluded;
     std::atomic<bool> settled{false};
@@ -367,27 +365,31 @@ struct Birth {
 class GpuCommunicator : public Communicator, public std::enable_shared_from_this<GpuCommunicator> {
   public:
     GpuCommunicator(int device, const uint8_t* id, int rank, int ranks) : device_(device), rank_(rank), ranks_(ranks) {
-        OnDevice on(device);
+        DeviceGuard guard(device);
         nccl::UniqueId unique;
         std::memcpy(unique.bytes, id, sizeof unique.bytes);
         nccl::Config config;
         make_stream();
-        nccl::Comm made = nullptr;
-        SFT_NCCL(InitRankConfig, nullptr, &made, ranks, unique, rank, &config);
-        comm_ = made;
+        nccl::Comm created = nullptr;
+        SFT_NCCL(InitRankConfig, nullptr, &created, ranks, unique, rank, &config);
+        comm_ = created;
     }
-    // A child whose parent is still busy with it. After a split only the library knows its rank and size.
-    GpuCommunicator(std::shared_ptr<GpuCommunicator> parent, std::shared_ptr<Birth> birth, int rank, int ranks)
-        : device_(parent->device_), rank_(rank), ranks_(ranks), parent_(std::move(parent)), birth_(std::move(birth)) {
-        OnDevice on(device_);
+    // A child that its parent is still creating. After a split, only NCCL knows its rank and size.
+    GpuCommunicator(std::shared_ptr<GpuCommunicator> parent, std::shared_ptr<PendingChild> pending, int rank, int ranks)
+        : device_(parent->device_),
+          rank_(rank),
+          ranks_(ranks),
+          parent_(std::move(parent)),
+          pending_(std::move(pending)) {
+        DeviceGuard guard(device_);
         make_stream();
     }
     ~GpuCommunicator() override {
         try {
             if (comm_ != nullptr) abort(0);
-            OnDevice on(device_);
+            DeviceGuard guard(device_);
             SFT_QUIETLY(streamDestroy, stream_);
-        } catch (const Error&) {  // it hangs, or the driver is gone; nothing more can be done
+        } catch (const Error&) {  // the abort hangs or the driver is gone; nothing more can be done
         }
     }
 
@@ -403,7 +405,7 @@ class GpuCommunicator : public Communicator, public std::enable_shared_from_this
         auto end = steady_clock::now() + std::chrono::milliseconds(milliseconds);
         for (auto pause = microseconds(20);; pause = std::min(pause * 2, microseconds(1000))) {
             if (state() == SFT_OK) return SFT_OK;
-            if (steady_clock::now() >= end) fail(SFT_TIMEOUT, "not finished within %d ms", milliseconds);
+            if (steady_clock::now() >= end) fail(SFT_TIMEOUT, "the operation timed out after %d ms", milliseconds);
             std::this_thread::sleep_for(pause);
         }
     }
@@ -411,29 +413,29 @@ class GpuCommunicator : public Communicator, public std::enable_shared_from_this
     void all_reduce(const void* send, void* receive, uint64_t count, int type, int reduction,
                     uint64_t stream) override {
         std::lock_guard<std::timed_mutex> lock(mutex_);
-        need_idle_library();
-        OnDevice on(device_);
-        SFT_NCCL(AllReduce, comm_, send, receive, count, type, reduction, comm_, used(stream));
+        wait_until_idle();
+        DeviceGuard guard(device_);
+        SFT_NCCL(AllReduce, comm_, send, receive, count, type, reduction, comm_, select_stream(stream));
     }
 
     void broadcast(void* buffer, uint64_t count, int type, int root, uint64_t stream) override {
         std::lock_guard<std::timed_mutex> lock(mutex_);
-        need_idle_library();
-        OnDevice on(device_);
-        SFT_NCCL(Broadcast, comm_, buffer, buffer, count, type, root, comm_, used(stream));
+        wait_until_idle();
+        DeviceGuard guard(device_);
+        SFT_NCCL(Broadcast, comm_, buffer, buffer, count, type, root, comm_, select_stream(stream));
     }
 
-    std::shared_ptr<Communicator> split(int colour, int key) override {
+    std::shared_ptr<Communicator> split(int color, int key) override {
         if (collectives.Split == nullptr) fail(SFT_UNSUPPORTED, "this NCCL or RCCL has no ncclCommSplit");
         std::lock_guard<std::timed_mutex> lock(mutex_);
-        need_idle_library();
-        OnDevice on(device_);
-        auto birth = std::make_shared<Birth>();
-        births_.push_back(birth);
-        int group = colour < 0 ? nccl::SPLIT_NO_COLOUR : colour;
-        SFT_NCCL(Split, comm_, comm_, group, key, &birth->made, &birth->config);
-        if (colour < 0) return nullptr;
-        return std::make_shared<GpuCommunicator>(shared_from_this(), birth, -1, 1);
+        wait_until_idle();
+        DeviceGuard guard(device_);
+        auto pending = std::make_shared<PendingChild>();
+        pending_children_.push_back(pending);
+        int group = color < 0 ? nccl::SPLIT_NO_COLOR : color;
+        SFT_NCCL(Split, comm_, comm_, group, key, &pending->created, &pending->config);
+        if (color < 0) return nullptr;
+        return std::make_shared<GpuCommunicator>(shared_from_this(), pending, -1, 1);
     }
 
     std::shared_ptr<Communicator> shrink(const std::vector<int>& excluded) override {
@@ -441,28 +443,29 @@ class GpuCommunicator : public Communicator, public std::enable_shared_from_this
         if (std::binary_search(excluded.begin(), excluded.end(), rank_.load()))
             fail(SFT_INVALID, "rank %d excludes itself", rank_.load());
         std::lock_guard<std::timed_mutex> lock(mutex_);
-        need_alive();
-        OnDevice on(device_);
-        auto birth = std::make_shared<Birth>();
-        birth->excluded = excluded;
-        births_.push_back(birth);
+        require_alive();
+        DeviceGuard guard(device_);
+        auto pending = std::make_shared<PendingChild>();
+        pending->excluded = excluded;
+        pending_children_.push_back(pending);
         auto count = static_cast<int>(excluded.size());
-        SFT_NCCL(Shrink, comm_, comm_, birth->excluded.data(), count, &birth->made, &birth->config, nccl::SHRINK_ABORT);
+        SFT_NCCL(Shrink, comm_, comm_, pending->excluded.data(), count, &pending->created, &pending->config,
+                 nccl::SHRINK_ABORT);
         auto below = std::lower_bound(excluded.begin(), excluded.end(), rank_.load()) - excluded.begin();
-        return std::make_shared<GpuCommunicator>(shared_from_this(), birth, rank_ - static_cast<int>(below),
+        return std::make_shared<GpuCommunicator>(shared_from_this(), pending, rank_ - static_cast<int>(below),
                                                  ranks_ - count);
     }
 
-    // The vendor's abort may hang itself, so it runs in a thread of its own and is waited for only so long.
+    // NCCL's abort can itself hang, so it runs in a separate thread with a timeout.
     void abort(int milliseconds) override {
         {
-            // Whoever holds the lock may be stuck in the library; abort exists to end just that.
+            // Continue without the lock if necessary: its holder may be stuck in the call that is being aborted.
             std::unique_lock<std::timed_mutex> lock(mutex_, std::chrono::milliseconds(std::min(milliseconds, 100)));
             if (aborted_.exchange(true)) return;
         }
         nccl::Comm comm = comm_.exchange(nullptr);
         if (comm == nullptr) return;
-        end_with(collectives.Abort, comm, milliseconds, "abort");
+        shut_down(collectives.Abort, comm, milliseconds, "abort");
     }
 
     void close(int milliseconds) override {
@@ -472,7 +475,7 @@ class GpuCommunicator : public Communicator, public std::enable_shared_from_this
             wait(milliseconds);
             {
                 std::lock_guard<std::timed_mutex> lock(mutex_);
-                OnDevice on(device_);
+                DeviceGuard guard(device_);
                 SFT_NCCL(Finalize, comm_, comm_);
             }
             auto spent =
@@ -484,38 +487,38 @@ class GpuCommunicator : public Communicator, public std::enable_shared_from_this
         }
         if (aborted_.exchange(true)) return;
         if (nccl::Comm comm = comm_.exchange(nullptr))
-            end_with(collectives.Destroy, comm, std::max(milliseconds, ABORT_MILLISECONDS), "destroy");
+            shut_down(collectives.Destroy, comm, std::max(milliseconds, ABORT_MILLISECONDS), "destroy");
     }
 
   private:
     static constexpr int ABORT_MILLISECONDS = 5000;
-    static constexpr auto BUSY = std::chrono::seconds(10);
+    static constexpr auto BUSY_TIMEOUT = std::chrono::seconds(10);
 
-    struct Ending {
+    struct Shutdown {
         std::mutex mutex;
         std::condition_variable changed;
         bool done = false;
         nccl::Result result = nccl::SUCCESS;
     };
 
-    void end_with(nccl::Abort* end, nccl::Comm comm, int milliseconds, const char* what) {
-        auto ending = std::make_shared<Ending>();
-        std::thread([ending, end, comm, device = device_] {
+    void shut_down(nccl::Abort* end, nccl::Comm comm, int milliseconds, const char* what) {
+        auto outcome = std::make_shared<Shutdown>();
+        std::thread([outcome, end, comm, device = device_] {
             nccl::Result result = nccl::SUCCESS;
             try {
-                OnDevice on(device);
+                DeviceGuard guard(device);
                 result = end(comm);
-            } catch (const Error&) {  // no device any more: nothing to end
+            } catch (const Error&) {  // the device is gone, so there is nothing to shut down
             }
-            std::lock_guard<std::mutex> lock(ending->mutex);
-            ending->result = result;
-            ending->done = true;
-            ending->changed.notify_all();
+            std::lock_guard<std::mutex> lock(outcome->mutex);
+            outcome->result = result;
+            outcome->done = true;
+            outcome->changed.notify_all();
         }).detach();
-        std::unique_lock<std::mutex> lock(ending->mutex);
-        if (!ending->changed.wait_for(lock, std::chrono::milliseconds(milliseconds), [&] { return ending->done; }))
-            fail(SFT_TIMEOUT, "the library's own %s hangs; this process has to end", what);
-        check_nccl(ending->result, what, nullptr);
+        std::unique_lock<std::mutex> lock(outcome->mutex);
+        if (!outcome->changed.wait_for(lock, std::chrono::milliseconds(milliseconds), [&] { return outcome->done; }))
+            fail(SFT_TIMEOUT, "the NCCL or RCCL %s call hangs; this process must exit", what);
+        check_nccl(outcome->result, what, nullptr);
     }
 
     void make_stream() {
@@ -525,34 +528,34 @@ class GpuCommunicator : public Communicator, public std::enable_shared_from_this
         last_ = stream;
     }
 
-    // Operations may be on several streams over time; the last one tells, since they run in the order of their calls.
-    nccl::Stream used(uint64_t stream) {
+    // Operations run in call order even across streams, so only the last stream needs to be queried.
+    nccl::Stream select_stream(uint64_t stream) {
         last_ = stream == 0 ? stream_ : stream_of(stream);
         return last_;
     }
 
-    void need_alive() {
-        if (aborted_ || (comm_ == nullptr && birth_ == nullptr))
+    void require_alive() {
+        if (aborted_ || (comm_ == nullptr && pending_ == nullptr))
             fail(SFT_ABORTED, "the communicator was aborted or closed");
     }
 
-    // In its non-blocking mode the library takes no call before it is done with the one before.
-    void need_idle_library() {
+    // In non-blocking mode, NCCL rejects a call until the previous one has been enqueued.
+    void wait_until_idle() {
         using namespace std::chrono;
-        for (auto end = steady_clock::now() + BUSY; busy(); std::this_thread::sleep_for(microseconds(20))) {
+        for (auto end = steady_clock::now() + BUSY_TIMEOUT; busy(); std::this_thread::sleep_for(microseconds(20))) {
             if (!set_up_) fail(SFT_INVALID, "the communicator is still being set up: wait for it first");
-            if (steady_clock::now() > end) fail(SFT_TIMEOUT, "the library is still busy with the call before");
+            if (steady_clock::now() > end) fail(SFT_TIMEOUT, "NCCL or RCCL is still busy with the previous call");
         }
     }
 
     bool busy() {
-        need_alive();
-        if (comm_ == nullptr && !born()) return true;
+        require_alive();
+        if (comm_ == nullptr && !adopt_from_parent()) return true;
         nccl::Result result = nccl::SUCCESS;
         SFT_NCCL(GetAsyncError, comm_, comm_, &result);
         if (result == nccl::IN_PROGRESS) return true;
-        for (auto& birth : births_) birth->settled = true;
-        births_.clear();
+        for (auto& pending : pending_children_) pending->settled = true;
+        pending_children_.clear();
         check_nccl(result, "asynchronous error", comm_);
         if (!set_up_ && rank_ < 0) {
             int rank = 0, ranks = 0;
@@ -565,22 +568,22 @@ class GpuCommunicator : public Communicator, public std::enable_shared_from_this
         return false;
     }
 
-    // Takes over what the parent made, when it has.
-    bool born() {
-        if (!birth_->settled) parent_->state();
-        if (!birth_->settled) return false;
-        if (birth_->made == nullptr) fail(SFT_COLLECTIVE, "the library gave no communicator");
-        comm_ = birth_->made;
+    // Takes the new communicator from the parent. Returns false if it is not ready.
+    bool adopt_from_parent() {
+        if (!pending_->settled) parent_->state();
+        if (!pending_->settled) return false;
+        if (pending_->created == nullptr) fail(SFT_COLLECTIVE, "the split or shrink returned no communicator");
+        comm_ = pending_->created;
         parent_.reset();
         return true;
     }
 
     int state_locked() {
         if (busy()) return SFT_IN_PROGRESS;
-        OnDevice on(device_);
+        DeviceGuard guard(device_);
         hipError_t query = driver.streamQuery(last_);
         if (query == hipErrorNotReady) {
-            forget_error();
+            clear_error();
             return SFT_IN_PROGRESS;
         }
         check(query, Driver::streamQueryText);
@@ -594,8 +597,8 @@ class GpuCommunicator : public Communicator, public std::enable_shared_from_this
     std::atomic<bool> aborted_{false};
     bool set_up_ = false;
     std::shared_ptr<GpuCommunicator> parent_;
-    std::shared_ptr<Birth> birth_;
-    std::vector<std::shared_ptr<Birth>> births_;
+    std::shared_ptr<PendingChild> pending_;
+    std::vector<std::shared_ptr<PendingChild>> pending_children_;
     hipStream_t stream_ = nullptr, last_ = nullptr;
 };
 
@@ -612,18 +615,18 @@ class GpuBackend : public Backend {
     }
 
     uint32_t features() override {
-        need_open();
-        uint32_t found = SFT_FEATURE_MEMORY;
-        if (driver.rangeHandle != nullptr) found |= SFT_FEATURE_DMABUF;
-        if (!collectives_ready_) return found;
-        found |= SFT_FEATURE_COLLECTIVES;
-        if (collectives.Split != nullptr) found |= SFT_FEATURE_SPLIT;
-        if (collectives.Shrink != nullptr) found |= SFT_FEATURE_SHRINK;
-        return found;
+        require_open();
+        uint32_t flags = SFT_FEATURE_MEMORY;
+        if (driver.rangeHandle != nullptr) flags |= SFT_FEATURE_DMABUF;
+        if (!collectives_ready_) return flags;
+        flags |= SFT_FEATURE_COLLECTIVES;
+        if (collectives.Split != nullptr) flags |= SFT_FEATURE_SPLIT;
+        if (collectives.Shrink != nullptr) flags |= SFT_FEATURE_SHRINK;
+        return flags;
     }
 
     void versions(int& driver_version, int& collectives_version) override {
-        need_open();
+        require_open();
         driver_version = version_;
         collectives_version = 0;
         if (collectives_ready_) SFT_NCCL(GetVersion, nullptr, &collectives_version);
@@ -635,7 +638,7 @@ class GpuBackend : public Backend {
     }
 
     int device_count() override {
-        need_open();
+        require_open();
         int count = 0;
         SFT_CALL(deviceCount, &count);
         return count;
@@ -660,7 +663,7 @@ class GpuBackend : public Backend {
     }
 
     void device_free(int device, uint64_t& free_bytes, uint64_t& bytes) override {
-        OnDevice on(device);
+        DeviceGuard guard(device);
         size_t free_now = 0, all = 0;
         SFT_CALL(memInfo, &free_now, &all);
         free_bytes = free_now;
@@ -668,53 +671,54 @@ class GpuBackend : public Backend {
     }
 
     std::shared_ptr<Memory> create(int device, uint64_t bytes, uint32_t) override {
-        need_memory(device);
+        require_memory(device);
         return std::make_shared<GpuMemory>(device, bytes);
     }
 
     std::shared_ptr<Memory> import(int device, int fd, uint64_t bytes) override {
-        need_memory(device);
+        require_memory(device);
         return std::make_shared<GpuMemory>(device, bytes, duplicate(fd, SFT_INVALID));
     }
 
-    Fd dmabuf(int device, uint64_t address, uint64_t bytes, uint64_t& offset, uint64_t& whole) override {
-        if (driver.rangeHandle == nullptr) fail(SFT_UNSUPPORTED, "this driver gives no dma-bufs");
-        OnDevice on(device);
+    Fd dmabuf(int device, uint64_t address, uint64_t bytes, uint64_t& offset, uint64_t& total) override {
+        if (driver.rangeHandle == nullptr) fail(SFT_UNSUPPORTED, "this driver cannot export dma-bufs");
+        DeviceGuard guard(device);
         hipDeviceptr_t base{};
         size_t size = 0;
         SFT_CALL(memRange, &base, &size, (hipDeviceptr_t)(uintptr_t)address);
         uint64_t start = (uintptr_t)base;
         if (bytes > size || address - start > size - bytes)
-            fail(SFT_INVALID, "%llu bytes there reach beyond the allocation", static_cast<unsigned long long>(bytes));
+            fail(SFT_INVALID, "the range of %llu bytes extends beyond the allocation",
+                 static_cast<unsigned long long>(bytes));
         int fd = -1;
         SFT_CALL(rangeHandle, &fd, base, size, CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD, 0);
         fcntl(fd, F_SETFD, FD_CLOEXEC);
         offset = address - start;
-        whole = size;
+        total = size;
         return Fd(fd);
     }
 
     void unique_id(uint8_t* id) override {
-        need_collectives();
-        nccl::UniqueId made;
-        SFT_NCCL(GetUniqueId, nullptr, &made);
-        std::memcpy(id, made.bytes, sizeof made.bytes);
+        require_collectives();
+        nccl::UniqueId created;
+        SFT_NCCL(GetUniqueId, nullptr, &created);
+        std::memcpy(id, created.bytes, sizeof created.bytes);
     }
 
     std::shared_ptr<Communicator> join(int device, const uint8_t* id, int rank, int ranks) override {
-        need_collectives();
+        require_collectives();
         return std::make_shared<GpuCommunicator>(device, id, rank, ranks);
     }
 
   private:
-    void need_open() {
-        if (!driver_ready_) fail(SFT_ABSENT, "not opened: %s", driver_.why.c_str());
+    void require_open() {
+        if (!driver_ready_) fail(SFT_ABSENT, "the GPU driver is not loaded: %s", driver_.reason.c_str());
     }
-    void need_collectives() {
-        need_open();
-        if (!collectives_ready_) fail(SFT_UNSUPPORTED, "no collectives: %s", collectives_.why.c_str());
+    void require_collectives() {
+        require_open();
+        if (!collectives_ready_) fail(SFT_UNSUPPORTED, "no collectives: %s", collectives_.reason.c_str());
     }
-    void need_memory(int device) {
+    void require_memory(int device) {
         hipDevice_t handle;
         int supported = 0;
         SFT_CALL(deviceGet, &handle, device);
@@ -735,7 +739,7 @@ class GpuBackend : public Backend {
 
     void open_driver() {
         driver_ = open_vendor(DRIVER_STEM, driver_names());
-        if (driver_.handle == nullptr) fail(SFT_ABSENT, "%s", driver_.why.c_str());
+        if (driver_.handle == nullptr) fail(SFT_ABSENT, "%s", driver_.reason.c_str());
         std::string missing;
         // clang-format off
 #define SFT_FILL(name, symbol) \
@@ -747,32 +751,32 @@ class GpuBackend : public Backend {
         SFT_DRIVER(SFT_MISSING) SFT_PLATFORM(SFT_MISSING)
 #undef SFT_MISSING
             // clang-format on
-            refuse_if(!missing.empty(), SFT_ABSENT, driver_.path + " lacks" + missing);
-        // Before init: HIP tells its version without a device.
+            fail_if(!missing.empty(), SFT_ABSENT, driver_.path + " lacks" + missing);
+        // Check the version before init, because HIP reports it even without a device.
 #ifdef USE_ROCM
         SFT_CALL(runtimeVersion, &version_);
 #else
         SFT_CALL(driverVersion, &version_);
 #endif
-        refuse_if(version_ < OLDEST, SFT_UNSUPPORTED,
-                  driver_.path + " is of version " + std::to_string(version_) + ", " + std::to_string(OLDEST) +
-                      " is the oldest that works");
+        fail_if(version_ < MIN_VERSION, SFT_UNSUPPORTED,
+                driver_.path + " has version " + std::to_string(version_) + ", but " + std::to_string(MIN_VERSION) +
+                    " or newer is required");
         try {
             SFT_CALL(init, 0);
         } catch (const Error& error) {
-            driver_.why = error.text;
+            driver_.reason = error.text;
             throw;
         }
         driver_ready_ = true;
     }
 
-    void refuse_if(bool wrong, int status, const std::string& why) {
-        if (!wrong) return;
-        driver_.why = why;
-        fail(status, "%s", why.c_str());
+    void fail_if(bool condition, int status, const std::string& reason) {
+        if (!condition) return;
+        driver_.reason = reason;
+        fail(status, "%s", reason.c_str());
     }
 
-    // Absent collectives are no failure: memory and probes work without.
+    // A missing NCCL or RCCL is not an error: memory and probes work without it.
     void open_collectives() {
         collectives_ = open_vendor(COLLECTIVES_STEM, collectives_names());
         if (collectives_.handle == nullptr) return;
@@ -788,13 +792,13 @@ class GpuBackend : public Backend {
 #undef SFT_MISSING
             // clang-format on
             collectives_ready_ = missing.empty();
-        if (!collectives_ready_) collectives_.why = collectives_.path + " lacks" + missing;
+        if (!collectives_ready_) collectives_.reason = collectives_.path + " lacks" + missing;
     }
 
     static std::string line(const char* part, const Vendor& vendor, bool ready) {
         std::string text = std::string(part) + ": ";
-        if (!ready) return text + "absent: " + (vendor.why.empty() ? "not looked for" : vendor.why) + "\n";
-        return text + vendor.path + (vendor.adopted ? ", as the process had loaded it\n" : "\n");
+        if (!ready) return text + "absent: " + (vendor.reason.empty() ? "not loaded yet" : vendor.reason) + "\n";
+        return text + vendor.path + (vendor.adopted ? " (already loaded by the process)\n" : "\n");
     }
 
     std::mutex mutex_;

@@ -1,11 +1,10 @@
-/* One process writes into the memory of another over libfabric: the C face of libslurm_ft_fabric.so.
+/* C API of libslurm_ft_fabric.so: one-sided writes into another process's memory through libfabric.
  *
- * The receiver opens a port, exposes memory, and tells its address and the places to the sender by other means. Only
- * what is exposed can be written to, only while the port is open, and nobody can read anything.
+ * The receiver opens a port, exposes memory, and sends its address and memory keys to the sender out of band. Peers can
+ * write only to exposed memory and only while the port is open. They cannot read anything.
  *
- * Statuses, errors and handles are those of slurm_ft_native.h; sft_abi, sft_platform and sft_last_error are here too.
- * All functions may be called from several threads.
- */
+ * Status codes, errors and handles work as in slurm_ft_native.h. This library also exports sft_abi, sft_platform and
+ * sft_last_error. All functions are thread-safe. */
 #ifndef SLURM_FT_FABRIC_H
 #define SLURM_FT_FABRIC_H
 
@@ -17,13 +16,13 @@ extern "C" {
 
 enum sft_fabric_kind { SFT_FABRIC_HOST = 0, SFT_FABRIC_CUDA = 1, SFT_FABRIC_ROCM = 2 };
 
-/* Where exposed memory is for its writers. */
+/* The remote address and key that a peer needs to write to exposed memory. */
 typedef struct sft_fabric_place {
     uint64_t address;
     uint64_t key;
 } sft_fabric_place;
 
-/* Bytes that lie together at both ends. */
+/* A byte range that is contiguous in both the sender and the receiver. */
 typedef struct sft_fabric_piece {
     uint64_t source; /* in memory that sft_fabric_lend has registered */
     uint64_t bytes;
@@ -31,23 +30,24 @@ typedef struct sft_fabric_piece {
     uint64_t key;
 } sft_fabric_piece;
 
-/* provider: as libfabric calls it, or "" for its first choice between hosts. node: by what name or address peers reach
- * this host, for providers that use IP. gpu: whether GPU memory will be registered. */
+/* provider: a libfabric provider name, or "" for the preferred inter-node provider. node: the name or address at which
+ * peers reach this node, for IP-based providers. gpu: whether GPU memory will be registered. */
 SFT_API int sft_fabric_open(const char* provider, const char* node, int gpu, uint64_t* port);
-/* The provider's full name, by which a peer opens the same. */
+/* Copies the full provider name, which a peer needs to open the same provider. */
 SFT_API int sft_fabric_provider(uint64_t port, char* text, size_t size);
-/* size: the room at first, then what was used. */
+/* Copies the port's address. size is the buffer capacity on input and the address length on output. */
 SFT_API int sft_fabric_address(uint64_t port, uint8_t* address, size_t* size);
-/* Lets peers write there, and has a thread that helps providers without progress of their own. The memory has to live
- * until the port is closed; so has that of sft_fabric_lend. */
+/* Registers memory that peers may write to, and starts a progress thread for providers that need one. Memory registered
+ * here or with sft_fabric_lend must stay allocated until the port is closed. */
 SFT_API int sft_fabric_expose(uint64_t port, uint64_t address, uint64_t bytes, int kind, int device,
-                              sft_fabric_place* place);
+                              sft_fabric_place* remote);
 /* Registers memory to write from. */
 SFT_API int sft_fabric_lend(uint64_t port, uint64_t address, uint64_t bytes, int kind, int device);
 SFT_API int sft_fabric_connect(uint64_t port, const uint8_t* address, size_t size, uint64_t* peer);
-/* Returns when all is in the peer's memory. SFT_TIMEOUT: some may still be on its way, until the port is closed. */
-SFT_API int sft_fabric_write(uint64_t port, uint64_t peer, const sft_fabric_piece* pieces, int count, int milliseconds);
-/* After it nothing is read or written any more. Writes under way in other threads end with SFT_ABORTED. */
+/* Blocks until the data is in the peer's memory. After SFT_TIMEOUT, data may still arrive until the port is closed. */
+SFT_API int sft_fabric_write(uint64_t port, uint64_t peer, const sft_fabric_piece* segments, int count,
+                             int milliseconds);
+/* No registered memory is accessed after this returns. Writes in other threads fail with SFT_ABORTED. */
 SFT_API int sft_fabric_close(uint64_t port);
 
 #ifdef __cplusplus

@@ -1,4 +1,4 @@
-// What a backend has to provide. The C face (abi.cpp) is written once, over this.
+// The interface that each backend implements. abi.cpp builds the C API on top of it.
 #pragma once
 
 #include <cstdint>
@@ -25,14 +25,14 @@ class Communicator {
   public:
     virtual ~Communicator() = default;
     virtual int rank_count() const = 0;
-    // SFT_OK or SFT_IN_PROGRESS; anything else is thrown.
+    // Returns SFT_OK or SFT_IN_PROGRESS, and throws on errors.
     virtual int state() = 0;
     virtual int wait(int milliseconds) = 0;
     virtual void all_reduce(const void* send, void* receive, uint64_t count, int type, int reduction,
                             uint64_t stream) = 0;
     virtual void broadcast(void* buffer, uint64_t count, int type, int root, uint64_t stream) = 0;
-    // Null for a colour of -1.
-    virtual std::shared_ptr<Communicator> split(int colour, int key) = 0;
+    // Returns null for color -1.
+    virtual std::shared_ptr<Communicator> split(int color, int key) = 0;
     // Ranks are sorted, unique, in range, and this one is not among them.
     virtual std::shared_ptr<Communicator> shrink(const std::vector<int>& excluded) = 0;
     virtual void abort(int milliseconds) = 0;
@@ -52,12 +52,12 @@ class Backend {
     virtual void device_free(int device, uint64_t& free_bytes, uint64_t& bytes) = 0;
     virtual std::shared_ptr<Memory> create(int device, uint64_t bytes, uint32_t flags) = 0;
     virtual std::shared_ptr<Memory> import(int device, int fd, uint64_t bytes) = 0;
-    virtual Fd dmabuf(int device, uint64_t address, uint64_t bytes, uint64_t& offset, uint64_t& whole) = 0;
+    virtual Fd dmabuf(int device, uint64_t address, uint64_t bytes, uint64_t& offset, uint64_t& total) = 0;
     virtual void unique_id(uint8_t* id) = 0;
     virtual std::shared_ptr<Communicator> join(int device, const uint8_t* id, int rank, int ranks) = 0;
 };
 
-// The one backend of this library.
+// Returns the backend that this library was built with.
 Backend& backend();
 
 }  // namespace sft

@@ -1,8 +1,8 @@
-// Writes into another process's memory by libfabric, which is opened at run time.
+// One-sided writes into another process's memory through libfabric, which is loaded at run time.
 //
-// One port is one endpoint with its own domain, queue and registered memory: closing it ends all that is under way, so
-// none of it can touch memory that has a new owner. Everything goes through one lock, so that a provider need not be
-// safe for threads; whoever waits drives the queue for all.
+// Each port is an endpoint with its own domain, completion queue and registered memory. Closing it cancels all
+// transfers, so none can touch memory that has been reused. One lock serializes all calls, so providers need not be
+// thread-safe. Any waiting thread polls the completion queue on behalf of all.
 #include <algorithm>
 #include <atomic>
 #include <chrono>
@@ -40,7 +40,7 @@ const Api& api() {
     std::lock_guard<std::mutex> lock(mutex);
     if (ready) return found;
     Vendor vendor = open_vendor("libfabric.so", {"libfabric.so.1"});
-    if (vendor.handle == nullptr) fail(SFT_ABSENT, "libfabric is not there: %s", vendor.why.c_str());
+    if (vendor.handle == nullptr) fail(SFT_ABSENT, "cannot load libfabric: %s", vendor.reason.c_str());
     std::string missing;
 #define SFT_FILL(name, symbol)                                                       \
     found.name = reinterpret_cast<decltype(found.name)>(symbol_of(vendor, #symbol)); \
@@ -58,11 +58,11 @@ void check(ssize_t result, const char* what, const std::string& provider) {
     fail(error == ENOMEM ? SFT_NO_MEMORY : SFT_SYSTEM, "%s: %s: %s", provider.c_str(), what, api().StrError(error));
 }
 
-using Found = std::unique_ptr<fi::Info, void (*)(fi::Info*)>;
+using InfoPtr = std::unique_ptr<fi::Info, void (*)(fi::Info*)>;
 
-// What libfabric offers for these wishes, the best first; null for nothing.
-Found look(const std::string& provider, const char* node, bool gpu, int mr_mode) {
-    Found hints(api().DupInfo(nullptr), api().FreeInfo);
+// Returns the matching providers, best first, or null if there are none.
+InfoPtr query_providers(const std::string& provider, const char* node, bool gpu, int mr_mode) {
+    InfoPtr hints(api().DupInfo(nullptr), api().FreeInfo);
     if (!hints) fail(SFT_NO_MEMORY, "out of memory");
     hints->caps = fi::RMA | fi::WRITE | fi::REMOTE_WRITE | (gpu ? fi::HMEM : 0);
     hints->mode = fi::CONTEXT | fi::CONTEXT2;
@@ -79,18 +79,18 @@ Found look(const std::string& provider, const char* node, bool gpu, int mr_mode)
     return {found, api().FreeInfo};
 }
 
-Found choose(const std::string& provider, const std::string& node, bool gpu) {
+InfoPtr choose_provider(const std::string& provider, const std::string& node, bool gpu) {
     constexpr int MODE = fi::MR_LOCAL | fi::MR_VIRT_ADDR | fi::MR_ALLOCATED | fi::MR_ENDPOINT;
-    // Keys of our own choice are random. Only a provider that cannot take them chooses them itself.
+    // Prefer our own random memory keys. Fall back to provider-chosen keys if the provider requires them.
     for (int mode : {MODE, MODE | fi::MR_PROV_KEY}) {
-        Found found = look(provider, nullptr, gpu, mode);
+        InfoPtr found = query_providers(provider, nullptr, gpu, mode);
         if (!found) continue;
         bool by_ip = found->addr_format >= fi::SOCKADDR && found->addr_format <= fi::SOCKADDR_IN6;
         if (!by_ip || node.empty()) return found;
-        Found bound = look(found->fabric_attr->prov_name, node.c_str(), gpu, mode);
+        InfoPtr bound = query_providers(found->fabric_attr->prov_name, node.c_str(), gpu, mode);
         return bound ? std::move(bound) : std::move(found);
     }
-    if (provider.empty()) fail(SFT_ABSENT, "libfabric knows no way to other hosts here");
+    if (provider.empty()) fail(SFT_ABSENT, "libfabric has no provider that can reach other nodes");
     fail(SFT_ABSENT, "libfabric has no provider %s here that can write into a peer's %smemory", provider.c_str(),
          gpu ? "GPU " : "");
 }
@@ -101,24 +101,24 @@ uint64_t random_key(size_t bytes) {
     return key;
 }
 
-// One call's pieces. Each has a context in which the provider may keep what it likes.
+// The segments of one write call. Each has a context with scratch space for the provider.
 struct Write {
     struct Context {
-        uint64_t room[8];
+        uint64_t scratch[8];
         Write* write;
     };
     std::deque<Context> contexts;
-    size_t left = 0;
+    size_t pending = 0;
     int error = 0;
 };
 
-// Libraries that libfabric brings with it take signals for themselves, SIGTERM among them. They are the program's.
-class OwnSignals {
+// Restores the program's signal handlers. Some dependencies of libfabric replace them, including SIGTERM's.
+class SignalGuard {
   public:
-    OwnSignals() {
+    SignalGuard() {
         for (int number = 1; number < NSIG; ++number) sigaction(number, nullptr, &before_[number]);
     }
-    ~OwnSignals() {
+    ~SignalGuard() {
         for (int number = 1; number < NSIG; ++number) {
             struct sigaction now{};
             if (sigaction(number, nullptr, &now) == 0 && now.sa_handler != before_[number].sa_handler)
@@ -132,7 +132,7 @@ class OwnSignals {
 
 class Port {
   public:
-    Port(const std::string& provider, const std::string& node, bool gpu) : info_(choose(provider, node, gpu)) {
+    Port(const std::string& provider, const std::string& node, bool gpu) : info_(choose_provider(provider, node, gpu)) {
         try {
             open();
         } catch (...) {
@@ -147,70 +147,72 @@ class Port {
 
     sft_fabric_place expose(uint64_t address, uint64_t bytes, int kind, int device) {
         std::lock_guard<std::mutex> lock(mutex_);
-        fi::Region* region = enlist(address, bytes, kind, device, fi::REMOTE_WRITE);
-        if (!helper_.joinable()) helper_ = std::thread([this] { help(); });
+        fi::Region* region = register_memory(address, bytes, kind, device, fi::REMOTE_WRITE);
+        if (!progress_thread_.joinable()) progress_thread_ = std::thread([this] { progress_loop(); });
         return {(info_->domain_attr->mr_mode & fi::MR_VIRT_ADDR) != 0 ? address : 0, region->key};
     }
 
     void lend(uint64_t address, uint64_t bytes, int kind, int device) {
         std::lock_guard<std::mutex> lock(mutex_);
-        lent_[address] = {bytes, enlist(address, bytes, kind, device, fi::WRITE)};
+        sources_[address] = {bytes, register_memory(address, bytes, kind, device, fi::WRITE)};
     }
 
     uint64_t connect(const uint8_t* address) {
         std::lock_guard<std::mutex> lock(mutex_);
-        need_open();
+        require_open();
         uint64_t peer = 0;
         int result = peers_->ops->insert(peers_, address, 1, &peer, 0, nullptr);
-        if (result != 1) fail(SFT_REMOTE, "%s: the peer's address is not understood", provider().c_str());
+        if (result != 1) fail(SFT_REMOTE, "%s: the peer's address is invalid", provider().c_str());
         return peer;
     }
 
-    void write(uint64_t peer, const sft_fabric_piece* pieces, int count, int milliseconds) {
-        auto give_up = Clock::now() + std::chrono::milliseconds(milliseconds);
+    void write(uint64_t peer, const sft_fabric_piece* segments, int count, int milliseconds) {
+        auto deadline = Clock::now() + std::chrono::milliseconds(milliseconds);
         std::unique_lock<std::mutex> lock(mutex_);
-        need_open();
-        // In the list, and not here: what is under way when this gives up still needs it.
+        require_open();
+        // Not on the stack: after a timeout, transfers in flight still refer to it.
         auto write = writes_.emplace(writes_.end());
-        for (const auto* piece = pieces; piece != pieces + count; ++piece) {
-            for (uint64_t done = 0; done < piece->bytes;) {
-                uint64_t bytes = std::min<uint64_t>(piece->bytes - done, info_->ep_attr->max_msg_size);
-                begin(*write, peer, *piece, done, bytes, give_up, lock);
+        for (const auto* segment = segments; segment != segments + count; ++segment) {
+            for (uint64_t done = 0; done < segment->bytes;) {
+                uint64_t bytes = std::min<uint64_t>(segment->bytes - done, info_->ep_attr->max_msg_size);
+                post_write(*write, peer, *segment, done, bytes, deadline, lock);
                 done += bytes;
             }
         }
-        while (write->left > 0) {
+        while (write->pending > 0) {
             advance();
-            if (write->left > 0) wait(give_up, lock);
+            if (write->pending > 0) wait(deadline, lock);
         }
         int error = write->error;
         writes_.erase(write);
-        if (error != 0) fail(SFT_REMOTE, "%s: the peer's memory: %s", provider().c_str(), api().StrError(error));
+        if (error != 0)
+            fail(SFT_REMOTE, "%s: writing to the peer's memory failed: %s", provider().c_str(), api().StrError(error));
     }
 
     void close() {
-        ending_ = true;
-        if (helper_.joinable()) helper_.join();
+        closing_ = true;
+        if (progress_thread_.joinable()) progress_thread_.join();
         std::lock_guard<std::mutex> lock(mutex_);
         for (fi::Region* region : regions_) region->fid.ops->close(&region->fid);
         regions_.clear();
-        end(endpoint_), end(peers_), end(queue_), end(domain_), end(fabric_);
+        close_object(endpoint_), close_object(peers_), close_object(queue_), close_object(domain_),
+            close_object(fabric_);
     }
 
   private:
-    struct Lent {
+    struct Source {
         uint64_t bytes;
         fi::Region* region;
     };
 
     template <class T>
-    static void end(T*& object) {
+    static void close_object(T*& object) {
         if (object != nullptr) object->fid.ops->close(&object->fid);
         object = nullptr;
     }
 
-    void need_open() const {
-        if (ending_) fail(SFT_ABORTED, "the port was closed");
+    void require_open() const {
+        if (closing_) fail(SFT_ABORTED, "the port was closed");
     }
 
     void open() {
@@ -221,9 +223,9 @@ class Port {
         queue.format = fi::CQ_FORMAT_CONTEXT;
         queue.wait_obj = fi::WAIT_FD;
         if (domain_->ops->cq_open(domain_, &queue, &queue_, nullptr) != 0 ||
-            queue_->fid.ops->control(&queue_->fid, fi::GETWAIT, &waiting_) != 0) {
-            waiting_ = -1;
-            end(queue_);
+            queue_->fid.ops->control(&queue_->fid, fi::GETWAIT, &wait_fd_) != 0) {
+            wait_fd_ = -1;
+            close_object(queue_);
             queue.wait_obj = fi::WAIT_NONE;
             check(domain_->ops->cq_open(domain_, &queue, &queue_, nullptr), "fi_cq_open", name);
         }
@@ -241,19 +243,19 @@ class Port {
 
     int bind(fi::Fid* other, uint64_t flags) { return endpoint_->fid.ops->bind(&endpoint_->fid, other, flags); }
 
-    fi::Region* enlist(uint64_t address, uint64_t bytes, int kind, int device, uint64_t access) {
-        need_open();
+    fi::Region* register_memory(uint64_t address, uint64_t bytes, int kind, int device, uint64_t access) {
+        require_open();
         iovec memory{reinterpret_cast<void*>(address), bytes};
-        fi::RegionAttributes wanted{};
-        wanted.mr_iov = &memory;
-        wanted.iov_count = 1;
-        wanted.access = access;
-        wanted.iface = kind;
-        wanted.device = static_cast<uint64_t>(device);
+        fi::RegionAttributes attributes{};
+        attributes.mr_iov = &memory;
+        attributes.iov_count = 1;
+        attributes.access = access;
+        attributes.iface = kind;
+        attributes.device = static_cast<uint64_t>(device);
         int mode = info_->domain_attr->mr_mode;
-        if ((mode & fi::MR_PROV_KEY) == 0) wanted.requested_key = random_key(info_->domain_attr->mr_key_size);
+        if ((mode & fi::MR_PROV_KEY) == 0) attributes.requested_key = random_key(info_->domain_attr->mr_key_size);
         fi::Region* region = nullptr;
-        check(domain_->mr->regattr(&domain_->fid, &wanted, 0, &region), "fi_mr_regattr", provider());
+        check(domain_->mr->regattr(&domain_->fid, &attributes, 0, &region), "fi_mr_regattr", provider());
         regions_.push_back(region);
         if ((mode & fi::MR_ENDPOINT) != 0) {
             check(region->fid.ops->bind(&region->fid, &endpoint_->fid, 0), "fi_mr_bind", provider());
@@ -262,63 +264,62 @@ class Port {
         return region;
     }
 
-    const Lent& lent(uint64_t address, uint64_t bytes) const {
-        auto after = lent_.upper_bound(address);
-        if (after != lent_.begin()) {
+    const Source& find_source(uint64_t address, uint64_t bytes) const {
+        auto after = sources_.upper_bound(address);
+        if (after != sources_.begin()) {
             auto found = std::prev(after);
             uint64_t offset = address - found->first;
             if (offset <= found->second.bytes && bytes <= found->second.bytes - offset) return found->second;
         }
-        fail(SFT_INVALID, "%llu bytes to be written lie in no memory that was lent",
-             static_cast<unsigned long long>(bytes));
+        fail(SFT_INVALID, "the %llu source bytes are not in registered memory", static_cast<unsigned long long>(bytes));
     }
 
-    void begin(Write& write, uint64_t peer, const sft_fabric_piece& piece, uint64_t offset, uint64_t bytes,
-               Clock::time_point give_up, std::unique_lock<std::mutex>& lock) {
-        void* description = lent(piece.source, piece.bytes).region->mem_desc;
-        iovec from{reinterpret_cast<void*>(piece.source + offset), bytes};
-        fi::RemotePiece to{piece.address + offset, bytes, piece.key};
+    void post_write(Write& write, uint64_t peer, const sft_fabric_piece& segment, uint64_t offset, uint64_t bytes,
+                    Clock::time_point deadline, std::unique_lock<std::mutex>& lock) {
+        void* description = find_source(segment.source, segment.bytes).region->mem_desc;
+        iovec from{reinterpret_cast<void*>(segment.source + offset), bytes};
+        fi::RemoteSegment to{segment.address + offset, bytes, segment.key};
         write.contexts.push_back({{}, &write});
         fi::Message message{&from, &description, 1, peer, &to, 1, &write.contexts.back(), 0};
         while (true) {
-            need_open();
+            require_open();
             ssize_t result = endpoint_->rma->writemsg(endpoint_, &message, fi::COMPLETION | fi::DELIVERY_COMPLETE);
             if (result == 0) break;
             if (result != -EAGAIN) check(result, "fi_writemsg", provider());
             advance();
-            wait(give_up, lock);
+            wait(deadline, lock);
         }
-        ++write.left;
+        ++write.pending;
     }
 
-    // Has the provider do what there is to do, and takes down what has ended.
+    // Drives the provider's progress and records completions.
     void advance() {
-        need_open();
+        require_open();
         void* done[64];
         ssize_t count = queue_->ops->read(queue_, done, 64);
-        for (ssize_t n = 0; n < count; ++n) ended(done[n], 0);
+        for (ssize_t n = 0; n < count; ++n) on_completion(done[n], 0);
         if (count != -fi::EAVAIL) return;
         fi::QueueError failure{};
-        if (queue_->ops->readerr(queue_, &failure, 0) > 0) ended(failure.op_context, failure.err);
+        if (queue_->ops->readerr(queue_, &failure, 0) > 0) on_completion(failure.op_context, failure.err);
     }
 
-    static void ended(void* context, int error) {
+    static void on_completion(void* context, int error) {
         if (context == nullptr) return;
         Write& write = *static_cast<Write::Context*>(context)->write;
-        --write.left;
+        --write.pending;
         if (write.error == 0) write.error = error;
     }
 
-    // Gives the lock away until there may be something to do.
-    void wait(Clock::time_point give_up, std::unique_lock<std::mutex>& lock) {
-        if (Clock::now() >= give_up)
-            fail(SFT_TIMEOUT, "%s: the peer's memory was not written in time", provider().c_str());
-        pollfd waiting{waiting_, POLLIN, 0};
+    // Releases the lock until the completion queue may have new entries.
+    void wait(Clock::time_point deadline, std::unique_lock<std::mutex>& lock) {
+        if (Clock::now() >= deadline)
+            fail(SFT_TIMEOUT, "%s: timed out writing to the peer's memory", provider().c_str());
+        pollfd waiting{wait_fd_, POLLIN, 0};
         fi::Fid* queue = &queue_->fid;
-        bool idle = waiting_ >= 0 && fabric_->ops->trywait(fabric_, &queue, 1) == 0;
+        bool idle = wait_fd_ >= 0 && fabric_->ops->trywait(fabric_, &queue, 1) == 0;
         lock.unlock();
-        // Where there is no descriptor the provider can only be asked again. Not at once: whoever waits for the lock
-        // would not get it on a busy host.
+        // Without a wait descriptor, the provider must be polled. Sleep briefly, or other threads would never get the
+        // lock on a busy node.
         if (idle)
             poll(&waiting, 1, 10);
         else
@@ -326,11 +327,11 @@ class Port {
         lock.lock();
     }
 
-    // What arrives needs this process with providers that are made of sockets or shared memory.
-    void help() {
+    // Socket and shared-memory providers deliver incoming writes only while the receiver polls.
+    void progress_loop() {
         std::unique_lock<std::mutex> lock(mutex_);
         try {
-            while (!ending_) {
+            while (!closing_) {
                 advance();
                 wait(Clock::time_point::max(), lock);
             }
@@ -338,19 +339,19 @@ class Port {
         }
     }
 
-    Found info_;
+    InfoPtr info_;
     std::mutex mutex_;
-    std::atomic<bool> ending_{false};
-    std::thread helper_;
+    std::atomic<bool> closing_{false};
+    std::thread progress_thread_;
     fi::Fabric* fabric_ = nullptr;
     fi::Domain* domain_ = nullptr;
     fi::Queue* queue_ = nullptr;
     fi::Addresses* peers_ = nullptr;
     fi::Endpoint* endpoint_ = nullptr;
-    int waiting_ = -1;
+    int wait_fd_ = -1;
     std::vector<uint8_t> address_;
     std::vector<fi::Region*> regions_;
-    std::map<uint64_t, Lent> lent_;
+    std::map<uint64_t, Source> sources_;
     std::list<Write> writes_;
 };
 
@@ -359,9 +360,9 @@ Table<Port>& ports() {
     return table;
 }
 
-void need_memory(uint64_t address, uint64_t bytes, int kind) {
-    if (address == 0 || bytes == 0) fail(SFT_INVALID, "no memory to register");
-    if (kind < SFT_FABRIC_HOST || kind > SFT_FABRIC_ROCM) fail(SFT_INVALID, "%d is no kind of memory", kind);
+void require_memory(uint64_t address, uint64_t bytes, int kind) {
+    if (address == 0 || bytes == 0) fail(SFT_INVALID, "cannot register a null or empty buffer");
+    if (kind < SFT_FABRIC_HOST || kind > SFT_FABRIC_ROCM) fail(SFT_INVALID, "unknown memory kind %d", kind);
 }
 
 }  // namespace
@@ -376,14 +377,14 @@ int sft_abi(void) { return SFT_ABI; }
 
 const char* sft_platform(void) { return "fabric"; }
 
-int sft_last_error(char* text, size_t size) { return tell_last_error(text, size); }
+int sft_last_error(char* text, size_t size) { return copy_last_error(text, size); }
 
 int sft_fabric_open(const char* provider, const char* node, int gpu, uint64_t* port) {
     return guarded([&] {
-        need(provider, "provider");
-        need(node, "node");
-        need(port, "port");
-        OwnSignals own;
+        require(provider, "provider");
+        require(node, "node");
+        require(port, "port");
+        SignalGuard signal_guard;
         *port = ports().put(std::make_shared<Port>(provider, node, gpu != 0));
         return SFT_OK;
     });
@@ -398,29 +399,29 @@ int sft_fabric_provider(uint64_t port, char* text, size_t size) {
 
 int sft_fabric_address(uint64_t port, uint8_t* address, size_t* size) {
     return guarded([&] {
-        need(address, "address");
-        need(size, "size");
+        require(address, "address");
+        require(size, "size");
         auto object = ports().get(port);
         const auto& found = object->address();
-        if (*size < found.size()) fail(SFT_INVALID, "the address has %zu bytes", found.size());
+        if (*size < found.size()) fail(SFT_INVALID, "the address needs a buffer of %zu bytes", found.size());
         std::copy(found.begin(), found.end(), address);
         *size = found.size();
         return SFT_OK;
     });
 }
 
-int sft_fabric_expose(uint64_t port, uint64_t address, uint64_t bytes, int kind, int device, sft_fabric_place* place) {
+int sft_fabric_expose(uint64_t port, uint64_t address, uint64_t bytes, int kind, int device, sft_fabric_place* remote) {
     return guarded([&] {
-        need(place, "place");
-        need_memory(address, bytes, kind);
-        *place = ports().get(port)->expose(address, bytes, kind, device);
+        require(remote, "remote");
+        require_memory(address, bytes, kind);
+        *remote = ports().get(port)->expose(address, bytes, kind, device);
         return SFT_OK;
     });
 }
 
 int sft_fabric_lend(uint64_t port, uint64_t address, uint64_t bytes, int kind, int device) {
     return guarded([&] {
-        need_memory(address, bytes, kind);
+        require_memory(address, bytes, kind);
         ports().get(port)->lend(address, bytes, kind, device);
         return SFT_OK;
     });
@@ -428,22 +429,22 @@ int sft_fabric_lend(uint64_t port, uint64_t address, uint64_t bytes, int kind, i
 
 int sft_fabric_connect(uint64_t port, const uint8_t* address, size_t size, uint64_t* peer) {
     return guarded([&] {
-        need(address, "address");
-        need(peer, "peer");
+        require(address, "address");
+        require(peer, "peer");
         auto object = ports().get(port);
         if (size != object->address().size())
-            fail(SFT_INVALID, "the peer's address has %zu bytes and not %zu", size, object->address().size());
+            fail(SFT_INVALID, "the peer's address has %zu bytes, expected %zu", size, object->address().size());
         *peer = object->connect(address);
         return SFT_OK;
     });
 }
 
-int sft_fabric_write(uint64_t port, uint64_t peer, const sft_fabric_piece* pieces, int count, int milliseconds) {
+int sft_fabric_write(uint64_t port, uint64_t peer, const sft_fabric_piece* segments, int count, int milliseconds) {
     return guarded([&] {
-        need_milliseconds(milliseconds);
-        if (count < 0) fail(SFT_INVALID, "%d pieces", count);
-        if (count > 0) need(pieces, "pieces");
-        ports().get(port)->write(peer, pieces, count, milliseconds);
+        require_milliseconds(milliseconds);
+        if (count < 0) fail(SFT_INVALID, "segment count %d is negative", count);
+        if (count > 0) require(segments, "segments");
+        ports().get(port)->write(peer, segments, count, milliseconds);
         return SFT_OK;
     });
 }

@@ -1,9 +1,9 @@
-// The part of libfabric's binary interface that is used here, in our own words.
+// Declarations for the subset of libfabric's ABI that slurm-ft uses.
 //
-// libfabric is called through tables of functions in its objects. Its headers come with a package for developers that
-// clusters often lack, so they are not needed to build. Each struct ends with the last field that is used: the library
-// makes the long ones itself, and appends to them. tests/native compares every line with libfabric's headers where
-// there are any (native/tests/fabric_check.cpp).
+// Clusters often lack libfabric's development package, so the build does not need its headers. libfabric is called
+// through function tables in its objects. Structs that libfabric allocates are declared only up to the last field used,
+// since new versions only append to them. native/tests/fabric_check.cpp checks these declarations against the real
+// headers.
 #pragma once
 
 #include <cstddef>
@@ -14,14 +14,14 @@
 
 namespace sft::fi {
 
-constexpr uint32_t VERSION = 1 << 16 | 9;  // what is asked for: 1.9 has FI_HMEM
+constexpr uint32_t VERSION = 1 << 16 | 9;  // the requested API version; 1.9 added FI_HMEM
 
-// Capabilities, and what a registered memory may be used for.
+// Capabilities and memory access flags.
 constexpr uint64_t RMA = 1ULL << 2, WRITE = 1ULL << 9, REMOTE_WRITE = 1ULL << 13;
 constexpr uint64_t HMEM = 1ULL << 47, REMOTE_COMM = 1ULL << 52, SOURCE = 1ULL << 57;
 // For fi_writemsg and the binding of queues.
 constexpr uint64_t TRANSMIT = 1ULL << 11, RECV = 1ULL << 10, COMPLETION = 1ULL << 24, DELIVERY_COMPLETE = 1ULL << 28;
-// Modes that a provider may ask for: room of its own in the context of each operation.
+// Modes in which a provider requires scratch space in each operation's context.
 constexpr uint64_t CONTEXT = 1ULL << 59, CONTEXT2 = 1ULL << 52;
 
 constexpr int MR_LOCAL = 1 << 2, MR_VIRT_ADDR = 1 << 4, MR_ALLOCATED = 1 << 5, MR_PROV_KEY = 1 << 6;
@@ -39,7 +39,7 @@ struct Ops {
     int (*bind)(Fid*, Fid*, uint64_t flags);
     int (*control)(Fid*, int command, void* argument);
 };
-// What every object begins with.
+// The common header of all libfabric objects.
 struct Fid {
     size_t kind;
     void* context;
@@ -120,7 +120,7 @@ struct QueueError {
     int err, prov_errno;
     void* err_data;
     size_t err_data_size;
-    uint64_t room[4];  // for fields that newer libraries add
+    uint64_t reserved[4];  // for fields that newer libraries add
 };
 struct Queue;
 struct QueueOps {
@@ -148,7 +148,7 @@ struct RegionAttributes {
     uint8_t* auth_key;
     int iface;
     uint64_t device;
-    uint64_t room[4];  // for fields that newer libraries add
+    uint64_t reserved[4];  // for fields that newer libraries add
 };
 struct RegionOps {
     size_t size;
@@ -169,7 +169,7 @@ struct Domain {
     RegionOps* mr;
 };
 
-struct RemotePiece {
+struct RemoteSegment {
     uint64_t addr;
     size_t len;
     uint64_t key;
@@ -179,7 +179,7 @@ struct Message {
     void** desc;
     size_t iov_count;
     uint64_t addr;
-    const RemotePiece* rma_iov;
+    const RemoteSegment* rma_iov;
     size_t rma_iov_count;
     void* context;
     uint64_t data;

@@ -1,5 +1,5 @@
-// Names that torch.utils.hipify leaves as they are. Where a later hipify maps one, its line here is harmless.
-// tests/native/test_hipify.py holds this list against what is left over in the twins.
+// Names that torch.utils.hipify does not translate. An entry is harmless if a later hipify translates the name.
+// tests/native/test_hipify.py checks this list against the generated HIP sources.
 #pragma once
 
 #ifdef USE_ROCM

@@ -1,4 +1,4 @@
-// What every face of C has in common: no exception leaves it, and the last error is kept for each thread.
+// Helpers shared by the C APIs: convert exceptions to status codes and store the last error per thread.
 #pragma once
 
 #include <exception>
@@ -15,13 +15,13 @@ struct LastError {
 };
 inline thread_local LastError last_error;
 
-inline int remember(int status, const char* text) noexcept {
+inline int set_last_error(int status, const char* text) noexcept {
     last_error.status = status;
     std::snprintf(last_error.text, sizeof last_error.text, "%s", text);
     return status;
 }
 
-inline int tell_last_error(char* text, size_t size) {
+inline int copy_last_error(char* text, size_t size) {
     if (text != nullptr && size > 0) std::snprintf(text, size, "%s", last_error.text);
     return last_error.status;
 }
@@ -31,27 +31,27 @@ int guarded(F&& body) noexcept {
     try {
         return body();
     } catch (const Error& error) {
-        return remember(error.status, error.text.c_str());
+        return set_last_error(error.status, error.text.c_str());
     } catch (const std::bad_alloc&) {
-        return remember(SFT_NO_MEMORY, "out of memory");
+        return set_last_error(SFT_NO_MEMORY, "out of memory");
     } catch (const std::exception& error) {
-        return remember(SFT_INTERNAL, error.what());
+        return set_last_error(SFT_INTERNAL, error.what());
     } catch (...) {
-        return remember(SFT_INTERNAL, "an unknown exception");
+        return set_last_error(SFT_INTERNAL, "an unknown exception");
     }
 }
 
-inline void need(const void* pointer, const char* name) {
+inline void require(const void* pointer, const char* name) {
     if (pointer == nullptr) fail(SFT_INVALID, "%s is null", name);
 }
 
-inline void need_milliseconds(int milliseconds) {
-    if (milliseconds < 0) fail(SFT_INVALID, "a time of %d ms", milliseconds);
+inline void require_milliseconds(int milliseconds) {
+    if (milliseconds < 0) fail(SFT_INVALID, "timeout of %d ms is negative", milliseconds);
 }
 
 inline void copy_text(const std::string& from, char* text, size_t size) {
-    need(text, "text");
-    if (size == 0) fail(SFT_INVALID, "no room for text");
+    require(text, "text");
+    if (size == 0) fail(SFT_INVALID, "the text buffer has size 0");
     std::snprintf(text, size, "%s", from.c_str());
 }
 

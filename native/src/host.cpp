@@ -22,7 +22,7 @@ namespace {
 
 using Clock = std::chrono::steady_clock;
 
-constexpr uint8_t ID_MARK[8] = {'s', 'l', 'u', 'r', 'm', '-', 'f', 't'};
+constexpr uint8_t ID_PREFIX[8] = {'s', 'l', 'u', 'r', 'm', '-', 'f', 't'};
 
 class HostMemory : public Memory {
   public:
@@ -57,44 +57,45 @@ class HostMemory : public Memory {
     uint8_t* address_;
 };
 
-// Where a communicator takes its seat; for a split it is known only after the parent's ranks have spoken.
-struct Place {
+// A communicator's group and rank. After a split, they are known only once the ranks have exchanged colors.
+struct Membership {
     Token token;
     int rank, ranks;
 };
 
-// What a split of the parent hands to the child's thread.
+// Passes the result of a split from the parent's thread to the child's thread.
 struct Promise {
     std::mutex mutex;
-    bool kept = false;
-    Place place{};
+    bool ready = false;
+    Membership membership{};
     Error error{SFT_OK, ""};
 
-    void keep(const Place& value) {
+    void fulfill(const Membership& value) {
         std::lock_guard<std::mutex> lock(mutex);
-        place = value;
-        kept = true;
+        membership = value;
+        ready = true;
     }
     void fail(const Error& value) {
         std::lock_guard<std::mutex> lock(mutex);
         error = value;
-        kept = true;
+        ready = true;
     }
 };
 
 class HostCommunicator : public Communicator {
   public:
-    explicit HostCommunicator(const Place& place) : place_(place), shared_(std::make_shared<Shared>()) {
-        start([place](Shared&) { return place; });
+    explicit HostCommunicator(const Membership& membership)
+        : membership_(membership), shared_(std::make_shared<Shared>()) {
+        start([membership](Shared&) { return membership; });
     }
     HostCommunicator(std::shared_ptr<Promise> promise, int ranks)
-        : place_{{}, 0, ranks}, shared_(std::make_shared<Shared>()) {
+        : membership_{{}, 0, ranks}, shared_(std::make_shared<Shared>()) {
         start([promise](Shared& shared) {
             for (;;) {
                 {
                     std::lock_guard<std::mutex> lock(promise->mutex);
                     if (promise->error.status != SFT_OK) throw promise->error;
-                    if (promise->kept) return promise->place;
+                    if (promise->ready) return promise->membership;
                 }
                 std::unique_lock<std::mutex> lock(shared.mutex);
                 shared.changed.wait_for(lock, std::chrono::milliseconds(1));
@@ -106,7 +107,7 @@ class HostCommunicator : public Communicator {
 
     int rank_count() const override {
         std::lock_guard<std::mutex> lock(shared_->mutex);
-        return shared_->group ? shared_->place.ranks : place_.ranks;
+        return shared_->group ? shared_->membership.ranks : membership_.ranks;
     }
 
     int state() override {
@@ -118,7 +119,7 @@ class HostCommunicator : public Communicator {
         std::unique_lock<std::mutex> lock(shared_->mutex);
         auto settled = [&] { return shared_->error.status != SFT_OK || shared_->pending == 0; };
         if (!shared_->changed.wait_for(lock, std::chrono::milliseconds(milliseconds), settled))
-            fail(SFT_TIMEOUT, "not finished within %d ms", milliseconds);
+            fail(SFT_TIMEOUT, "the operation timed out after %d ms", milliseconds);
         return shared_->state();
     }
 
@@ -132,9 +133,9 @@ class HostCommunicator : public Communicator {
         enqueue([=](SharedGroup& group) { group.broadcast(buffer, bytes, root); });
     }
 
-    std::shared_ptr<Communicator> split(int colour, int key) override {
+    std::shared_ptr<Communicator> split(int color, int key) override {
         auto promise = std::make_shared<Promise>();
-        Place parent = joined_place();
+        Membership parent = joined_membership();
         uint64_t number;
         {
             std::lock_guard<std::mutex> lock(shared_->mutex);
@@ -143,19 +144,19 @@ class HostCommunicator : public Communicator {
         enqueue(
             [=](SharedGroup& group) {
                 try {
-                    promise->keep(place_in(group.exchange({colour, key}), parent, number, colour));
+                    promise->fulfill(split_membership(group.exchange({color, key}), parent, number, color));
                 } catch (const Error& error) {
                     promise->fail(error);
                     throw;
                 }
             },
             promise);
-        if (colour < 0) return nullptr;
+        if (color < 0) return nullptr;
         return std::make_shared<HostCommunicator>(promise, parent.ranks);
     }
 
     std::shared_ptr<Communicator> shrink(const std::vector<int>& excluded) override {
-        Place parent = joined_place();
+        Membership parent = joined_membership();
         if (std::binary_search(excluded.begin(), excluded.end(), parent.rank))
             fail(SFT_INVALID, "rank %d excludes itself", parent.rank);
         std::lock_guard<std::mutex> lock(shared_->mutex);
@@ -163,12 +164,12 @@ class HostCommunicator : public Communicator {
         uint64_t list = 0;
         for (int rank : excluded) list = list * 1000003 + static_cast<uint64_t>(rank) + 1;
         auto below = std::lower_bound(excluded.begin(), excluded.end(), parent.rank) - excluded.begin();
-        Place place{derived_token(parent.token, (uint64_t{1} << 62) + ++shared_->shrinks, list),
-                    parent.rank - static_cast<int>(below), parent.ranks - static_cast<int>(excluded.size())};
-        return std::make_shared<HostCommunicator>(place);
+        Membership membership{derived_token(parent.token, (uint64_t{1} << 62) + ++shared_->shrinks, list),
+                              parent.rank - static_cast<int>(below), parent.ranks - static_cast<int>(excluded.size())};
+        return std::make_shared<HostCommunicator>(membership);
     }
 
-    // Once it returns, nothing here touches a buffer any more.
+    // No buffer is accessed after this returns.
     void abort(int milliseconds) override {
         stop({SFT_ABORTED, "the communicator was aborted"});
         std::unique_lock<std::mutex> lock(shared_->mutex);
@@ -181,18 +182,18 @@ class HostCommunicator : public Communicator {
     using Task = std::function<void(SharedGroup&)>;
     struct Item {
         Task run;
-        std::shared_ptr<Promise> promise;  // of a split, broken when the item is never run
+        std::shared_ptr<Promise> promise;  // set for a split; fails if the item never runs
     };
 
-    // All that the thread touches: it outlives the communicator in a forked child, where there is no such thread.
+    // State shared with the worker thread. A forked child, which lacks that thread, leaks it on purpose.
     struct Shared {
         std::mutex mutex;
         std::condition_variable changed;
         std::deque<Item> queue;
-        int pending = 1;  // joining, then the queue and what runs
+        int pending = 1;  // unfinished operations, starting with the join
         bool stop = false, joined = false, ended = false;
         Error error{SFT_OK, ""};
-        Place place{};
+        Membership membership{};
         std::unique_ptr<SharedGroup> group;
         uint64_t children = 0, shrinks = 0;
 
@@ -200,43 +201,43 @@ class HostCommunicator : public Communicator {
             if (error.status != SFT_OK) throw error;
             return pending > 0 ? SFT_IN_PROGRESS : SFT_OK;
         }
-        // Peers that wait for this rank are told, and need not wait for their own time-outs.
-        void broken(const Error& why) {
+        // Also notifies waiting peers, so that they do not have to time out.
+        void fail_group(const Error& reason) {
             std::lock_guard<std::mutex> lock(mutex);
-            poison(why);
+            poison(reason);
             if (group) group->abort();
         }
-        // With the mutex held.
-        void poison(const Error& why) {
-            if (error.status == SFT_OK) error = why;
+        // The caller must hold the mutex.
+        void poison(const Error& reason) {
+            if (error.status == SFT_OK) error = reason;
             for (Item& item : queue)
-                if (item.promise) item.promise->fail(why);
+                if (item.promise) item.promise->fail(reason);
             queue.clear();
             pending = 0;
             changed.notify_all();
         }
     };
 
-    static Place place_in(const std::vector<SharedGroup::Word>& words, const Place& parent, uint64_t number,
-                          int colour) {
+    static Membership split_membership(const std::vector<SharedGroup::Pair>& values, const Membership& parent,
+                                       uint64_t number, int color) {
         int rank = 0, ranks = 0;
-        const auto& mine = words[static_cast<size_t>(parent.rank)];
+        const auto& mine = values[static_cast<size_t>(parent.rank)];
         for (int other = 0; other < parent.ranks; ++other) {
-            const auto& word = words[static_cast<size_t>(other)];
-            if (word.first != colour) continue;
+            const auto& entry = values[static_cast<size_t>(other)];
+            if (entry.first != color) continue;
             ++ranks;
-            if (word.second < mine.second || (word.second == mine.second && other < parent.rank)) ++rank;
+            if (entry.second < mine.second || (entry.second == mine.second && other < parent.rank)) ++rank;
         }
-        return {derived_token(parent.token, number, static_cast<uint64_t>(colour)), rank, ranks};
+        return {derived_token(parent.token, number, static_cast<uint64_t>(color)), rank, ranks};
     }
 
-    Place joined_place() {
+    Membership joined_membership() {
         std::lock_guard<std::mutex> lock(shared_->mutex);
         if (!shared_->group) {
             shared_->state();
             fail(SFT_INVALID, "the communicator is still being set up: wait for it first");
         }
-        return shared_->place;
+        return shared_->membership;
     }
 
     void enqueue(Task task, std::shared_ptr<Promise> promise = nullptr) {
@@ -248,16 +249,16 @@ class HostCommunicator : public Communicator {
         shared_->changed.notify_all();
     }
 
-    template <class Where>
-    void start(Where where) {
+    template <class Resolve>
+    void start(Resolve resolve) {
         owner_ = getpid();
-        thread_ = std::thread([shared = shared_, where] {
+        thread_ = std::thread([shared = shared_, resolve] {
             try {
-                run(*shared, where);
+                run(*shared, resolve);
             } catch (const Error& error) {
-                shared->broken(error);
+                shared->fail_group(error);
             } catch (const std::exception& error) {
-                shared->broken({SFT_INTERNAL, error.what()});
+                shared->fail_group({SFT_INTERNAL, error.what()});
             }
             std::lock_guard<std::mutex> lock(shared->mutex);
             shared->ended = true;
@@ -265,15 +266,15 @@ class HostCommunicator : public Communicator {
         });
     }
 
-    template <class Where>
-    static void run(Shared& shared, Where where) {
-        Place place = where(shared);
-        auto made = std::make_unique<SharedGroup>(place.token, place.rank, place.ranks);
-        SharedGroup& group = *made;
+    template <class Resolve>
+    static void run(Shared& shared, Resolve resolve) {
+        Membership membership = resolve(shared);
+        auto created = std::make_unique<SharedGroup>(membership.token, membership.rank, membership.ranks);
+        SharedGroup& group = *created;
         {
             std::lock_guard<std::mutex> lock(shared.mutex);
-            shared.place = place;
-            shared.group = std::move(made);
+            shared.membership = membership;
+            shared.group = std::move(created);
             if (shared.stop) return;
         }
         group.join();
@@ -297,12 +298,12 @@ class HostCommunicator : public Communicator {
         }
     }
 
-    void stop(const Error& why) {
+    void stop(const Error& reason) {
         std::lock_guard<std::mutex> lock(shared_->mutex);
-        if (why.status != SFT_OK) shared_->error = {SFT_OK, ""};
+        if (reason.status != SFT_OK) shared_->error = {SFT_OK, ""};
         shared_->stop = true;
-        if (why.status != SFT_OK) shared_->poison(why);
-        if (shared_->group && why.status != SFT_OK) shared_->group->abort();
+        if (reason.status != SFT_OK) shared_->poison(reason);
+        if (shared_->group && reason.status != SFT_OK) shared_->group->abort();
         shared_->changed.notify_all();
     }
 
@@ -327,7 +328,7 @@ class HostCommunicator : public Communicator {
         shared_->group.reset();
     }
 
-    const Place place_;
+    const Membership membership_;
     std::shared_ptr<Shared> shared_;
     std::thread thread_;
     pid_t owner_ = 0;
@@ -356,10 +357,10 @@ class HostBackend : public Backend {
         return info;
     }
     void device_free(int, uint64_t& free_bytes, uint64_t& bytes) override {
-        struct sysinfo facts{};
-        if (sysinfo(&facts) != 0) fail_system(errno, "sysinfo");
-        free_bytes = static_cast<uint64_t>(facts.freeram) * facts.mem_unit;
-        bytes = static_cast<uint64_t>(facts.totalram) * facts.mem_unit;
+        struct sysinfo stats{};
+        if (sysinfo(&stats) != 0) fail_system(errno, "sysinfo");
+        free_bytes = static_cast<uint64_t>(stats.freeram) * stats.mem_unit;
+        bytes = static_cast<uint64_t>(stats.totalram) * stats.mem_unit;
     }
 
     std::shared_ptr<Memory> create(int, uint64_t bytes, uint32_t flags) override {
@@ -367,28 +368,30 @@ class HostBackend : public Backend {
         if (fd.get() < 0) fail_system(errno, "memfd_create");
         uint64_t mapped = round_up(bytes);
         if (ftruncate(fd.get(), static_cast<off_t>(mapped)) != 0) fail_system(errno, "ftruncate");
-        // The kernel would fill the machine before it noticed.
+        // fallocate would exhaust the machine's memory before it failed.
         if ((flags & SFT_POPULATE) != 0 && mapped > device(0).bytes)
             fail(SFT_NO_MEMORY, "%llu bytes are more than this machine has", static_cast<unsigned long long>(mapped));
         if ((flags & SFT_POPULATE) != 0 && fallocate(fd.get(), 0, 0, static_cast<off_t>(mapped)) != 0)
-            fail_system(errno, "no room for the memory's pages");
-        // Nobody who holds the descriptor can cut the memory under a mapping.
-        if (fcntl(fd.get(), F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0) fail_system(errno, "seals");
+            fail_system(errno, "cannot allocate memory pages");
+        // Seal the size, so that no holder of the descriptor can truncate mapped memory.
+        if (fcntl(fd.get(), F_ADD_SEALS, F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL) != 0)
+            fail_system(errno, "cannot seal the memfd");
         return std::make_shared<HostMemory>(std::move(fd), bytes, mapped, false);
     }
 
     std::shared_ptr<Memory> import(int, int fd, uint64_t bytes) override {
-        Fd own(fcntl(fd, F_DUPFD_CLOEXEC, 0));
-        if (own.get() < 0) fail(SFT_INVALID, "descriptor %d: %s", fd, std::strerror(errno));
-        int seals = fcntl(own.get(), F_GET_SEALS);
-        if (seals < 0 || (seals & F_SEAL_SHRINK) == 0) fail(SFT_INVALID, "descriptor %d is no memory of slurm-ft", fd);
-        struct stat facts{};
-        if (fstat(own.get(), &facts) != 0) fail_system(errno, "fstat");
+        Fd copy(fcntl(fd, F_DUPFD_CLOEXEC, 0));
+        if (copy.get() < 0) fail(SFT_INVALID, "descriptor %d: %s", fd, std::strerror(errno));
+        int seals = fcntl(copy.get(), F_GET_SEALS);
+        if (seals < 0 || (seals & F_SEAL_SHRINK) == 0)
+            fail(SFT_INVALID, "descriptor %d is not a slurm-ft allocation", fd);
+        struct stat stats{};
+        if (fstat(copy.get(), &stats) != 0) fail_system(errno, "fstat");
         uint64_t mapped = round_up(bytes);
-        if (static_cast<uint64_t>(facts.st_size) < mapped)
-            fail(SFT_INVALID, "descriptor %d has %lld bytes, %llu were asked for", fd,
-                 static_cast<long long>(facts.st_size), static_cast<unsigned long long>(bytes));
-        return std::make_shared<HostMemory>(std::move(own), bytes, mapped, true);
+        if (static_cast<uint64_t>(stats.st_size) < mapped)
+            fail(SFT_INVALID, "descriptor %d has %lld bytes, %llu were requested", fd,
+                 static_cast<long long>(stats.st_size), static_cast<unsigned long long>(bytes));
+        return std::make_shared<HostMemory>(std::move(copy), bytes, mapped, true);
     }
 
     Fd dmabuf(int, uint64_t, uint64_t, uint64_t&, uint64_t&) override {
@@ -398,15 +401,16 @@ class HostBackend : public Backend {
     void unique_id(uint8_t* id) override {
         Token token = random_token();
         std::memset(id, 0, SFT_ID_BYTES);
-        std::memcpy(id, ID_MARK, sizeof ID_MARK);
-        std::memcpy(id + sizeof ID_MARK, token.data(), token.size());
+        std::memcpy(id, ID_PREFIX, sizeof ID_PREFIX);
+        std::memcpy(id + sizeof ID_PREFIX, token.data(), token.size());
     }
 
     std::shared_ptr<Communicator> join(int, const uint8_t* id, int rank, int ranks) override {
-        if (std::memcmp(id, ID_MARK, sizeof ID_MARK) != 0) fail(SFT_INVALID, "the id is not one of the host backend");
-        Place place{{}, rank, ranks};
-        std::memcpy(place.token.data(), id + sizeof ID_MARK, place.token.size());
-        return std::make_shared<HostCommunicator>(place);
+        if (std::memcmp(id, ID_PREFIX, sizeof ID_PREFIX) != 0)
+            fail(SFT_INVALID, "the group ID was not created by the host backend");
+        Membership membership{{}, rank, ranks};
+        std::memcpy(membership.token.data(), id + sizeof ID_PREFIX, membership.token.size());
+        return std::make_shared<HostCommunicator>(membership);
     }
 
   private:

@@ -1,7 +1,7 @@
-// The part of NCCL's and RCCL's binary interface that is used here, in our own words.
+// Declarations for the subset of the ABI, common to NCCL and RCCL, that slurm-ft uses.
 //
-// The two libraries share it, and nccl.h comes only with packages of hundreds of megabytes, so it is not needed to
-// build. tests/native compares every line with the vendor's header where there is one (native/tests/nccl_check.cpp).
+// nccl.h ships only in packages of hundreds of megabytes, so the build does not need it. native/tests/nccl_check.cpp
+// checks these declarations against the real header.
 #pragma once
 
 #include <climits>
@@ -18,8 +18,8 @@ struct UniqueId {
     char bytes[128];
 };
 
-// As of NCCL 2.18. `size` and `version` tell a newer library where it ends: the rest gets that library's defaults. It
-// ends with the last field and not with the struct, whose padding newer libraries read as a traffic class.
+// The layout of NCCL 2.18. A newer library reads `size` and `version` and uses defaults for later fields. `size`
+// excludes the trailing padding, which newer libraries would read as a traffic class.
 struct Config {
     size_t size = 44;
     unsigned magic = 0xcafebeef;
@@ -33,8 +33,8 @@ struct Config {
 };
 static_assert(offsetof(Config, split_share) + sizeof(int) == 44);
 
-constexpr int SPLIT_NO_COLOUR = -1;
-constexpr int SHRINK_ABORT = 1;  // end what runs on the parent
+constexpr int SPLIT_NO_COLOR = -1;
+constexpr int SHRINK_ABORT = 1;  // abort the parent's running operations
 
 // Streams are pointers in CUDA and in HIP.
 using Stream = void*;
@@ -54,7 +54,7 @@ using GetLastError = const char*(Comm);
 using Split = Result(Comm, int, int, Comm*, Config*);
 using Shrink = Result(Comm, int*, int, Comm*, Config*, int);
 
-// Without these there are no collectives.
+// Required for collectives.
 #define SFT_NCCL_NEEDED(_)                    \
     _(GetVersion, ncclGetVersion)             \
     _(GetUniqueId, ncclGetUniqueId)           \
@@ -68,7 +68,7 @@ using Shrink = Result(Comm, int*, int, Comm*, Config*, int);
     _(UserRank, ncclCommUserRank)             \
     _(Count, ncclCommCount)                   \
     _(GetErrorString, ncclGetErrorString)
-// Without one of these, only what it does is absent.
+// Optional: a missing symbol disables only its own feature.
 #define SFT_NCCL_OPTIONAL(_)          \
     _(GetLastError, ncclGetLastError) \
     _(Split, ncclCommSplit)           \

@@ -31,14 +31,14 @@ namespace {
 
 constexpr uint32_t MAGIC = 0x53465431;
 constexpr uint64_t CHUNK = 256 * 1024;
-constexpr uint32_t SETS = 2;  // chunks under way at a time
+constexpr uint32_t SETS = 2;  // chunks in flight at a time
 constexpr int SPINS = 2000;
 constexpr int YIELDS = 20;
-constexpr long NAP_NANOSECONDS = 2'000'000;
+constexpr long WAIT_NANOSECONDS = 2'000'000;
 constexpr int RETRY_MILLISECONDS = 2;
-constexpr uint64_t LINE = 64;
+constexpr uint64_t CACHE_LINE = 64;
 
-enum SeatState : uint32_t { EMPTY = 0, SEATED = 1, LEFT = 2, ABORTED = 3 };
+enum MemberState : uint32_t { EMPTY = 0, JOINED = 1, LEFT = 2, ABORTED = 3 };
 
 struct Hello {
     uint32_t magic;
@@ -63,8 +63,8 @@ bool has_exited(int pid) {
 void futex_wake_all(std::atomic<uint32_t>* word) { syscall(SYS_futex, word, FUTEX_WAKE, INT_MAX, nullptr, nullptr, 0); }
 
 void futex_wait(std::atomic<uint32_t>* word, uint32_t seen) {
-    timespec nap{0, NAP_NANOSECONDS};
-    syscall(SYS_futex, word, FUTEX_WAIT, seen, &nap, nullptr, 0);
+    timespec timeout{0, WAIT_NANOSECONDS};
+    syscall(SYS_futex, word, FUTEX_WAIT, seen, &timeout, nullptr, 0);
 }
 
 socklen_t socket_address(const Token& token, sockaddr_un& address) {
@@ -133,7 +133,7 @@ struct BFloat16 {
     }
 };
 
-// Signed overflow wraps, as in NCCL, and is no undefined behaviour.
+// Signed overflow wraps, as in NCCL, instead of being undefined behavior.
 template <class T, int reduction>
 T combine(T left, T right) {
     if constexpr (std::is_same_v<T, BFloat16>) {
@@ -230,21 +230,21 @@ Token derived_token(const Token& parent, uint64_t first, uint64_t second) {
 
 // --- the segment ---
 
-struct alignas(LINE) SharedGroup::Seat {
+struct alignas(CACHE_LINE) SharedGroup::Member {
     std::atomic<uint32_t> state;
     std::atomic<int32_t> pid;
-    std::atomic<uint32_t> seated;  // 1 once pid is valid
-    std::atomic<uint64_t> what;    // the operation it is in: all ranks must be in the same
-    int64_t words[2];
-    alignas(LINE) std::atomic<uint32_t> arrived;  // chunks copied in
-    std::atomic<uint32_t> reduced;                // chunks whose own part is reduced
-    std::atomic<uint32_t> done;                   // chunks copied out
+    std::atomic<uint32_t> joined;     // 1 once pid is valid
+    std::atomic<uint64_t> signature;  // hash of the current operation, which must match on all ranks
+    int64_t values[2];
+    alignas(CACHE_LINE) std::atomic<uint32_t> arrived;  // chunks copied in
+    std::atomic<uint32_t> reduced;                      // chunks whose own part is reduced
+    std::atomic<uint32_t> done;                         // chunks copied out
 };
 
-struct alignas(LINE) SharedGroup::Segment {
+struct alignas(CACHE_LINE) SharedGroup::Segment {
     uint32_t magic;
     int32_t ranks;
-    alignas(LINE) std::atomic<uint32_t> bell;  // grows whenever anything above a seat changes
+    alignas(CACHE_LINE) std::atomic<uint32_t> epoch;  // futex word, incremented whenever a rank's state changes
     std::atomic<uint32_t> sleepers;
 };
 
@@ -254,7 +254,7 @@ SharedGroup::SharedGroup(const Token& token, int rank, int ranks)
     static_assert(std::atomic<uint32_t>::is_always_lock_free && std::atomic<uint64_t>::is_always_lock_free);
     // Slots of all ranks, and one more for the result.
     mapped_ =
-        sizeof(Segment) + sizeof(Seat) * static_cast<size_t>(ranks) + SETS * CHUNK * static_cast<size_t>(ranks + 1);
+        sizeof(Segment) + sizeof(Member) * static_cast<size_t>(ranks) + SETS * CHUNK * static_cast<size_t>(ranks + 1);
     pidfds_.resize(static_cast<size_t>(ranks));
 }
 
@@ -263,20 +263,20 @@ SharedGroup::~SharedGroup() {
     if (uint8_t* base = base_.exchange(nullptr)) munmap(base, mapped_);
 }
 
-SharedGroup::Seat& SharedGroup::seat(int rank) const {
-    return reinterpret_cast<Seat*>(base_.load(std::memory_order_relaxed) + sizeof(Segment))[rank];
+SharedGroup::Member& SharedGroup::member(int rank) const {
+    return reinterpret_cast<Member*>(base_.load(std::memory_order_relaxed) + sizeof(Segment))[rank];
 }
 
 uint8_t* SharedGroup::slot(int rank, uint32_t chunk) const {
     uint8_t* first =
-        base_.load(std::memory_order_relaxed) + sizeof(Segment) + sizeof(Seat) * static_cast<size_t>(ranks_);
+        base_.load(std::memory_order_relaxed) + sizeof(Segment) + sizeof(Member) * static_cast<size_t>(ranks_);
     return first + (static_cast<size_t>(rank) * SETS + chunk % SETS) * CHUNK;
 }
 
-void SharedGroup::ring() noexcept {
+void SharedGroup::notify_peers() noexcept {
     auto* segment = reinterpret_cast<Segment*>(base_.load());
-    segment->bell.fetch_add(1);
-    if (segment->sleepers.load() > 0) futex_wake_all(&segment->bell);
+    segment->epoch.fetch_add(1);
+    if (segment->sleepers.load() > 0) futex_wake_all(&segment->epoch);
 }
 
 void SharedGroup::abort() noexcept {
@@ -284,20 +284,20 @@ void SharedGroup::abort() noexcept {
     uint64_t one = 1;
     (void)!write(wake_.get(), &one, sizeof one);
     if (base_.load() == nullptr) return;
-    seat(rank_).state.store(ABORTED);
-    ring();
+    member(rank_).state.store(ABORTED);
+    notify_peers();
 }
 
 void SharedGroup::leave() noexcept {
     if (base_.load() == nullptr) return;
-    uint32_t seated = SEATED;
-    if (seat(rank_).state.compare_exchange_strong(seated, LEFT)) ring();
+    uint32_t joined = JOINED;
+    if (member(rank_).state.compare_exchange_strong(joined, LEFT)) notify_peers();
 }
 
-// --- meeting ---
+// --- rendezvous ---
 
 // Waits on fd, and throws once aborted.
-bool SharedGroup::idle(int fd, short events, int milliseconds) {
+bool SharedGroup::poll_or_abort(int fd, short events, int milliseconds) {
     pollfd watched[2] = {{wake_.get(), POLLIN, 0}, {fd, events, 0}};
     int count = poll(watched, fd >= 0 ? 2 : 1, milliseconds);
     if (aborted_.load()) fail(SFT_ABORTED, "the communicator was aborted");
@@ -310,16 +310,17 @@ void SharedGroup::map(Fd fd) {
     base_.store(static_cast<uint8_t*>(base));
 }
 
-void SharedGroup::hand_out(const Fd& segment, int client, std::vector<bool>& met) {
+void SharedGroup::admit(const Fd& segment, int client, std::vector<bool>& admitted) {
     Hello hello{};
     if (!same_user(client) || recv(client, &hello, sizeof hello, MSG_DONTWAIT) != sizeof hello) return;
     if (hello.magic != MAGIC || hello.ranks != ranks_ || hello.rank <= 0 || hello.rank >= ranks_)
-        fail(SFT_INVALID, "a process came as rank %d of %d, this group has %d", hello.rank, hello.ranks, ranks_);
-    if (met[static_cast<size_t>(hello.rank)]) fail(SFT_INVALID, "two processes came as rank %d", hello.rank);
-    if (send_fd(client, segment.get())) met[static_cast<size_t>(hello.rank)] = true;
+        fail(SFT_INVALID, "a process joined as rank %d of %d, but the group has %d ranks", hello.rank, hello.ranks,
+             ranks_);
+    if (admitted[static_cast<size_t>(hello.rank)]) fail(SFT_INVALID, "two processes joined as rank %d", hello.rank);
+    if (send_fd(client, segment.get())) admitted[static_cast<size_t>(hello.rank)] = true;
 }
 
-void SharedGroup::offer() {
+void SharedGroup::serve_segment() {
     Fd memory(static_cast<int>(syscall(SYS_memfd_create, "slurm-ft-group", MFD_CLOEXEC | MFD_ALLOW_SEALING)));
     if (memory.get() < 0) fail_system(errno, "memfd_create");
     if (ftruncate(memory.get(), static_cast<off_t>(mapped_)) != 0) fail_system(errno, "ftruncate");
@@ -335,16 +336,16 @@ void SharedGroup::offer() {
     sockaddr_un address;
     socklen_t length = socket_address(token_, address);
     if (bind(listener.get(), reinterpret_cast<sockaddr*>(&address), length) != 0) {
-        if (errno == EADDRINUSE) fail(SFT_INVALID, "two processes came as rank 0, or the id was used before");
+        if (errno == EADDRINUSE) fail(SFT_INVALID, "two processes joined as rank 0, or the id was used before");
         fail_system(errno, "bind of the group's socket");
     }
     if (listen(listener.get(), std::min(ranks_, 4096)) != 0) fail_system(errno, "listen");
 
-    std::vector<bool> met(static_cast<size_t>(ranks_), false);
+    std::vector<bool> admitted(static_cast<size_t>(ranks_), false);
     std::vector<Fd> clients;  // connected, hello not yet read
     for (int missing = ranks_ - 1; missing > 0;) {
-        // A client that connects but says nothing must not hold up the others.
-        if (idle(listener.get(), POLLIN, clients.empty() ? 100 : RETRY_MILLISECONDS)) {
+        // A client that connects but sends nothing must not block the others.
+        if (poll_or_abort(listener.get(), POLLIN, clients.empty() ? 100 : RETRY_MILLISECONDS)) {
             Fd client(accept4(listener.get(), nullptr, nullptr, SOCK_CLOEXEC));
             if (client.get() >= 0) clients.push_back(std::move(client));
         }
@@ -354,17 +355,17 @@ void SharedGroup::offer() {
                 ++i;
                 continue;
             }
-            hand_out(memory, clients[i].get(), met);
+            admit(memory, clients[i].get(), admitted);
             clients.erase(clients.begin() + static_cast<std::ptrdiff_t>(i));
         }
-        missing = ranks_ - 1 - static_cast<int>(std::count(met.begin(), met.end(), true));
+        missing = ranks_ - 1 - static_cast<int>(std::count(admitted.begin(), admitted.end(), true));
         for (int rank = 1; rank < ranks_; ++rank)
-            if (met[static_cast<size_t>(rank)] && seat(rank).state.load() > SEATED)
+            if (admitted[static_cast<size_t>(rank)] && member(rank).state.load() > JOINED)
                 fail(SFT_REMOTE, "rank %d left before the group was complete", rank);
     }
 }
 
-Fd SharedGroup::reach_first() {
+Fd SharedGroup::connect_to_root() {
     sockaddr_un address;
     socklen_t length = socket_address(token_, address);
     for (;;) {
@@ -374,47 +375,47 @@ Fd SharedGroup::reach_first() {
         if (connect(server.get(), reinterpret_cast<sockaddr*>(&address), length) == 0 && same_user(server.get()) &&
             send(server.get(), &hello, sizeof hello, MSG_NOSIGNAL) == sizeof hello)
             return server;
-        idle(-1, 0, RETRY_MILLISECONDS);
+        poll_or_abort(-1, 0, RETRY_MILLISECONDS);
     }
 }
 
-void SharedGroup::fetch() {
+void SharedGroup::fetch_segment() {
     for (;;) {
-        Fd server = reach_first();
-        while (!idle(server.get(), POLLIN, 100)) {
+        Fd server = connect_to_root();
+        while (!poll_or_abort(server.get(), POLLIN, 100)) {
         }
         Fd memory = receive_fd(server.get());
-        if (memory.get() < 0) fail(SFT_REMOTE, "rank 0 gave up or refused this rank");
-        struct stat facts{};
-        if (fstat(memory.get(), &facts) != 0 || facts.st_size != static_cast<off_t>(mapped_))
-            fail(SFT_REMOTE, "rank 0 sent memory of another size");
+        if (memory.get() < 0) fail(SFT_REMOTE, "rank 0 aborted the rendezvous or rejected this rank");
+        struct stat stats{};
+        if (fstat(memory.get(), &stats) != 0 || stats.st_size != static_cast<off_t>(mapped_))
+            fail(SFT_REMOTE, "rank 0 sent a shared segment of the wrong size");
         map(std::move(memory));
         return;
     }
 }
 
 void SharedGroup::join() {
-    rank_ == 0 ? offer() : fetch();
-    seat(rank_).pid.store(getpid());
-    seat(rank_).state.store(SEATED);
-    if (aborted_.load()) seat(rank_).state.store(ABORTED);
-    advance(&Seat::seated, 1);
-    await(&Seat::seated, 1);
+    rank_ == 0 ? serve_segment() : fetch_segment();
+    member(rank_).pid.store(getpid());
+    member(rank_).state.store(JOINED);
+    if (aborted_.load()) member(rank_).state.store(ABORTED);
+    advance(&Member::joined, 1);
+    await(&Member::joined, 1);
 }
 
 // --- waiting ---
 
 bool SharedGroup::reached(int rank, Counter counter, uint32_t value) const {
-    return static_cast<int32_t>((seat(rank).*counter).load(std::memory_order_acquire) - value) >= 0;
+    return static_cast<int32_t>((member(rank).*counter).load(std::memory_order_acquire) - value) >= 0;
 }
 
 void SharedGroup::advance(Counter counter, uint32_t value) {
-    (seat(rank_).*counter).store(value);
-    ring();
+    (member(rank_).*counter).store(value);
+    notify_peers();
 }
 
 bool SharedGroup::dead(int rank) {
-    int pid = seat(rank).pid.load();
+    int pid = member(rank).pid.load();
     if (pid == 0) return false;
     Fd& fd = pidfds_[static_cast<size_t>(rank)];
     if (fd.get() < 0) {
@@ -432,16 +433,16 @@ void SharedGroup::check_peers(Counter counter, uint32_t value, int only) {
     const char* how = "";
     for (int rank = 0; rank < ranks_; ++rank) {
         if (rank == rank_ || (only >= 0 && rank != only) || reached(rank, counter, value)) continue;
-        uint32_t state = seat(rank).state.load();
+        uint32_t state = member(rank).state.load();
         bool gone = dead(rank);
-        // It may have delivered what is waited for as its last act.
-        if ((state <= SEATED && !gone) || reached(rank, counter, value)) continue;
+        // Check again: the peer may have delivered its data just before it exited.
+        if ((state <= JOINED && !gone) || reached(rank, counter, value)) continue;
         if (culprit >= 0 && !gone) continue;
         culprit = rank;
         how = gone ? "died" : state == LEFT ? "has left" : "has aborted";
-        if (gone) break;  // whoever aborted did so because of this one
+        if (gone) break;  // a dead rank is the root cause of any aborts
     }
-    if (culprit >= 0) fail(SFT_REMOTE, "rank %d (process %d) %s", culprit, seat(culprit).pid.load(), how);
+    if (culprit >= 0) fail(SFT_REMOTE, "rank %d (process %d) %s", culprit, member(culprit).pid.load(), how);
 }
 
 void SharedGroup::await(Counter counter, uint32_t value, int only) {
@@ -464,10 +465,10 @@ void SharedGroup::await(Counter counter, uint32_t value, int only) {
         sched_yield();
     }
     for (;;) {
-        uint32_t seen = segment->bell.load();
+        uint32_t seen = segment->epoch.load();
         segment->sleepers.fetch_add(1);
         bool is_ready = ready();
-        if (!is_ready && !aborted_.load()) futex_wait(&segment->bell, seen);
+        if (!is_ready && !aborted_.load()) futex_wait(&segment->epoch, seen);
         segment->sleepers.fetch_sub(1);
         if (is_ready || ready()) return;
         check_peers(counter, value, only);
@@ -476,35 +477,36 @@ void SharedGroup::await(Counter counter, uint32_t value, int only) {
 
 // --- moving data ---
 
-void SharedGroup::check_same_operation(uint64_t what) {
+void SharedGroup::check_same_operation(uint64_t signature) {
     for (int rank = 0; rank < ranks_; ++rank)
-        if (seat(rank).what.load() != what)
-            fail(SFT_INVALID, "rank %d is in another operation than rank %d, or in one of another size", rank, rank_);
+        if (member(rank).signature.load() != signature)
+            fail(SFT_INVALID, "ranks %d and %d called different collectives or passed different sizes", rank, rank_);
 }
 
 template <class Fill, class Work, class Drain>
-void SharedGroup::pass_through(uint64_t what, uint64_t bytes, uint64_t chunk_bytes, Fill fill, Work work, Drain drain) {
-    // The number of the operation is in it: a rank that skipped one is noticed.
-    what = mix(what ^ mix(++operations_));
+void SharedGroup::run_chunked(uint64_t signature, uint64_t bytes, uint64_t chunk_bytes, Fill fill, Work work,
+                              Drain drain) {
+    // Include the sequence number, to detect a rank that skipped an operation.
+    signature = mix(signature ^ mix(++operations_));
     const auto count = static_cast<uint32_t>(bytes == 0 ? 1 : (bytes + chunk_bytes - 1) / chunk_bytes);
     const uint32_t first = chunks_;
     auto size = [&](uint32_t i) { return std::min(chunk_bytes, bytes - chunk_bytes * i); };
     auto put = [&](uint32_t i) {
-        await(&Seat::done, first + i + 1 - SETS);  // the slot's last content was taken by all
+        await(&Member::done, first + i + 1 - SETS);  // until all ranks have read the slot's previous chunk
         fill(slot(rank_, first + i), chunk_bytes * i, size(i));
-        advance(&Seat::arrived, first + i + 1);
+        advance(&Member::arrived, first + i + 1);
     };
-    seat(rank_).what.store(what);
+    member(rank_).signature.store(signature);
     put(0);
     for (uint32_t i = 0; i < count; ++i) {
         if (i + 1 < count) put(i + 1);
-        await(&Seat::arrived, first + i + 1);
-        if (i == 0) check_same_operation(what);
+        await(&Member::arrived, first + i + 1);
+        if (i == 0) check_same_operation(signature);
         work(first + i, size(i));
-        advance(&Seat::reduced, first + i + 1);
-        await(&Seat::reduced, first + i + 1);
+        advance(&Member::reduced, first + i + 1);
+        await(&Member::reduced, first + i + 1);
         drain(first + i, chunk_bytes * i, size(i));
-        advance(&Seat::done, first + i + 1);
+        advance(&Member::done, first + i + 1);
     }
     chunks_ = first + count;
 }
@@ -523,9 +525,10 @@ void SharedGroup::all_reduce(const void* send, void* receive, uint64_t count, in
     };
     // Each rank reduces its part of the chunk, so all ranks get the same bits.
     auto work = [&](uint32_t chunk, uint64_t size) {
-        uint64_t lines = (size + LINE - 1) / LINE, all = static_cast<uint64_t>(ranks_),
+        uint64_t lines = (size + CACHE_LINE - 1) / CACHE_LINE, all = static_cast<uint64_t>(ranks_),
                  me = static_cast<uint64_t>(rank_);
-        uint64_t start = std::min(size, lines * me / all * LINE), end = std::min(size, lines * (me + 1) / all * LINE);
+        uint64_t start = std::min(size, lines * me / all * CACHE_LINE),
+                 end = std::min(size, lines * (me + 1) / all * CACHE_LINE);
         if (start == end) return;
         uint8_t* result = slot(ranks_, chunk) + start;
         reduce(result, slot(0, chunk) + start, slot(1, chunk) + start, end - start);
@@ -534,7 +537,7 @@ void SharedGroup::all_reduce(const void* send, void* receive, uint64_t count, in
     auto drain = [&](uint32_t chunk, uint64_t offset, uint64_t size) {
         if (size > 0) std::memcpy(to + offset, slot(ranks_, chunk), size);
     };
-    pass_through(mix(count) + static_cast<uint64_t>(type * 16 + reduction + 1), bytes, chunk_bytes_, fill, work, drain);
+    run_chunked(mix(count) + static_cast<uint64_t>(type * 16 + reduction + 1), bytes, chunk_bytes_, fill, work, drain);
 }
 
 void SharedGroup::broadcast(void* buffer, uint64_t bytes, int root) {
@@ -547,23 +550,23 @@ void SharedGroup::broadcast(void* buffer, uint64_t bytes, int root) {
         if (size > 0 && rank_ != root) std::memcpy(data + offset, slot(root, chunk), size);
     };
     auto nothing = [](uint32_t, uint64_t) {};
-    pass_through(mix(bytes) + 1000 + static_cast<uint64_t>(root), bytes, chunk_bytes_, fill, nothing, drain);
+    run_chunked(mix(bytes) + 1000 + static_cast<uint64_t>(root), bytes, chunk_bytes_, fill, nothing, drain);
 }
 
-std::vector<SharedGroup::Word> SharedGroup::exchange(Word mine) {
-    std::vector<Word> all(static_cast<size_t>(ranks_), mine);
+std::vector<SharedGroup::Pair> SharedGroup::exchange(Pair mine) {
+    std::vector<Pair> all(static_cast<size_t>(ranks_), mine);
     if (ranks_ == 1) return all;
     auto fill = [&](uint8_t*, uint64_t, uint64_t) {
-        seat(rank_).words[0] = mine.first;
-        seat(rank_).words[1] = mine.second;
+        member(rank_).values[0] = mine.first;
+        member(rank_).values[1] = mine.second;
     };
     auto drain = [&](uint32_t, uint64_t, uint64_t) {
         for (int rank = 0; rank < ranks_; ++rank)
-            all[static_cast<size_t>(rank)] = {seat(rank).words[0], seat(rank).words[1]};
+            all[static_cast<size_t>(rank)] = {member(rank).values[0], member(rank).values[1]};
     };
-    // A rank writes its words again only after all have read them: two exchanges in a row must not overlap.
-    await(&Seat::done, chunks_);
-    pass_through(500, 0, chunk_bytes_, fill, [](uint32_t, uint64_t) {}, drain);
+    // Wait until all ranks have read the previous values before overwriting them.
+    await(&Member::done, chunks_);
+    run_chunked(500, 0, chunk_bytes_, fill, [](uint32_t, uint64_t) {}, drain);
     return all;
 }
 

@@ -1,13 +1,13 @@
-// Collectives of processes of one host over shared memory, with NCCL's life cycle.
+// Shared-memory collectives between the processes of one node, with NCCL's life cycle.
 //
-// Meeting: rank 0 makes a memfd and hands it to each rank that connects to an abstract Unix socket named after the
-// group's token and belongs to the same user. Nothing is left in the file system, also after kill -9.
+// Rendezvous: rank 0 creates a memfd and sends it to each process of the same user that connects to an abstract Unix
+// socket named after the group's token. No files are left behind, even after SIGKILL.
 //
-// Moving data: each rank has a seat with counters, and slots. A buffer goes through the slots in chunks: copy in,
-// reduce one's own part of the chunk over all slots, copy the result out. Counters only grow (modulo 2^32); a wait is
-// for all seats' counters to reach a number. While it waits, a rank looks every few milliseconds whether those it waits
-// for are alive (pidfd: a zombie counts as dead, and children that inherited descriptors do not matter), have left or
-// have aborted.
+// Data transfer: each rank has counters and buffer slots. Data passes through the slots in chunks: each rank copies a
+// chunk in, reduces its share across all slots, and copies the result out. Counters only increase (modulo 2^32), and
+// ranks synchronize by waiting for all counters to reach a value. A waiting rank checks every few milliseconds whether
+// a peer has died, left or aborted. It uses pidfds, so a zombie counts as dead and descriptors inherited by children do
+// not matter.
 #pragma once
 
 #include <array>
@@ -22,7 +22,7 @@ namespace sft {
 using Token = std::array<uint8_t, 16>;
 
 Token random_token();
-// The same on every rank that passes the same arguments.
+// Deterministic, so that all ranks derive the same token.
 Token derived_token(const Token& parent, uint64_t first, uint64_t second);
 
 class SharedGroup {
@@ -36,38 +36,38 @@ class SharedGroup {
     void join();
     void all_reduce(const void* send, void* receive, uint64_t count, int type, int reduction);
     void broadcast(void* buffer, uint64_t bytes, int root);
-    struct Word {
+    struct Pair {
         int64_t first, second;
     };
-    std::vector<Word> exchange(Word mine);
+    std::vector<Pair> exchange(Pair mine);
 
-    // From any thread: whoever blocks in this group, here or in a peer, gets an error.
+    // Thread-safe. Fails all blocked operations of the group, in this process and in its peers.
     void abort() noexcept;
-    // Peers that still wait for this rank get an error; what it has delivered stays valid.
+    // Peers that still wait for this rank get an error; data that it has delivered stays valid.
     void leave() noexcept;
 
   private:
-    struct Seat;
+    struct Member;
     struct Segment;
-    using Counter = std::atomic<uint32_t> Seat::*;
+    using Counter = std::atomic<uint32_t> Member::*;
 
-    void offer();
-    void fetch();
+    void serve_segment();
+    void fetch_segment();
     void map(Fd fd);
-    void hand_out(const Fd& segment, int client, std::vector<bool>& met);
-    Fd reach_first();
-    bool idle(int fd, short events, int milliseconds);
-    Seat& seat(int rank) const;
+    void admit(const Fd& segment, int client, std::vector<bool>& admitted);
+    Fd connect_to_root();
+    bool poll_or_abort(int fd, short events, int milliseconds);
+    Member& member(int rank) const;
     uint8_t* slot(int rank, uint32_t chunk) const;
     void advance(Counter counter, uint32_t value);
     void await(Counter counter, uint32_t value, int only = -1);
     void check_peers(Counter counter, uint32_t value, int only);
     bool reached(int rank, Counter counter, uint32_t value) const;
     bool dead(int rank);
-    void ring() noexcept;
-    void check_same_operation(uint64_t what);
+    void notify_peers() noexcept;
+    void check_same_operation(uint64_t signature);
     template <class Fill, class Work, class Drain>
-    void pass_through(uint64_t what, uint64_t bytes, uint64_t chunk_bytes, Fill fill, Work work, Drain drain);
+    void run_chunked(uint64_t signature, uint64_t bytes, uint64_t chunk_bytes, Fill fill, Work work, Drain drain);
 
     const Token token_;
     const int rank_, ranks_;

@@ -1,4 +1,4 @@
-// What all backends share: errors, file descriptors, handles.
+// Utilities shared by all backends: errors, file descriptors and handle tables.
 #pragma once
 
 #include <cstdarg>
@@ -17,7 +17,7 @@
 
 namespace sft {
 
-// Thrown inside the library only; the C face turns it into a status and a sentence.
+// Internal exception. The C API converts it to a status code and a message.
 struct Error {
     int status;
     std::string text;
@@ -55,8 +55,8 @@ class Fd {
     int fd_;
 };
 
-// Handles given to the caller. A number is never used twice, so an old one is noticed. An object that is in use in
-// another thread lives until that thread is done with it.
+// Maps handles to objects. Handles are never reused, so stale ones are detected. Closing a handle does not destroy an
+// object that another thread is still using.
 template <class T>
 class Table {
   public:
@@ -84,7 +84,7 @@ class Table {
     [[noreturn]] void missing(uint64_t handle) {
         bool closed = handle != 0 && handle <= last_;
         fail(SFT_BAD_HANDLE, "handle %llu %s", static_cast<unsigned long long>(handle),
-             closed ? "is closed already" : "was never given out");
+             closed ? "is already closed" : "is unknown");
     }
 
     std::mutex mutex_;
@@ -109,7 +109,7 @@ inline size_t type_size(int type) {
         case SFT_FLOAT64:
             return 8;
         default:
-            fail(SFT_INVALID, "%d is no element type", type);
+            fail(SFT_INVALID, "unknown element type %d", type);
     }
 }
 

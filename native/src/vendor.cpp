@@ -15,7 +15,7 @@ struct Search {
     std::string found;
 };
 
-int look(dl_phdr_info* info, size_t, void* data) {
+int match_loaded_library(dl_phdr_info* info, size_t, void* data) {
     auto* search = static_cast<Search*>(data);
     const char* slash = std::strrchr(info->dlpi_name, '/');
     const char* base = slash != nullptr ? slash + 1 : info->dlpi_name;
@@ -32,7 +32,7 @@ int look(dl_phdr_info* info, size_t, void* data) {
 Vendor open_vendor(const std::string& stem, const std::vector<std::string>& names) {
     Vendor vendor;
     Search search{stem, ""};
-    dl_iterate_phdr(look, &search);
+    dl_iterate_phdr(match_loaded_library, &search);
     if (!search.found.empty()) {
         vendor.handle = dlopen(search.found.c_str(), RTLD_NOW | RTLD_NOLOAD);
         vendor.path = search.found;
@@ -44,8 +44,8 @@ Vendor open_vendor(const std::string& stem, const std::vector<std::string>& name
         vendor.path = name;
         if (vendor.handle == nullptr) {
             const char* error = dlerror();
-            // The first reason is the one for the usual name; a later one is only about another place.
-            if (vendor.why.empty()) vendor.why = error != nullptr ? error : name + ": cannot be opened";
+            // Keep the error for the standard name. The other names are only fallback paths.
+            if (vendor.reason.empty()) vendor.reason = error != nullptr ? error : name + ": cannot be opened";
         }
     }
     if (vendor.handle == nullptr) vendor.path.clear();

@@ -1,4 +1,4 @@
-// Compares src/fabric_abi.h with libfabric's own headers: compiles, or says which line is wrong.
+// Checks src/fabric_abi.h against libfabric's headers at compile time.
 #include <utility>
 
 #include <rdma/fabric.h>
@@ -68,8 +68,8 @@ SAMES(DomainOps, fi_ops_domain, cq_open);
 SAMES(DomainOps, fi_ops_domain, endpoint);
 SAMES(Domain, fid_domain, ops);
 SAMES(Domain, fid_domain, mr);
-SAMES(RemotePiece, fi_rma_iov, len);
-SAMES(RemotePiece, fi_rma_iov, key);
+SAMES(RemoteSegment, fi_rma_iov, len);
+SAMES(RemoteSegment, fi_rma_iov, key);
 SAMES(Message, fi_msg_rma, addr);
 SAMES(Message, fi_msg_rma, context);
 static_assert(sizeof(fi::Message) == sizeof(fi_msg_rma));

@@ -1,4 +1,4 @@
-// Compiled only, never run: holds native/src/nccl_abi.h against the header of a real NCCL (-DNCCL) or RCCL.
+// Checks native/src/nccl_abi.h against the header of NCCL (-DNCCL) or RCCL at compile time.
 #include <cstddef>
 #include <type_traits>
 
@@ -18,23 +18,23 @@ using namespace sft::nccl;
 static_assert(sizeof(UniqueId) == sizeof(ncclUniqueId) && sizeof(UniqueId) == SFT_ID_BYTES);
 static_assert(int{SUCCESS} == ncclSuccess && int{REMOTE_ERROR} == ncclRemoteError &&
               int{IN_PROGRESS} == ncclInProgress);
-static_assert(SPLIT_NO_COLOUR == NCCL_SPLIT_NOCOLOR && INT_MIN == NCCL_CONFIG_UNDEF_INT);
+static_assert(SPLIT_NO_COLOR == NCCL_SPLIT_NOCOLOR && INT_MIN == NCCL_CONFIG_UNDEF_INT);
 #ifdef NCCL_SHRINK_ABORT
 static_assert(SHRINK_ABORT == NCCL_SHRINK_ABORT);
 #endif
 
-#define SAME_PLACE(ours, theirs)                                              \
+#define SAME_FIELD(ours, theirs)                                              \
     static_assert(offsetof(Config, ours) == offsetof(ncclConfig_t, theirs) && \
                   std::is_same_v<decltype(Config::ours), std::remove_const_t<decltype(ncclConfig_t::theirs)>>)
-SAME_PLACE(size, size);
-SAME_PLACE(magic, magic);
-SAME_PLACE(version, version);
-SAME_PLACE(blocking, blocking);
-SAME_PLACE(cga_cluster_size, cgaClusterSize);
-SAME_PLACE(min_ctas, minCTAs);
-SAME_PLACE(max_ctas, maxCTAs);
-SAME_PLACE(net_name, netName);
-SAME_PLACE(split_share, splitShare);
+SAME_FIELD(size, size);
+SAME_FIELD(magic, magic);
+SAME_FIELD(version, version);
+SAME_FIELD(blocking, blocking);
+SAME_FIELD(cga_cluster_size, cgaClusterSize);
+SAME_FIELD(min_ctas, minCTAs);
+SAME_FIELD(max_ctas, maxCTAs);
+SAME_FIELD(net_name, netName);
+SAME_FIELD(split_share, splitShare);
 static_assert(sizeof(Config) <= sizeof(ncclConfig_t) && ncclConfig_t(NCCL_CONFIG_INITIALIZER).magic == Config().magic);
 
 #define SAME_NUMBER(ours, theirs) static_assert(static_cast<int>(ours) == static_cast<int>(theirs))
@@ -53,7 +53,7 @@ SAME_NUMBER(SFT_PRODUCT, ncclProd);
 SAME_NUMBER(SFT_MAX, ncclMax);
 SAME_NUMBER(SFT_MIN, ncclMin);
 
-// The same as seen by the machine: both pointers, or values of one size that are passed in one way.
+// Two types are ABI-compatible if both are pointers, or if they have the same size and are passed the same way.
 template <class A, class B>
 constexpr bool alike = (std::is_pointer_v<A> && std::is_pointer_v<B>) ||
                        (std::is_scalar_v<A> == std::is_scalar_v<B> && !std::is_pointer_v<A> && !std::is_pointer_v<B> &&

@@ -171,5 +171,5 @@ def stream_ordered_flag(name: str, size: int) -> str:
     """A flag must not overtake the optimizer's work; also: torch's own copy of the driver is the one in use."""
     with Children(1, flag_after_work, (name, size)) as child:
         words = str(child.hear(0))
-    ensure("as the process had loaded it" in words, f"not torch's copy: {words}")
+    ensure("already loaded by the process" in words, f"not torch's copy: {words}")
     return words

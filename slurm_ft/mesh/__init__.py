@@ -1,39 +1,98 @@
-"""Named dimensions over the hosts of an allocation, and processes along them that Python code can call.
+"""Process meshes: call Python functions and actors in processes across a Slurm allocation.
 
-    client process    user's thread ── mesh.call(...) ──> the mesh's own thread: one asyncio loop
-                                                             │ ZeroMQ under CURVE, one message a host
-    host process      one per host, started by srun (or locally): host.py
-                         │ forks workers from a zygote     │ Unix socket, the message's bytes as they came
-    worker processes  worker.py: unpickles, runs, answers
+A mesh arranges its processes along named dimensions, such as replica, host and gpu. A call takes this path:
 
-Nothing is unpickled but by a worker and by the thread that asks for a result, and both got the bytes over an
-authenticated channel.
+    client            the user's program; a background thread runs the mesh's event loop
+      │  ZeroMQ with CURVE encryption, one message per node
+    host process      one per node, started by srun or locally; forks the workers from a zygote
+      │  Unix socket; payloads are forwarded unchanged
+    worker process    unpickles the call, runs it and sends the result
+
+Only workers and the client thread that requests a result unpickle data. Both receive it over an authenticated channel.
 """
 
 from __future__ import annotations
 
 import importlib
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-_WHERE = {
+if TYPE_CHECKING:
+    from slurm_ft.mesh.actor import Actor, endpoint
+    from slurm_ft.mesh.actor_mesh import ActorMesh, Endpoint
+    from slurm_ft.mesh.allocation import Allocation
+    from slurm_ft.mesh.caller import Arrival, Options, Stream
+    from slurm_ft.mesh.decisions import Action
+    from slurm_ft.mesh.errors import (
+        ActorError,
+        CallTimeout,
+        MeshError,
+        MeshFailure,
+        NotPicklable,
+        PayloadTooLarge,
+        ResultError,
+        SupervisionError,
+    )
+    from slurm_ft.mesh.extent import Extent, Point, Region
+    from slurm_ft.mesh.future import Future
+    from slurm_ft.mesh.process_mesh import ProcessMesh
+    from slurm_ft.mesh.values import ValueMesh
+    from slurm_ft.mesh.worker_context import Context, MeshView, context, current_mesh, current_rank
+
+__all__ = [
+    "Action",
+    "Actor",
+    "ActorError",
+    "ActorMesh",
+    "Allocation",
+    "Arrival",
+    "CallTimeout",
+    "Context",
+    "Endpoint",
+    "Extent",
+    "Future",
+    "MeshError",
+    "MeshFailure",
+    "MeshView",
+    "NotPicklable",
+    "Options",
+    "PayloadTooLarge",
+    "Point",
+    "ProcessMesh",
+    "Region",
+    "ResultError",
+    "Stream",
+    "SupervisionError",
+    "ValueMesh",
+    "context",
+    "current_mesh",
+    "current_rank",
+    "endpoint",
+]
+
+# Names are imported on first use, so that workers and actor definitions do not load ZeroMQ.
+_MODULES = {
     "Action": "decisions",
     "Actor": "actor",
     "ActorError": "errors",
     "ActorMesh": "actor_mesh",
     "Allocation": "allocation",
+    "Arrival": "caller",
     "CallTimeout": "errors",
     "Context": "worker_context",
+    "Endpoint": "actor_mesh",
     "Extent": "extent",
     "Future": "future",
     "MeshError": "errors",
     "MeshFailure": "errors",
     "MeshView": "worker_context",
     "NotPicklable": "errors",
+    "Options": "caller",
     "PayloadTooLarge": "errors",
     "Point": "extent",
     "ProcessMesh": "process_mesh",
     "Region": "extent",
     "ResultError": "errors",
+    "Stream": "caller",
     "SupervisionError": "errors",
     "ValueMesh": "values",
     "context": "worker_context",
@@ -41,14 +100,15 @@ _WHERE = {
     "current_rank": "worker_context",
     "endpoint": "actor",
 }
-__all__ = list(_WHERE)
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _WHERE:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_WHERE[name]}"), name)
+if not TYPE_CHECKING:  # type checkers would accept any misspelled name
+
+    def __getattr__(name: str) -> Any:
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
 
 
 def __dir__() -> list[str]:
-    return sorted([*globals(), *_WHERE])
+    return sorted([*globals(), *_MODULES])

@@ -1,15 +1,4 @@
-"""What code inside a process of a mesh uses: actors, their endpoints, and where it is.
-
-    class Trainer(Actor):
-        def __init__(self, config): ...
-        @endpoint
-        def step(self, x): ...          # one at a time, in the process's main thread
-        @endpoint
-        async def status(self): ...     # several at a time, on the process's event loop
-
-A sync endpoint runs in the main thread, where signal handlers and torch expect to be, and holds up the sync
-calls behind it; an async one does not, and answers while a sync one is busy. One actor may have both.
-"""
+"""The base class of actors and the `endpoint` decorator."""
 
 from __future__ import annotations
 
@@ -18,21 +7,45 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 F = TypeVar("F", bound=Callable[..., Any])
-_MARK = "__slurm_ft_endpoint__"
+_ENDPOINT_ATTRIBUTE = "__slurm_ft_endpoint__"
 
 
 class Actor:
-    """The base of classes that `mesh.spawn` puts into processes. State lives as long as its process does:
-    after a repair the actor is made anew with the same arguments, and restores what it needs itself."""
+    """Base class for objects that `ProcessMesh.spawn` creates in each process of a mesh.
+
+        class Trainer(Actor):
+            @endpoint
+            def step(self, batch): ...
+
+            @endpoint
+            async def status(self): ...
+
+    An actor's state is lost when its process fails. The restarted process constructs the actor again with the original
+    arguments, so the constructor must restore any state that it needs.
+    """
 
 
 def endpoint(method: F) -> F:
-    """Mark a method of an actor as one that can be called from outside."""
-    setattr(method, _MARK, True)
+    """Marks a method of an `Actor` as remotely callable.
+
+    Sync endpoints run one at a time in the worker's main thread, as signal handlers and torch expect. Async endpoints
+    run concurrently on the worker's event loop, even while a sync endpoint is busy. An actor may have both kinds.
+
+    Args:
+        method: A sync or async method.
+
+    Returns:
+        The same method.
+    """
+    setattr(method, _ENDPOINT_ATTRIBUTE, True)
     return method
 
 
-def endpoints_of(cls: type) -> dict[str, bool]:
-    """The names of a class's endpoints, and whether each is async."""
-    found = ((name, getattr(cls, name, None)) for name in sorted(dir(cls)))
-    return {name: inspect.iscoroutinefunction(method) for name, method in found if getattr(method, _MARK, False)}
+def find_endpoints(cls: type) -> dict[str, bool]:
+    """Returns a mapping from the name of each endpoint of `cls` to whether it is async."""
+    members = ((name, getattr(cls, name, None)) for name in sorted(dir(cls)))
+    return {
+        name: inspect.iscoroutinefunction(method)
+        for name, method in members
+        if getattr(method, _ENDPOINT_ATTRIBUTE, False)
+    }

@@ -1,17 +1,13 @@
-"""What a Python program holds: the hosts that it may use, meshes of processes on them, and of actors in those.
-
-Every slice is a mesh again and shares its processes with the mesh it was cut from. All methods may be used
-from any thread; results are `Future`s, which threads `get` and coroutines `await`.
-"""
+"""Client-side handles for spawned actors and their endpoints."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import Any, Self
+from typing import Any, Self, Unpack
 
-from slurm_ft.mesh.call import value_mesh
-from slurm_ft.mesh.caller import Caller, Options, Shaped
+from slurm_ft.mesh.call import to_value_mesh
+from slurm_ft.mesh.caller import Caller, MeshBase, OptionChanges, Options
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.future import Future
 from slurm_ft.mesh.router import ActorRecord
@@ -20,54 +16,64 @@ from slurm_ft.mesh.values import ValueMesh
 
 
 class Endpoint(Caller):
-    """One endpoint of the actors of a mesh: `trainer.step.call(x)`."""
+    """A remotely callable actor method, such as `trainer.step` in `trainer.step.call(batch)`."""
 
     def __init__(self, actors: ActorMesh, name: str, options: Options) -> None:
-        header = {"a": actors._record.number, "m": name, "async": actors._names[name]}
+        header = {"a": actors._record.number, "m": name, "async": actors._endpoints[name]}
         super().__init__(actors, f"{actors.name}.{name}", header, options)
         self._actors, self._name = actors, name
 
-    def options(self, **changes: Any) -> Endpoint:
-        """The same endpoint, called in another way: `timeout=`, `limit=`, `wait=` (see `Options`)."""
+    def options(self, **changes: Unpack[OptionChanges]) -> Endpoint:
+        """Returns a handle for the same endpoint with different call options.
+
+        Args:
+            **changes: New values for `timeout`, `limit` or `wait`. See `Options`.
+        """
         return Endpoint(self._actors, self._name, replace(self._options, **changes))
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         raise TypeError(
-            f"{self._name} runs in other processes: say how to call it, as in "
+            f"{self._name} is a remote endpoint and cannot be called directly: use "
             f"{self._actors.name}.{self._name}.call(...), or call_one, choose, broadcast, stream"
         )
 
 
-class ActorMesh(Shaped):
-    """The actors that one `spawn` has made. Each endpoint of the class is an attribute (see `Endpoint`)."""
+class ActorMesh(MeshBase):
+    """The actors created by one `ProcessMesh.spawn`, one in each process.
+
+    Each endpoint of the actor class is available as an attribute of type `Endpoint`.
+
+    Attributes:
+        name: The name passed to `spawn`.
+    """
 
     def __init__(
-        self, runtime: Runtime, region: Region, record: ActorRecord, name: str, names: dict[str, bool]
+        self, runtime: Runtime, region: Region, record: ActorRecord, name: str, endpoints: dict[str, bool]
     ) -> None:
-        self._runtime, self._region, self._record, self.name, self._names = runtime, region, record, name, names
+        self._runtime, self._region, self._record, self.name, self._endpoints = runtime, region, record, name, endpoints
 
-    def _with(self, region: Region) -> Self:
-        return type(self)(self._runtime, region, self._record, self.name, self._names)
+    def _with_region(self, region: Region) -> Self:
+        return type(self)(self._runtime, region, self._record, self.name, self._endpoints)
 
     def __getattr__(self, name: str) -> Endpoint:
-        if name in self.__dict__.get("_names", ()):
+        if name in self.__dict__.get("_endpoints", ()):
             return Endpoint(self, name, Options())
-        known = ", ".join(sorted(self.__dict__.get("_names", ()))) or "none"
-        raise AttributeError(f"{name!r} is no endpoint; the endpoints are: {known}")
+        known = ", ".join(sorted(self.__dict__.get("_endpoints", ()))) or "none"
+        raise AttributeError(f"{name!r} is not an endpoint; the endpoints are: {known}")
 
     @property
     def initialized(self) -> Future[ValueMesh[None]]:
-        """Done when the constructors have run; holds what they raised."""
-        made = self._record.made
-        return Future(made.raw, partial(value_mesh, made))
+        """A future that completes when all constructors have run. Its result holds any exceptions that they raised."""
+        spawn_call = self._record.spawn_call
+        return Future(spawn_call.raw, partial(to_value_mesh, spawn_call))
 
     def stop(self) -> None:
-        """Forget the actors, here and in the processes."""
+        """Deletes the actors from all their processes, even if called on a slice. The processes keep running."""
         self._runtime.check()
-        self._runtime.loop.soon(self._runtime.switchboard.drop, self._record.number)
+        self._runtime.loop.schedule(self._runtime.router.drop, self._record.number)
 
     def __reduce__(self) -> Any:
-        raise TypeError("an actor mesh stays in the program that made it")
+        raise TypeError("an ActorMesh cannot be sent to another process")
 
     def __repr__(self) -> str:
-        return f"<ActorMesh {self.name} {self._region.extent}, endpoints: {', '.join(sorted(self._names))}>"
+        return f"<ActorMesh {self.name} {self._region.extent}, endpoints: {', '.join(sorted(self._endpoints))}>"

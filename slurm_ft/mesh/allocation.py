@@ -1,8 +1,4 @@
-"""What a Python program holds: the hosts that it may use, meshes of processes on them, and of actors in those.
-
-Every slice is a mesh again and shares its processes with the mesh it was cut from. All methods may be used
-from any thread; results are `Future`s, which threads `get` and coroutines `await`.
-"""
+"""The nodes available to a program, and how a process mesh is started on them."""
 
 from __future__ import annotations
 
@@ -26,28 +22,32 @@ from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.launch.local import hosts as local_hosts
 from slurm_ft.launch.srun import SrunLauncher, site_allocation
 from slurm_ft.mesh.call import Call
-from slurm_ft.mesh.caller import next_number
+from slurm_ft.mesh.caller import next_id
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Extent
 from slurm_ft.mesh.host_step import mesh_file
 from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.runtime import Runtime
-from slurm_ft.mesh.state import Crew
+from slurm_ft.mesh.state import MeshState
 from slurm_ft.mesh.values import log
 from slurm_ft.paths import RunPaths
 
 
 def default_fault_hook(failure: MeshFailure) -> None:
-    """What is done about a failure that nobody repairs, besides raising it on next use: it is logged."""
-    log.error("nobody repairs it: %s", failure.report())
+    """Logs an unrecovered failure. The next call to the failed process also raises it."""
+    log.error("unrecovered failure: %s", failure.report())
 
 
 @dataclass(frozen=True)
 class Allocation:
-    """Hosts, and the kind of launcher that starts steps on them: "local" or "slurm".
+    """A set of nodes on which process meshes can be started. Create one with `here` or `local`.
 
-    `address` is the one of this host that the others reach. `surroundings` is the environment that
-    describes the Slurm job.
+    Attributes:
+        hosts: The node names.
+        kind: "slurm" starts job steps with srun. "local" starts processes on this machine.
+        address: The IP address at which the other nodes reach this one.
+        job_id: The Slurm job ID. Empty for a local allocation.
+        surroundings: The older name of `environ`.
     """
 
     hosts: tuple[str, ...]
@@ -56,32 +56,54 @@ class Allocation:
     job_id: str = ""
     surroundings: Mapping[str, str] | None = None
 
+    @property
+    def environ(self) -> Mapping[str, str] | None:
+        """The environment variables that describe the Slurm job, or None for a local allocation."""
+        return self.surroundings
+
     @staticmethod
     def local(hosts: int = 1) -> Allocation:
-        """This machine, as `hosts` hosts. Raises UsageError for less than one."""
+        """Returns an allocation that simulates nodes on this machine.
+
+        Args:
+            hosts: The number of nodes to simulate.
+
+        Raises:
+            UsageError: `hosts` is less than 1.
+        """
         if hosts < 1:
-            raise UsageError(f"an allocation of {hosts} hosts", "give 1 or more")
+            raise UsageError(f"cannot create an allocation of {hosts} nodes", "use 1 or more")
         return Allocation(tuple(local_hosts(hosts)), "local", "127.0.0.1")
 
     @staticmethod
-    def here(surroundings: Mapping[str, str] | None = None) -> Allocation:
-        """The Slurm job around this process. Raises UsageError where there is none."""
-        from slurm_ft.submit.placement import allocation_placement  # brings much that a local mesh does not need
+    def here(surroundings: Mapping[str, str] | None = None, *, environ: Mapping[str, str] | None = None) -> Allocation:
+        """Returns the allocation of the Slurm job in which this process runs.
 
-        around = dict(os.environ if surroundings is None else surroundings)
+        Args:
+            surroundings: The older name of `environ`.
+            environ: The environment variables that describe the job. Default: `os.environ`.
+
+        Raises:
+            UsageError: The process is not running in a Slurm job.
+        """
+        from slurm_ft.submit.placement import allocation_placement  # slow; local meshes skip it
+
+        if environ is None:
+            environ = os.environ if surroundings is None else surroundings
+        job_environ = dict(environ)
         try:
-            place = allocation_placement(around)
+            job = allocation_placement(job_environ)
         except UsageError as error:
             raise UsageError(
                 error.message, "run this program in an sbatch script or under salloc, or use Allocation.local()"
             ) from None
-        return Allocation(place.hosts, "slurm", place.address, place.job_id, around)
+        return Allocation(job.hosts, "slurm", job.address, job.job_id, job_environ)
 
     def launcher(self) -> Launcher:
-        """What starts steps on these hosts."""
+        """Returns the launcher that starts job steps on these nodes."""
         if self.kind == "local":
             return LocalLauncher()
-        return SrunLauncher(site_allocation(self.surroundings or os.environ))
+        return SrunLauncher(site_allocation(self.environ or os.environ))
 
     def processes(
         self,
@@ -97,25 +119,38 @@ class Allocation:
         folder: str | Path | None = None,
         fault_hook: Callable[[MeshFailure], object] = default_fault_hook,
     ) -> ProcessMesh:
-        """Start processes on the hosts: a mesh with the dimensions replica, host and those of `per_host`.
+        """Starts worker processes on the nodes without waiting for them. Calls wait until the workers are up.
 
-        Returns at once; calls wait for the processes to come up. `replicas` cuts the hosts into equal parts,
-        after `spares` of them have been set aside for repairs; hosts that do not fill a replica are spares
-        too. `preload` names modules that every process has imported from its start (`("torch",)`).
-        `environment` is set in every process. `policy` has the budgets of repairs. `owner` may have a method
-        `__supervise__(failure)`, and `fault_hook` hears of failures that nobody repairs. Keys and logs
-        are in a new `mesh-...` in `folder`, which must be on a file system that all hosts share; by default
-        that is `runs` in a Slurm job, and for local processes a temporary one that is removed.
-        Raises SpecError that lists all that is wrong, LaunchError when nothing can be started.
+        Args:
+            per_host: The dimensions within a node and their sizes. Default: `{"gpu": 1}`.
+            replicas: The number of equal groups into which the nodes are divided. Leftover nodes become spares.
+            spares: The number of nodes reserved to replace failed ones.
+            name: The name of the mesh in logs and errors.
+            preload: Modules to import once per node before the workers are forked, such as `("torch",)`.
+            environment: Extra environment variables for every worker.
+            policy: Restart budgets and timeouts. Default: `Policy()`.
+            owner: An object whose `__supervise__(failure)` method, if it has one, is the last failure handler. See
+                `ProcessMesh.on_failure`.
+            folder: The directory in which a `mesh-...` subdirectory for keys and logs is created. All nodes must share
+                it. Default: `$SLURM_FT_RUNS` or `runs` in a Slurm job. A local mesh uses a temporary directory and
+                removes it when it stops.
+            fault_hook: Called with each failure that is propagated instead of recovered. The default logs it.
+
+        Returns:
+            A mesh with the dimensions `replica` and `host`, followed by those of `per_host`.
+
+        Raises:
+            SpecError: The shape is invalid or needs more nodes. The error lists every problem.
+            LaunchError: The mesh cannot be started.
         """
         per_host = dict(per_host or {"gpu": 1})
-        each = math.prod(per_host.values())
-        _check(per_host, replicas, spares)
+        processes_per_host = math.prod(per_host.values())
+        _validate_shape(per_host, replicas, spares)
         layout = assign(self.hosts, replicas, max(1, (len(self.hosts) - spares) // replicas), spares)
         extent = Extent(("replica", "host", *per_host), (replicas, len(layout.replicas[0]), *per_host.values()))
         mesh_id = secrets.token_hex(4)
         temporary = folder is None and self.kind == "local"
-        paths = RunPaths(self._folder(mesh_id) if folder is None else Path(folder) / f"mesh-{mesh_id}")
+        paths = RunPaths(self._default_directory(mesh_id) if folder is None else Path(folder) / f"mesh-{mesh_id}")
         paths.create()
         make_keys(paths)
         write_json(
@@ -125,7 +160,7 @@ class Allocation:
                 "labels": extent.labels,
                 "sizes": extent.sizes,
                 "size": extent.size,
-                "per_host": each,
+                "per_host": processes_per_host,
                 "preload": list(preload),
                 "environment": dict(environment or {}),
                 "sys_path": [path or os.getcwd() for path in sys.path],
@@ -134,31 +169,31 @@ class Allocation:
             },
             0o600,
         )
-        crew = Crew(name, paths, layout, extent, policy or Policy())
-        runtime = Runtime(crew, mesh_id, self.launcher(), owner, fault_hook, temporary)
-        started = Call(next_number(), extent.region, "the start")
+        mesh_state = MeshState(name, paths, layout, extent, policy or Policy())
+        runtime = Runtime(mesh_state, mesh_id, self.launcher(), owner, fault_hook, temporary)
+        started = Call(next_id(), extent.region, "mesh startup")
         runtime.start(self.address, started)
         return ProcessMesh(runtime, extent.region, started)
 
-    def _folder(self, mesh_id: str) -> Path:
+    def _default_directory(self, mesh_id: str) -> Path:
         if self.kind == "local":
             return Path(tempfile.mkdtemp(prefix="slurm-ft-mesh-"))
-        around = self.surroundings or os.environ
-        return Path(around.get(env.RUNS) or "runs") / f"mesh-{self.job_id}-{mesh_id}"
+        job_environ = self.environ or os.environ
+        return Path(job_environ.get(env.RUNS) or "runs") / f"mesh-{self.job_id}-{mesh_id}"
 
 
-def _check(per_host: Mapping[str, int], replicas: int, spares: int) -> None:
+def _validate_shape(per_host: Mapping[str, int], replicas: int, spares: int) -> None:
     problems = [
-        (f"per_host has {size} along {label}", "give 1 or more") for label, size in per_host.items() if size < 1
+        (f"per_host dimension {label} has size {size}", "use 1 or more") for label, size in per_host.items() if size < 1
     ]
     problems += [
-        (f"per_host has the dimension {label}", "that name is taken: replica and host come before those of per_host")
+        (f"per_host uses the reserved dimension name {label}", "rename it: every mesh already has replica and host")
         for label in per_host
         if label in ("replica", "host")
     ]
     if replicas < 1:
-        problems.append((f"{replicas} replicas", "give 1 or more"))
+        problems.append((f"replicas is {replicas}", "use 1 or more"))
     if spares < 0:
-        problems.append((f"{spares} spares", "give 0 or more"))
+        problems.append((f"spares is {spares}", "use 0 or more"))
     if problems:
         raise SpecError(problems)

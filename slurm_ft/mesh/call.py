@@ -1,13 +1,6 @@
-"""What is known of a running mesh: its processes and hosts. Data only; who changes it is beside it.
+"""A call in flight and the responses collected for it.
 
-process   STARTING ──> UP ──lost──> REPAIRING ──> UP
-                                        ├──> LEFT     handled by the owner: calls get a SupervisionError
-                                        ├──> FAILED   propagated: calls raise its MeshFailure
-                                        └──> OUT      the mesh shrank: calls go to the others
-host      the same; its processes follow it
-
-A call is over when nobody is waited for; its answers are kept as they came, and made into values by whoever asks for
-them (see `slurm_ft.mesh.values`).
+Responses stay pickled until a user thread requests the result. See `slurm_ft.mesh.future`.
 """
 
 from __future__ import annotations
@@ -24,111 +17,121 @@ from slurm_ft.mesh.values import ValueMesh
 
 
 @dataclass(frozen=True)
-class ProcessAnswer:
-    """What one process answered, or, as `error`, why it did not. Not unpickled yet."""
+class Response:
+    """The outcome of a call in one process.
+
+    Attributes:
+        payload: The pickled return value or exception.
+        remote_error: The message and traceback if the function raised.
+        host: The node on which the process ran.
+        error: The reason why the process did not respond, such as a crash or a timeout.
+    """
 
     payload: bytes = b""
-    refusal: dict[str, Any] | None = None
+    remote_error: dict[str, Any] | None = None
     host: str = ""
     error: MeshError | None = None
 
-    def value(self, what: str, point: Point) -> Any:
-        """The value. Raises the error that there is instead."""
+    def value(self, description: str, point: Point) -> Any:
+        """Unpickles and returns the value, or raises the call's error."""
         if self.error is not None:
             raise self.error
-        if self.refusal is not None:
-            kind = ResultError if self.refusal.get("unsendable") else ActorError
-            words = f"{what}: {self.refusal['error']}"
-            raise kind(words, point, self.host, self._exception(), self.refusal["trace"])
+        if self.remote_error is not None:
+            error_class = ResultError if self.remote_error.get("unsendable") else ActorError
+            message = f"{description}: {self.remote_error['error']}"
+            raise error_class(message, point, self.host, self._exception(), self.remote_error["trace"])
         try:
             return pickle.loads(self.payload)
         except Exception as error:
-            words = f"the result of {what} cannot be unpickled here: {type(error).__name__}: {error}"
-            raise ResultError(words, point, self.host, error, "") from error.with_traceback(None)
+            message = f"the result of {description} cannot be unpickled in the client: {type(error).__name__}: {error}"
+            raise ResultError(message, point, self.host, error, "") from error.with_traceback(None)
 
     def _exception(self) -> BaseException | None:
         try:
-            found = pickle.loads(self.payload) if self.payload else None
-        except Exception:  # its class exists only there, or wants other arguments
+            exception = pickle.loads(self.payload) if self.payload else None
+        except Exception:  # the client cannot import the class, or its constructor needs other arguments
             return None
-        return found if isinstance(found, BaseException) else None
+        return exception if isinstance(exception, BaseException) else None
 
 
-Raw = dict[int, ProcessAnswer]
-"""Answers by the number of the place in the whole mesh."""
+Responses = dict[int, Response]
+"""Responses keyed by the index of the process in the whole mesh."""
 
 
 class Call:
-    """One call to the places of a region. `on_answer` hears of each answer as it comes."""
+    """One call to the processes of a region. `on_response` is called for each response as it arrives."""
 
     def __init__(
         self,
         number: int,
         region: Region,
-        what: str,
-        on_answer: Callable[[int, ProcessAnswer], None] | None = None,
+        description: str,
+        on_response: Callable[[int, Response], None] | None = None,
     ) -> None:
-        self.number, self.region, self.what = number, region, what
-        self.points = list(region)
-        self.places = {index: rank for rank, index in enumerate(self.points)}
-        self.waiting = set(self.points)
-        self.raw: concurrent.futures.Future[Raw] = concurrent.futures.Future()
+        self.number, self.region, self.description = number, region, description
+        self.indices = list(region)
+        self.ranks = {index: rank for rank, index in enumerate(self.indices)}
+        self.waiting = set(self.indices)
+        self.raw: concurrent.futures.Future[Responses] = concurrent.futures.Future()
         self.cancelled = False
         self.lost: dict[int, MeshFailure] = {}
-        self.timer: Callable[[], None] | None = None
-        self._answers: Raw = {}
-        self._on_answer = on_answer
+        self.cancel_timer: Callable[[], None] | None = None
+        self._responses: Responses = {}
+        self._on_response = on_response
 
     def point(self, index: int) -> Point:
-        """The place within the called region."""
-        return self.region.extent.point(self.places[index])
+        """Converts an index in the whole mesh to coordinates in the called region."""
+        return self.region.extent.point(self.ranks[index])
 
-    def answer(self, index: int, answer: ProcessAnswer) -> None:
-        """Take the answer of one process; late and second ones change nothing."""
+    def add_response(self, index: int, response: Response) -> None:
+        """Records the response of one process. Late and duplicate responses are ignored."""
         if index in self.waiting:
             self.waiting.discard(index)
-            self._answers[index] = answer
-            if self._on_answer is not None:
-                self._on_answer(index, answer)
-            self.settle()
+            self._responses[index] = response
+            if self._on_response is not None:
+                self._on_response(index, response)
+            self.complete_if_ready()
 
     def fail(self, index: int, error: MeshError) -> None:
-        self.answer(index, ProcessAnswer(error=error))
+        self.add_response(index, Response(error=error))
 
-    def leave_out(self, index: int) -> None:
-        """The place has been taken out of the mesh: nothing comes from there."""
+    def skip(self, index: int) -> None:
+        """Stops waiting for a process that was removed from the mesh."""
         self.waiting.discard(index)
-        self.settle()
+        self.complete_if_ready()
 
     @property
-    def over(self) -> bool:
+    def done(self) -> bool:
         return self.raw.done()
 
-    def settle(self) -> None:
-        """End the call if nobody is waited for."""
+    def complete_if_ready(self) -> None:
+        """Completes the call if no response is outstanding."""
         if not self.waiting and not self.raw.done():
-            if self.timer is not None:
-                self.timer()
+            if self.cancel_timer is not None:
+                self.cancel_timer()
             if self.raw.set_running_or_notify_cancel():
-                self.raw.set_result(self._answers)
+                self.raw.set_result(self._responses)
 
 
-def value_mesh(call: Call, raw: Raw) -> ValueMesh[Any]:
-    """All answers as values and errors."""
+def to_value_mesh(call: Call, raw: Responses) -> ValueMesh[Any]:
+    """Unpickles all responses into a `ValueMesh`."""
     values: dict[int, Any] = {}
     errors: dict[int, MeshError] = {}
-    for index, answer in raw.items():
-        rank = call.places[index]
+    for index, response in raw.items():
+        rank = call.ranks[index]
         try:
-            values[rank] = answer.value(call.what, call.point(index))
+            values[rank] = response.value(call.description, call.point(index))
         except MeshError as error:
-            # Its frames would keep everything above alive: the remote traceback is what tells.
+            # The local traceback would keep the callers' frames alive, and only the remote one is useful.
             errors[rank] = error.with_traceback(None)
-    return ValueMesh(call.region.extent, values, errors, call.what)
+    return ValueMesh(call.region.extent, values, errors, call.description)
 
 
-def one_value(call: Call, raw: Raw) -> Any:
-    """The only answer. Raises its error, KeyError when the place was taken out of the mesh."""
-    for index, answer in raw.items():
-        return answer.value(call.what, call.point(index))
-    raise KeyError(f"{call.region.extent} was taken out of the mesh")
+def to_single_value(call: Call, raw: Responses) -> Any:
+    """Returns the value of a single-process call or raises its error.
+
+    Raises KeyError if the process was removed from the mesh.
+    """
+    for index, response in raw.items():
+        return response.value(call.description, call.point(index))
+    raise KeyError(f"{call.region.extent} was removed from the mesh")

@@ -1,8 +1,4 @@
-"""A running mesh, and how calls are made on it.
-
-All meshes of a process live in one thread with an asyncio loop, so that notebooks, scripts and asyncio programs can use
-them alike. It is started with the first mesh; a forked child has none and is told so.
-"""
+"""Slicing and call methods shared by process meshes and actor meshes."""
 
 from __future__ import annotations
 
@@ -14,53 +10,67 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Self
+from typing import Any, Self, TypedDict
 
 from slurm_ft.errors import UsageError
-from slurm_ft.mesh.call import Call, ProcessAnswer, Raw, one_value, value_mesh
+from slurm_ft.mesh.call import Call, Response, Responses, to_single_value, to_value_mesh
 from slurm_ft.mesh.extent import Extent, Point, Region
 from slurm_ft.mesh.future import Future
 from slurm_ft.mesh.runtime import (
     Runtime,
 )
-from slurm_ft.mesh.serialization import LIMIT, dump
+from slurm_ft.mesh.serialization import DEFAULT_SIZE_LIMIT, dump
 from slurm_ft.mesh.state import ProcessState
 from slurm_ft.mesh.values import ValueMesh
 
-_numbers = itertools.count(1)
+_ids = itertools.count(1)
 
 
-def next_number() -> int:
-    """A number for a call or an actor; no other in this program has it."""
-    return next(_numbers)
+def next_id() -> int:
+    """Returns a call or actor ID that is unique in this process."""
+    return next(_ids)
 
 
 @dataclass(frozen=True)
 class Options:
-    """How one call is made. `timeout` in seconds (None: as long as it takes), `limit` in bytes for what is
-    sent and for each result. With `wait` a call waits for a process that is being repaired, at most for
-    `timeout`; without, it gets a SupervisionError for it at once."""
+    """Options of a call. Set them with `ProcessMesh.options` or `Endpoint.options`.
+
+    Attributes:
+        timeout: Seconds after which a missing response becomes a `CallTimeout`. None waits indefinitely.
+        limit: The maximum pickled size in bytes of the arguments and of each result. Default: 16 MiB.
+        wait: Whether to wait, up to `timeout`, for a process that is being restarted. If False, that process's result
+            is an immediate `SupervisionError`.
+    """
 
     timeout: float | None = None
-    limit: int = LIMIT
+    limit: int = DEFAULT_SIZE_LIMIT
     wait: bool = True
 
     def __post_init__(self) -> None:
         if self.timeout is not None and not isinstance(self.timeout, int | float):
-            raise UsageError(f"timeout is {self.timeout!r}", "give seconds, as a number")
+            raise UsageError(f"timeout is {self.timeout!r}", "pass a number of seconds")
 
 
-class Shaped:
-    """What process and actor meshes have in common: a region of the whole mesh, and how to cut it."""
+class OptionChanges(TypedDict, total=False):
+    """The keyword arguments of the `options` methods. See `Options`."""
+
+    timeout: float | None
+    limit: int
+    wait: bool
+
+
+class MeshBase:
+    """Base class of `ProcessMesh` and `ActorMesh`: a region of a running mesh that can be sliced and reshaped."""
 
     _runtime: Runtime
     _region: Region
 
-    def _with(self, region: Region) -> Self:
+    def _with_region(self, region: Region) -> Self:
         raise NotImplementedError
 
     @property
     def extent(self) -> Extent:
+        """The names and sizes of the dimensions."""
         return self._region.extent
 
     @property
@@ -77,158 +87,238 @@ class Shaped:
         return self._region.size
 
     def slice(self, **selection: int | slice) -> Self:
-        """A part: a number picks a coordinate and removes the dimension, a slice keeps it.
+        """Returns a mesh of the selected processes, as in `mesh.slice(replica=0, gpu=slice(0, 4))`.
 
-        Raises TypeError for an unknown dimension, IndexError for a place outside.
+        Args:
+            **selection: An integer or a slice per dimension. An integer removes the dimension; a slice keeps it.
+
+        Raises:
+            TypeError: A dimension does not exist.
+            IndexError: A coordinate is out of range, or a slice is empty.
         """
-        return self._with(self._region.slice(**selection))
+        return self._with_region(self._region.slice(**selection))
 
     def flatten(self, name: str) -> Self:
-        """The same processes along one dimension. Raises ValueError for a slice with gaps."""
-        return self._with(self._region.flatten(name))
+        """Returns a mesh of the same processes with a single dimension.
+
+        Args:
+            name: The name of the new dimension.
+
+        Raises:
+            ValueError: The ranks of this slice are not evenly spaced in the whole mesh.
+        """
+        return self._with_region(self._region.flatten(name))
 
     def split(self, **parts: tuple[str, ...] | int) -> Self:
-        """Cut dimensions into several: `split(gpu=("dp", "tp"), tp=2)`. Raises ValueError, TypeError."""
-        return self._with(self._region.split(**parts))
+        """Returns a mesh with dimensions split into several, as in `mesh.split(gpu=("dp", "tp"), tp=2)`.
+
+        Args:
+            **parts: A tuple of new names for each dimension to split, and a size for each new name. One size per split
+                may be omitted.
+
+        Raises:
+            ValueError: The new sizes do not multiply to the original size, or a name is already in use.
+            TypeError: A keyword names no existing or new dimension.
+        """
+        return self._with_region(self._region.split(**parts))
 
     def rename(self, **names: str) -> Self:
-        """Other names for dimensions: `rename(host="node")`."""
-        return self._with(self._region.rename(**names))
+        """Returns a mesh with renamed dimensions, as in `mesh.rename(host="node")`.
+
+        Args:
+            **names: The new name for each dimension to rename.
+
+        Raises:
+            TypeError: A dimension does not exist.
+            ValueError: A new name is already in use.
+        """
+        return self._with_region(self._region.rename(**names))
 
     def point(self, rank: int) -> Point:
-        """The coordinates of a rank, counted within this mesh. Raises IndexError."""
+        """Returns the coordinates of a rank.
+
+        Args:
+            rank: A rank within this mesh or slice, starting at 0.
+
+        Raises:
+            IndexError: The rank is out of range.
+        """
         return self._region.extent.point(rank)
 
     def rank(self, **coordinates: int) -> int:
-        """The rank at coordinates, counted within this mesh. All dimensions must be given."""
+        """Returns the rank, within this mesh or slice, of the process at the given coordinates.
+
+        Args:
+            **coordinates: A coordinate for every dimension.
+
+        Raises:
+            KeyError: A coordinate is missing.
+            TypeError: A dimension does not exist.
+            IndexError: A coordinate is out of range.
+        """
         return self._region.extent.index(**coordinates)
 
     # Calls.
 
-    def _begin(
-        self, what: str, header: dict[str, Any], payload: bytes, options: Options, on_answer: Any = None
+    def _submit(
+        self, description: str, header: dict[str, Any], payload: bytes, options: Options, on_response: Any = None
     ) -> Call:
-        self._usable()
-        call = Call(next_number(), self._region, what, on_answer)
-        full = {**header, **self._common(call.number, what, options)}
+        self._check_usable()
+        call = Call(next_id(), self._region, description, on_response)
+        full_header = {**header, **self._call_header(call.number, description, options)}
         runtime = self._runtime
-        runtime.loop.soon(runtime.switchboard.submit, call, full, payload, options.timeout, options.wait)
+        runtime.loop.schedule(runtime.router.submit, call, full_header, payload, options.timeout, options.wait)
         return call
 
-    def _common(self, number: int, what: str, options: Options) -> dict[str, Any]:
+    def _call_header(self, number: int, description: str, options: Options) -> dict[str, Any]:
         region = self._region
-        place = (region.labels, region.sizes, region.strides, region.offset)
-        return {"k": "call", "i": number, "what": what, "region": place, "limit": options.limit}
+        region_fields = (region.labels, region.sizes, region.strides, region.offset)
+        return {"k": "call", "i": number, "what": description, "region": region_fields, "limit": options.limit}
 
-    def _usable(self) -> None:
-        """Raises UsageError for a stopped mesh, and the MeshFailure of a process that nobody repaired."""
+    def _check_usable(self) -> None:
+        """Raises UsageError if the mesh was stopped, or the MeshFailure of an unrecovered process in this region."""
         self._runtime.check()
-        failed = self._runtime.crew.failed
+        failed = self._runtime.mesh_state.failed
         if failed:
             for index in self._region:
                 if index in failed:
                     raise failed[index]
 
     def _cancel(self, call: Call) -> Callable[[], None]:
-        return lambda: self._runtime.loop.soon(self._runtime.switchboard.cancel, call)
+        return lambda: self._runtime.loop.schedule(self._runtime.router.cancel, call)
 
 
 class Caller:
-    """The ways to call one thing: a function (`ProcessMesh`) or an endpoint (`Endpoint`)."""
+    """Calls one function or actor endpoint in the processes of a mesh.
+
+    Every method passes its arguments on to the function or endpoint, and can raise the errors listed under `call`.
+    """
 
     def __init__(
         self,
-        mesh: Shaped,
-        what: str,
+        mesh: MeshBase,
+        description: str,
         header: dict[str, Any],
         options: Options,
         function: Callable[..., Any] | None = None,
     ) -> None:
-        self._mesh, self._what, self._header, self._options, self._function = mesh, what, header, options, function
+        self._mesh, self._description, self._header, self._options, self._function = (
+            mesh,
+            description,
+            header,
+            options,
+            function,
+        )
 
     def _payload(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         limit = self._options.limit
         if self._function is None:
-            return dump((args, kwargs), limit, f"the arguments of {self._what}")
-        # The function travels with its arguments, in one pickle: they may share objects.
-        return dump((self._function, args, kwargs), limit, f"{self._what}() or its arguments")
+            return dump((args, kwargs), limit, f"the arguments of {self._description}")
+        # Pickle the function and its arguments together, because they may share objects.
+        return dump((self._function, args, kwargs), limit, f"{self._description}() or its arguments")
 
     def call(self, *args: Any, **kwargs: Any) -> Future[ValueMesh[Any]]:
-        """Call all. The result has a value or an error for each; it comes even if processes are lost."""
-        call = self._mesh._begin(self._what, self._header, self._payload(args, kwargs), self._options)
-        return Future(call.raw, partial(value_mesh, call), self._mesh._cancel(call))
+        """Runs the call in every process.
+
+        Returns:
+            A future with a value or an error for each process. It completes even if processes fail.
+
+        Raises:
+            NotPicklable: The arguments cannot be pickled.
+            PayloadTooLarge: The pickled arguments exceed `Options.limit`.
+            MeshFailure: A process failed earlier and was not recovered.
+            UsageError: The mesh was stopped.
+        """
+        call = self._mesh._submit(self._description, self._header, self._payload(args, kwargs), self._options)
+        return Future(call.raw, partial(to_value_mesh, call), self._mesh._cancel(call))
 
     def call_one(self, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call the only one there is: the result is its value. Raises UsageError if there are more."""
+        """Runs the call in a mesh of exactly one process and returns a future of its value.
+
+        Raises:
+            UsageError: The mesh has more than one process.
+        """
         if self._mesh.size != 1:
             raise UsageError(
-                f"call_one is for a mesh of one process, and this has {self._mesh.size}",
-                "cut one out with slice(), or use call() or choose()",
+                f"call_one requires exactly one process, but this mesh has {self._mesh.size}",
+                "select one process with slice(), or use call() or choose()",
             )
-        call = self._mesh._begin(self._what, self._header, self._payload(args, kwargs), self._options)
-        return Future(call.raw, partial(one_value, call), self._mesh._cancel(call))
+        call = self._mesh._submit(self._description, self._header, self._payload(args, kwargs), self._options)
+        return Future(call.raw, partial(to_single_value, call), self._mesh._cancel(call))
 
     def choose(self, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call any one whose process is up."""
+        """Runs the call in one random process, preferably one that is up, and returns a future of its value.
+
+        Raises:
+            UsageError: No process is running or starting.
+        """
         self._mesh._runtime.check()
-        processes = self._mesh._runtime.crew.processes
-        places = list(self._mesh._region)
-        up = [index for index in places if processes[index].state is ProcessState.UP]
-        wanted = [
-            index for index in places if processes[index].state in (ProcessState.STARTING, ProcessState.REPAIRING)
+        processes = self._mesh._runtime.mesh_state.processes
+        indices = list(self._mesh._region)
+        up = [index for index in indices if processes[index].state is ProcessState.UP]
+        starting = [
+            index for index in indices if processes[index].state in (ProcessState.STARTING, ProcessState.RECOVERING)
         ]
-        if not up and not wanted:
-            self._mesh._usable()
-            raise UsageError("no process of this mesh is left", "restart() it, or make another with `processes`")
-        index = random.choice(up or wanted)
-        one = self._mesh._with(Region((), (), (), index))
-        return Caller(one, self._what, self._header, self._options, self._function).call_one(*args, **kwargs)
+        if not up and not starting:
+            self._mesh._check_usable()
+            raise UsageError(
+                "this mesh has no running processes", "call restart(), or create a new mesh with `Allocation.processes`"
+            )
+        index = random.choice(up or starting)
+        target = self._mesh._with_region(Region((), (), (), index))
+        return Caller(target, self._description, self._header, self._options, self._function).call_one(*args, **kwargs)
 
     def broadcast(self, *args: Any, **kwargs: Any) -> None:
-        """Call all and wait for nothing. What one raises is logged, there and here."""
-        self._mesh._usable()
+        """Runs the call in every process and discards the results. The worker and the client both log exceptions."""
+        self._mesh._check_usable()
         runtime, payload = self._mesh._runtime, self._payload(args, kwargs)
-        header = {**self._header, **self._mesh._common(next_number(), self._what, self._options), "quiet": True}
-        runtime.loop.soon(runtime.switchboard.broadcast, self._mesh._region, header, payload)
+        header = {**self._header, **self._mesh._call_header(next_id(), self._description, self._options), "quiet": True}
+        runtime.loop.schedule(runtime.router.broadcast, self._mesh._region, header, payload)
 
     def stream(self, *args: Any, **kwargs: Any) -> Stream:
-        """Call all and give the answers as they come."""
-        return Stream(self._mesh, self._what, self._header, self._payload(args, kwargs), self._options)
+        """Runs the call in every process and returns a `Stream` of the results in order of arrival."""
+        return Stream(self._mesh, self._description, self._header, self._payload(args, kwargs), self._options)
 
 
 class Stream:
-    """The answers of a call, each as a finished `Arrival` in the order in which they come.
+    """Yields one `Arrival` per process in the order in which the results arrive. Supports `for` and `async for`.
 
-    for arrival in trainer.step.stream(x): arrival.point, arrival.get()
-    async for arrival in trainer.step.stream(x): ...
+    for arrival in trainer.step.stream(batch):
+        print(arrival.point, arrival.get())
     """
 
-    def __init__(self, mesh: Shaped, what: str, header: dict[str, Any], payload: bytes, options: Options) -> None:
-        self._slots: list[concurrent.futures.Future[Raw]] = [concurrent.futures.Future() for _ in range(mesh.size)]
-        self._arrived = iter(self._slots)
-        self._filling = threading.Lock()
-        self._call = mesh._begin(what, header, payload, options, self._answer)
-        self._call.raw.add_done_callback(self._end)
+    def __init__(
+        self, mesh: MeshBase, description: str, header: dict[str, Any], payload: bytes, options: Options
+    ) -> None:
+        self._slots: list[concurrent.futures.Future[Responses]] = [
+            concurrent.futures.Future() for _ in range(mesh.size)
+        ]
+        self._free_slots = iter(self._slots)
+        self._lock = threading.Lock()
+        self._call = mesh._submit(description, header, payload, options, self._on_response)
+        self._call.raw.add_done_callback(self._on_done)
         self._cancel = mesh._cancel(self._call)
 
-    def _answer(self, index: int, answer: ProcessAnswer) -> None:
-        self._fill({index: answer})
+    def _on_response(self, index: int, response: Response) -> None:
+        self._fill({index: response})
 
-    def _end(self, _: object) -> None:
-        while self._fill({}):  # of places that were taken out, or of a cancelled call
+    def _on_done(self, _: object) -> None:
+        while self._fill({}):  # removed processes and canceled calls leave slots empty
             pass
 
-    def _fill(self, raw: Raw) -> bool:
-        """Put what came into the next slot; False when there is none left. A cancelled call is ended in the caller's
-        thread, while an answer may still come in the mesh's."""
-        with self._filling:
-            slot = next(self._arrived, None)
+    def _fill(self, raw: Responses) -> bool:
+        """Completes the next free slot. Returns False if there is none.
+
+        The lock is needed because a user thread can cancel the call while the mesh thread delivers a response.
+        """
+        with self._lock:
+            slot = next(self._free_slots, None)
         if slot is not None:
             slot.set_result(raw)
         return slot is not None
 
     def cancel(self) -> None:
-        """Stop waiting for the answers that are still to come."""
+        """Cancels the call in the processes that have not responded, which ends the iteration."""
         if self._call.raw.cancel():
             self._cancel()
 
@@ -240,14 +330,18 @@ class Stream:
 
     async def __aiter__(self) -> AsyncIterator[Arrival]:
         for slot in self._slots:
-            raw = await asyncio.shield(asyncio.wrap_future(slot))  # who stops waiting cancels no answer
+            raw = await asyncio.shield(asyncio.wrap_future(slot))  # canceling a reader must not cancel the slot
             if raw:
                 yield Arrival(self._call, slot, raw)
 
 
 class Arrival(Future[Any]):
-    """One answer of a stream: `point` says whose, `get()` gives the value or raises the error."""
+    """The completed result of one process in a `Stream`. `get()` returns the value or raises the error.
 
-    def __init__(self, call: Call, slot: concurrent.futures.Future[Raw], raw: Raw) -> None:
-        super().__init__(slot, partial(one_value, call))
+    Attributes:
+        point: The coordinates of the process within the called mesh.
+    """
+
+    def __init__(self, call: Call, slot: concurrent.futures.Future[Responses], raw: Responses) -> None:
+        super().__init__(slot, partial(to_single_value, call))
         self.point = call.point(next(iter(raw)))

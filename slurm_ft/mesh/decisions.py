@@ -1,19 +1,8 @@
-"""What can go wrong between a client and the processes of its mesh, and what to do when one of them is lost.
+"""Decides how a mesh recovers from a failed process or node.
 
-    MeshError                     1
-    ├── ActorError                the user's function raised over there; carries its traceback
-    │   └── ResultError           it returned, but its result cannot be brought here
-    ├── SupervisionError          the process, not the function, failed; carries a MeshFailure
-    ├── MeshFailure               a failure that nobody repaired; handed to `on_failure`, raised on next use
-    └── CallTimeout               a call was not answered in its time (also a TimeoutError)
-    NotPicklable, PayloadTooLarge 2    what was asked cannot be sent (UsageErrors)
-
-The split between ActorError and SupervisionError is Monarch's: the first is a bug to mend, the second a
-process to replace.
-
-What to do is decided by pure functions, time is an argument: `slurm_ft.core.restart_policy`, applied
-to processes that are called and not run. Restart the process in place, start its host's step
-again, take a spare host, else tell the caller. A handler of the user's may choose a rung itself.
+These pure functions apply `slurm_ft.core.restart_policy` to meshes: restart the process in place, then restart the
+node's job step, then use a spare node, and finally propagate the failure. A user's failure handler can choose the
+action instead.
 """
 
 from __future__ import annotations
@@ -26,32 +15,39 @@ from slurm_ft.core import restart_policy
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FREE, IN_PLACE, SPARE
 
-STREAK = 60.0
-"""Seconds within which repairs of the same thing count as one trouble, and are spaced out."""
+BACKOFF_WINDOW = 60.0
+"""Earlier restarts of the same process or node within this many seconds increase the backoff."""
 
 
 class Action(StrEnum):
-    """What a handler can answer, besides a truthy value (handled) and a falsy one (not handled)."""
+    """The recovery that a failure handler can request. See `ProcessMesh.on_failure`."""
 
     RESTART = "restart"
-    """Start the process again in place; for a lost host, its step on the same host."""
+    """Restart the process in place. For a failed node, restart its job step on the same node."""
     RESTART_HOST = "restart host"
-    """End the host's step and start it again, with all its processes."""
+    """Restart the node's job step, including all its processes."""
     REPLACE = "replace"
-    """Take a spare host for the failed one; its coordinates stay."""
+    """Move the node's processes to a spare node, keeping their coordinates. Ignored if there is no spare."""
     SHRINK = "shrink"
-    """Go on without the failed one's replica (its host, or itself, where the mesh has only one)."""
+    """Continue without the failed replica.
+
+    A mesh with one replica drops only the node, and a mesh with one node drops only the process.
+    """
     PROPAGATE = "propagate"
-    """Repair nothing: whoever uses the process next gets the MeshFailure."""
+    """Do not recover. Later calls that include the process raise the `MeshFailure`."""
     LEAVE = "leave"
-    """Repair nothing: calls get a SupervisionError for the process and values from the others."""
+    """Do not recover. Later calls return a `SupervisionError` for the process and values for the others."""
 
 
 @dataclass(frozen=True)
 class Loss:
-    """What was lost: one process of the host at place `slot`, or (index None) the whole host.
+    """A failed process or node.
 
-    `silent` means that the host was not heard of, rather than seen to end. `launch` means that it never came up.
+    Attributes:
+        slot: The position of the node in the mesh.
+        index: The index of the failed process, or None if the whole node failed.
+        silent: Whether a heartbeat timeout revealed the failure, rather than an exit.
+        launch: Whether the node failed before it came up.
     """
 
     slot: int
@@ -61,8 +57,8 @@ class Loss:
 
 
 @dataclass(frozen=True)
-class Repair:
-    """A repair that was begun at `t`."""
+class RestartRecord:
+    """A restart that began at monotonic time `t`. The other fields come from its `Loss` and `Decision`."""
 
     t: float
     action: Action
@@ -74,8 +70,15 @@ class Repair:
 
 @dataclass(frozen=True)
 class Decision:
-    """What to do, after how many seconds, and why. A restart with `outage_since` costs no budget; a `trial` takes a
-    spare on suspicion."""
+    """The recovery chosen for a failure.
+
+    Attributes:
+        action: The action to take.
+        delay: Seconds of backoff before the action.
+        why: The reason, for logs.
+        outage_since: When the node became unreachable. If set, the restart does not count against the budget.
+        trial: Whether a spare node is used only to test if the old node caused the failures.
+    """
 
     action: Action
     delay: float
@@ -83,56 +86,64 @@ class Decision:
     outage_since: float | None = None
     trial: bool = False
 
-    def repair(self, now: float, loss: Loss) -> Repair:
-        return Repair(now, self.action, loss.slot, loss.index, self.outage_since, self.trial)
+    def record(self, now: float, loss: Loss) -> RestartRecord:
+        return RestartRecord(now, self.action, loss.slot, loss.index, self.outage_since, self.trial)
 
 
-RUNGS = {Action.RESTART: IN_PLACE, Action.RESTART_HOST: BY_STEP, Action.REPLACE: SPARE}
+RESTART_LEVELS = {Action.RESTART: IN_PLACE, Action.RESTART_HOST: BY_STEP, Action.REPLACE: SPARE}
 
 
-def decide(now: float, loss: Loss, repairs: Iterable[Repair], policy: Policy, spares: int) -> Decision:
-    """Applies the restart policy to a lost process or host."""
-    past = [repair for repair in repairs if repair.slot == loss.slot]
-    own = [repair for repair in past if repair.action is not Action.RESTART or repair.index == loss.index]
-    swap = next((repair for repair in reversed(past) if repair.action is Action.REPLACE), None)
-    # An outage begins when a host falls silent, and lasts while no step comes up there.
+def decide(now: float, loss: Loss, restarts: Iterable[RestartRecord], policy: Policy, spares: int) -> Decision:
+    """Applies the restart policy to a failed process or node."""
+    past = [restart for restart in restarts if restart.slot == loss.slot]
+    relevant = [restart for restart in past if restart.action is not Action.RESTART or restart.index == loss.index]
+    replacement = next((restart for restart in reversed(past) if restart.action is Action.REPLACE), None)
+    # An outage begins with a heartbeat timeout and lasts until a job step starts on that node.
     since = past[-1].outage_since if loss.launch and past else now if loss.silent and not loss.launch else None
     situation = restart_policy.Situation(
-        [(repair.t, RUNGS[repair.action] if repair.outage_since is None else FREE) for repair in own],
+        [(restart.t, RESTART_LEVELS[restart.action] if restart.outage_since is None else FREE) for restart in relevant],
         in_place=loss.index is not None,
         has_spare=spares > 0,
         bad_node=loss.silent,
         one_node=True,
-        trial_since=swap.t if swap and swap.trial else None,
+        trial_since=replacement.t if replacement and replacement.trial else None,
         outage=None if since is None else now - since,
     )
-    remedy, delay = restart_policy.choose(now, situation, policy), _delay(now, loss, past, policy)
+    remedy, delay = restart_policy.choose(now, situation, policy), _backoff(now, loss, past, policy)
     if remedy.level == IN_PLACE:
         return Decision(Action.RESTART, delay, f"restart in place, {remedy.cost}")
     if remedy.level == BY_STEP:
-        why = f"start the host's step again, {remedy.cost}"
+        why = f"restart the node's job step, {remedy.cost}"
         return Decision(Action.RESTART_HOST, delay, why, since if remedy.free else None)
-    why = "the host fell silent" if remedy.level == SPARE and loss.silent else "all restarts are used up"
+    why = (
+        "the node stopped sending heartbeats"
+        if remedy.level == SPARE and loss.silent
+        else "the restart budget is exhausted"
+    )
     if remedy.level == SPARE:
-        return Decision(Action.REPLACE, 0.0, f"{why}, and there is a spare", trial=remedy.trial)
+        return Decision(Action.REPLACE, 0.0, f"{why}, and a spare node is available", trial=remedy.trial)
     return Decision(Action.PROPAGATE, 0.0, f"{why}, and {'a spare did not help' if spares else 'there is no spare'}")
 
 
-def follow(
-    answer: object, now: float, loss: Loss, repairs: Iterable[Repair], policy: Policy, spares: int
+def decide_from_handler(
+    handler_result: object, now: float, loss: Loss, restarts: Iterable[RestartRecord], policy: Policy, spares: int
 ) -> Decision | None:
-    """What a handler's answer means; None when it leaves the failure to the next one, and at last to `decide`."""
-    if not answer:
+    """Converts a failure handler's return value to a decision. Returns None to defer to the next handler."""
+    if not handler_result:
         return None
-    if not isinstance(answer, Action):
-        return Decision(Action.LEAVE, 0.0, "handled by the mesh's owner")
-    if answer is Action.REPLACE and not spares:
+    if not isinstance(handler_result, Action):
+        return Decision(Action.LEAVE, 0.0, "handled by a failure handler")
+    if handler_result is Action.REPLACE and not spares:
         return None
-    chosen = Action.RESTART_HOST if answer is Action.RESTART and loss.index is None else answer
-    restarts = chosen in (Action.RESTART, Action.RESTART_HOST)
-    past = [repair for repair in repairs if repair.slot == loss.slot]
-    return Decision(chosen, _delay(now, loss, past, policy) if restarts else 0.0, f"the mesh's owner says: {answer}")
+    action = Action.RESTART_HOST if handler_result is Action.RESTART and loss.index is None else handler_result
+    is_restart = action in (Action.RESTART, Action.RESTART_HOST)
+    past = [restart for restart in restarts if restart.slot == loss.slot]
+    return Decision(
+        action, _backoff(now, loss, past, policy) if is_restart else 0.0, f"a failure handler chose: {handler_result}"
+    )
 
 
-def _delay(now: float, loss: Loss, past: Iterable[Repair], policy: Policy) -> float:
-    return policy.pause(1 + sum(now - repair.t < STREAK and repair.index in (loss.index, None) for repair in past))
+def _backoff(now: float, loss: Loss, past: Iterable[RestartRecord], policy: Policy) -> float:
+    return policy.pause(
+        1 + sum(now - restart.t < BACKOFF_WINDOW and restart.index in (loss.index, None) for restart in past)
+    )

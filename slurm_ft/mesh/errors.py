@@ -1,19 +1,16 @@
-"""What can go wrong between a client and the processes of its mesh, and what to do when one of them is lost.
+"""Exceptions raised by process meshes.
 
-    MeshError                     1
-    ├── ActorError                the user's function raised over there; carries its traceback
-    │   └── ResultError           it returned, but its result cannot be brought here
-    ├── SupervisionError          the process, not the function, failed; carries a MeshFailure
-    ├── MeshFailure               a failure that nobody repaired; handed to `on_failure`, raised on next use
-    └── CallTimeout               a call was not answered in its time (also a TimeoutError)
-    NotPicklable, PayloadTooLarge 2    what was asked cannot be sent (UsageErrors)
+    MeshError
+    ├── ActorError         the user's function raised an exception
+    │   └── ResultError    the function returned, but its result cannot be transferred
+    ├── SupervisionError   the process failed before it responded
+    ├── MeshFailure        describes a failed process or node
+    └── CallTimeout        a process did not respond in time
+    UsageError
+    ├── NotPicklable
+    └── PayloadTooLarge
 
-The split between ActorError and SupervisionError is Monarch's: the first is a bug to mend, the second a
-process to replace.
-
-What to do is decided by pure functions, time is an argument: `slurm_ft.core.restart_policy`, applied
-to processes that are called and not run. Restart the process in place, start its host's step
-again, take a spare host, else tell the caller. A handler of the user's may choose a rung itself.
+As in Monarch, ActorError indicates a bug in user code, and SupervisionError a process that must be replaced.
 """
 
 from __future__ import annotations
@@ -23,15 +20,22 @@ from slurm_ft.mesh.extent import Point
 
 
 class MeshError(SlurmFTError):
-    """Anything that a call can give instead of a value. `point` is the place in the called mesh."""
+    """Base class of the errors that a call can produce instead of a value.
+
+    Attributes:
+        point: The coordinates of the affected process within the called mesh, if known.
+    """
 
     point: Point | None = None
 
 
 class ActorError(MeshError):
-    """The function raised in a process. `exception` is what it raised, None if that could not be brought here.
+    """The called function or endpoint raised an exception in a worker.
 
-    `traceback` is the text of the remote traceback, `host` where the process ran.
+    Attributes:
+        host: The node on which the worker ran.
+        exception: The original exception, or None if it could not be pickled or unpickled.
+        traceback: The formatted remote traceback.
     """
 
     def __init__(self, what: str, point: Point, host: str, exception: BaseException | None, traceback: str) -> None:
@@ -40,15 +44,26 @@ class ActorError(MeshError):
 
 
 class ResultError(ActorError):
-    """A function returned, but its result could not be pickled there, or not be unpickled here."""
+    """A function returned, but its result is too large or cannot be pickled or unpickled."""
 
 
 class MeshFailure(MeshError):
-    """A process or a host that failed.
+    """A process or node of a mesh failed.
 
-    `point` is the place in the whole mesh of the failed process (of the first one of a failed host), and
-    `points` are all places concerned. `kind` is "process" or "host". `code` (its exit code) and `signal` are None
-    when nobody saw the end of the process.
+    Failure handlers receive this object. If the failure is propagated, later calls to the process raise it.
+
+    Attributes:
+        mesh_name: The name of the mesh.
+        points: The coordinates, in the whole mesh, of all affected processes.
+        point: The first of `points`.
+        host: The node name.
+        cause: A description, such as "killed by SIGKILL".
+        kind: "process" or "host".
+        code: The exit code, if the process was seen to exit with one.
+        signal: The number of the signal that killed the process, if known.
+        incarnation: The `Context.incarnation` of the failed process.
+        log: The path of the failed process's log.
+        why: The reason for the chosen recovery. Empty until one is chosen.
     """
 
     def __init__(
@@ -71,36 +86,44 @@ class MeshFailure(MeshError):
         self.point = points[0]
 
     def report(self) -> str:
-        """What happened, in one line."""
-        place = f"the process at {self.point} on {self.host}" if self.kind == "process" else f"the host {self.host}"
+        """Returns a one-line description of the failure."""
+        subject = f"the process at {self.point} on {self.host}" if self.kind == "process" else f"node {self.host}"
         why = f" ({self.why})" if self.why else ""
-        return f"mesh {self.mesh_name}: {place} failed: {self.cause}{why}"
+        return f"mesh {self.mesh_name}: {subject} failed: {self.cause}{why}"
 
     format_message = __str__ = report
 
 
 class SupervisionError(MeshError):
-    """A process was lost before it answered. `failure` says how."""
+    """A process failed before it responded to the call.
+
+    Attributes:
+        failure: The `MeshFailure` with the cause.
+    """
 
     def __init__(self, point: Point, failure: MeshFailure) -> None:
-        super().__init__(f"no answer from {point}: {failure.report()}", "slices without this process keep working")
+        super().__init__(f"no response from {point}: {failure.report()}", "slices without this process keep working")
         self.point, self.failure = point, failure
 
 
 class CallTimeout(MeshError, TimeoutError):
-    """A process did not answer within the call's time-out."""
+    """A process did not respond within `Options.timeout`.
+
+    Attributes:
+        seconds: The timeout that expired.
+    """
 
     def __init__(self, what: str, point: Point, seconds: float) -> None:
         super().__init__(
-            f"{what} was not answered by {point} within {seconds:g} s",
-            "the call was cancelled there; `restart()` on that slice makes sure",
+            f"{what} timed out: no response from {point} within {seconds:g} s",
+            "the worker was asked to cancel the call; if it is stuck, call `restart()` on that slice",
         )
         self.point, self.seconds = point, seconds
 
 
 class NotPicklable(UsageError):
-    """A function or its arguments cannot be sent."""
+    """A function or its arguments cannot be pickled. Nothing was sent."""
 
 
 class PayloadTooLarge(UsageError):
-    """More than `limit` bytes were about to be sent through the control channel."""
+    """A pickled function and its arguments exceed `Options.limit`. Nothing was sent."""

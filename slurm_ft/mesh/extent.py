@@ -1,10 +1,7 @@
-"""Named dimensions in Monarch's vocabulary: an extent, its points, and the regions that slicing gives.
+"""Mesh shapes and coordinates, using Monarch's terms: extent, point and region.
 
-Places are numbered in row-major order (the last dimension runs fastest). A `Region` is kept as an offset and strides
-into the numbering of the extent that it was cut from: a slice of a slice is again a region of the same extent.
-
-Misuse raises what Python's own containers raise, as in Monarch: TypeError for a dimension that does not
-exist, KeyError for one that is missing, IndexError for a place outside.
+Indices are row-major: the last dimension varies fastest. As in Monarch, an unknown dimension raises TypeError, a
+missing coordinate raises KeyError, and a coordinate out of range raises IndexError.
 """
 
 from __future__ import annotations
@@ -17,53 +14,65 @@ from collections.abc import Iterable, Iterator, Mapping
 
 @dataclasses.dataclass(frozen=True)
 class Extent:
-    """Labels and sizes. Raises ValueError for labels that repeat, sizes under 1, or counts that differ."""
+    """The shape of a mesh. Iterating yields its points in row-major order.
+
+    Attributes:
+        labels: The dimension names.
+        sizes: The size of each dimension.
+
+    Raises:
+        ValueError: A label appears twice, a size is less than 1, or the tuples differ in length.
+    """
 
     labels: tuple[str, ...]
     sizes: tuple[int, ...]
 
     def __post_init__(self) -> None:
         if len(self.labels) != len(self.sizes):
-            raise ValueError(f"{len(self.labels)} labels for {len(self.sizes)} sizes")
+            raise ValueError(f"the extent has {len(self.labels)} labels but {len(self.sizes)} sizes")
         if len(set(self.labels)) < len(self.labels):
-            raise ValueError(f"a label is there twice: {self.labels}")
+            raise ValueError(f"a dimension name appears twice: {self.labels}")
         if any(size < 1 for size in self.sizes):
-            raise ValueError(f"every size is 1 or more: {self}")
+            raise ValueError(f"every dimension size must be 1 or more: {self}")
 
     @property
     def size(self) -> int:
-        """The number of places; 1 when there are no dimensions."""
+        """The number of points. An extent without dimensions has one."""
         return math.prod(self.sizes)
 
     @property
     def nelements(self) -> int:
-        """The same, by Monarch's name."""
+        """Monarch's name for `size`."""
         return self.size
 
     @property
     def strides(self) -> tuple[int, ...]:
-        """How far the number of a place moves when one step is made along each dimension."""
+        """The row-major stride of each dimension."""
         return tuple(math.prod(self.sizes[axis + 1 :]) for axis in range(len(self.sizes)))
 
     def point(self, index: int) -> Point:
-        """Give the place with this number. Raises IndexError if it is outside."""
+        """Returns the point with the given row-major index.
+
+        Raises:
+            IndexError: The index is out of range.
+        """
         return Point(self, index)
 
     def index(self, **coordinates: int) -> int:
-        """Give the number of the place at these coordinates; all dimensions must be given."""
+        """Returns the row-major index of the point at the given coordinates. See `Region.index`."""
         return self.region.index(**coordinates)
 
     @property
     def region(self) -> Region:
-        """The whole extent, as a region of itself."""
+        """The region that covers the whole extent."""
         return Region(self.labels, self.sizes, self.strides)
 
     def slice(self, **selection: int | slice) -> Region:
-        """Cut a region out; see `Region.slice`."""
+        """Returns the selected region. See `Region.slice`."""
         return self.region.slice(**selection)
 
     def flatten(self, name: str) -> Region:
-        """Lay all dimensions into one, in row-major order."""
+        """Returns a region with all points in a single dimension called `name`."""
         return self.region.flatten(name)
 
     def __iter__(self) -> Iterator[Point]:
@@ -79,9 +88,14 @@ class Extent:
 
 @dataclasses.dataclass(frozen=True)
 class Point(Mapping[str, int]):
-    """One place in an extent: a mapping of its coordinates, with its number as `rank`.
+    """A position in an extent. It maps dimension names to coordinates, as in `point["gpu"]`.
 
-    Raises IndexError if it is outside.
+    Attributes:
+        extent: The extent that contains the point.
+        index: The row-major index of the point.
+
+    Raises:
+        IndexError: The index is out of range.
     """
 
     extent: Extent
@@ -89,7 +103,7 @@ class Point(Mapping[str, int]):
 
     def __post_init__(self) -> None:
         if not 0 <= self.index < self.extent.size:
-            raise IndexError(f"place {self.index} is outside {self.extent}, which has {self.extent.size} places")
+            raise IndexError(f"index {self.index} is outside {self.extent}, which has {self.extent.size} points")
 
     @property
     def coordinates(self) -> dict[str, int]:
@@ -99,11 +113,15 @@ class Point(Mapping[str, int]):
 
     @property
     def rank(self) -> int:
-        """The number of the place, by Monarch's name."""
+        """Monarch's name for `index`."""
         return self.index
 
     def size(self, label: str) -> int:
-        """The size of the extent along a dimension. Raises KeyError if there is none of that name."""
+        """Returns the size of the dimension `label`.
+
+        Raises:
+            KeyError: The dimension does not exist.
+        """
         return dict(zip(self.extent.labels, self.extent.sizes, strict=True))[label]
 
     def __getitem__(self, label: str) -> int:
@@ -116,13 +134,23 @@ class Point(Mapping[str, int]):
         return len(self.extent.labels)
 
     def __str__(self) -> str:
-        places = zip(self.coordinates.items(), self.extent.sizes, strict=True)
-        return "{" + ", ".join(f"{label}: {at}/{size}" for (label, at), size in places) + "}"
+        axes = zip(self.coordinates.items(), self.extent.sizes, strict=True)
+        return "{" + ", ".join(f"{label}: {coordinate}/{size}" for (label, coordinate), size in axes) + "}"
 
 
 @dataclasses.dataclass(frozen=True)
 class Region:
-    """A part of an extent. Iterating gives the numbers its places have in the whole, in row-major order."""
+    """A strided view of an extent, like a tensor view.
+
+    Iterating yields the indices of its points in the original extent. A slice of a region refers to the same original
+    extent.
+
+    Attributes:
+        labels: The dimension names.
+        sizes: The size of each dimension.
+        strides: The stride of each dimension in the original extent.
+        offset: The index of the first point in the original extent.
+    """
 
     labels: tuple[str, ...]
     sizes: tuple[int, ...]
@@ -131,75 +159,106 @@ class Region:
 
     @property
     def extent(self) -> Extent:
-        """The region's own labels and sizes; its points are numbered from 0 within the region."""
+        """The shape of the region. The points of this extent are numbered from 0."""
         return Extent(self.labels, self.sizes)
 
     @property
     def size(self) -> int:
+        """The number of points."""
         return math.prod(self.sizes)
 
     def index(self, **coordinates: int) -> int:
-        """Give the number in the whole of the place at these coordinates of the region; all must be given."""
+        """Converts coordinates within this region to an index in the original extent.
+
+        Args:
+            **coordinates: A coordinate for every dimension.
+
+        Raises:
+            KeyError: A coordinate is missing.
+            TypeError: A dimension does not exist.
+            IndexError: A coordinate is out of range.
+        """
         self._check_labels(coordinates)
-        steps = (_checked(label, coordinates[label], size) * stride for label, size, stride in self._axes())
+        steps = (_check_coordinate(label, coordinates[label], size) * stride for label, size, stride in self._axes())
         return sum(steps, self.offset)
 
     def slice(self, **selection: int | slice) -> Region:
-        """Cut a part out: a number picks a coordinate and removes the dimension, a slice keeps it.
+        """Returns the selected part of the region.
 
-        Raises IndexError for a number outside (negative ones too) and for a slice that picks nothing.
+        Args:
+            **selection: An integer or a slice per dimension. An integer removes the dimension; a slice keeps it.
+
+        Raises:
+            TypeError: A dimension does not exist.
+            IndexError: An integer is negative or too large, or a slice is empty.
         """
         self._check_labels(selection)
         offset = self.offset
-        kept: list[tuple[str, int, int]] = []
+        axes: list[tuple[str, int, int]] = []
         for label, size, stride in self._axes():
-            chosen = selection.get(label, slice(None))
-            if isinstance(chosen, int):
-                offset += _checked(label, chosen, size) * stride
+            selector = selection.get(label, slice(None))
+            if isinstance(selector, int):
+                offset += _check_coordinate(label, selector, size) * stride
                 continue
-            steps = range(size)[chosen]
+            steps = range(size)[selector]
             if not steps:
-                raise IndexError(f"{label}={chosen} picks nothing out of {size}")
+                raise IndexError(f"{label}={selector} selects nothing from a dimension of size {size}")
             offset += steps.start * stride
-            kept.append((label, len(steps), stride * steps.step))
-        return _region(kept, offset)
+            axes.append((label, len(steps), stride * steps.step))
+        return _region(axes, offset)
 
     def flatten(self, name: str) -> Region:
-        """Lay all dimensions into one. Raises ValueError if one stride cannot reach all places."""
-        # A dimension of size 1 is never stepped along, so its stride says nothing.
-        walked = [(size, stride) for _, size, stride in self._axes() if size > 1]
-        for (_, outer), (size, inner) in itertools.pairwise(walked):
+        """Returns a region with the same points in a single dimension called `name`.
+
+        Raises:
+            ValueError: The points are not evenly spaced, so no single stride describes them.
+        """
+        # The stride of a dimension of size 1 is irrelevant.
+        axes = [(size, stride) for _, size, stride in self._axes() if size > 1]
+        for (_, outer), (size, inner) in itertools.pairwise(axes):
             if outer != size * inner:
                 raise ValueError(f"the region {self.extent} has gaps and cannot be flattened")
-        return Region((name,), (self.size,), (walked[-1][1] if walked else 1,), self.offset)
+        return Region((name,), (self.size,), (axes[-1][1] if axes else 1,), self.offset)
 
     def rename(self, **names: str) -> Region:
-        """Give dimensions other names: `rename(host="node")`. Raises ValueError for a name that is taken."""
+        """Returns a region with renamed dimensions, as in `rename(host="node")`.
+
+        Raises:
+            TypeError: A dimension does not exist.
+            ValueError: A new name is already in use.
+        """
         self._check_labels(names)
         return _region([(names.get(label, label), size, stride) for label, size, stride in self._axes()], self.offset)
 
     def split(self, **parts: tuple[str, ...] | int) -> Region:
-        """Cut dimensions into several: `split(gpu=("dp", "tp"), tp=2)` makes 8 gpus {dp: 4, tp: 2}.
+        """Returns a region with dimensions split into several.
 
-        Of each dimension's new sizes one may be left out. Raises ValueError when they do not multiply to the
-        dimension's size, TypeError for a size that belongs to no new dimension.
+        For example, `split(gpu=("dp", "tp"), tp=2)` turns `{gpu: 8}` into `{dp: 4, tp: 2}`.
+
+        Args:
+            **parts: A tuple of new names for each dimension to split, and a size for each new name. One size per split
+                may be omitted.
+
+        Raises:
+            ValueError: The new sizes do not multiply to the original size, or a name is already in use.
+            TypeError: A keyword names no existing or new dimension.
         """
-        cuts = {label: part for label, part in parts.items() if not isinstance(part, int)}
+        splits = {label: part for label, part in parts.items() if not isinstance(part, int)}
         given = {label: part for label, part in parts.items() if isinstance(part, int)}
-        self._check_labels(cuts)
-        stray = sorted(set(given) - set(itertools.chain.from_iterable(cuts.values())))
-        if stray:
-            raise TypeError(f"a size is given for {stray[0]!r}, which no dimension is split into")
-        kept: list[tuple[str, int, int]] = []
+        self._check_labels(splits)
+        unknown = sorted(set(given) - set(itertools.chain.from_iterable(splits.values())))
+        if unknown:
+            raise TypeError(f"a size is given for {unknown[0]!r}, which is not one of the new dimensions")
+        axes: list[tuple[str, int, int]] = []
         for label, size, stride in self._axes():
-            if label not in cuts:
-                kept.append((label, size, stride))
+            if label not in splits:
+                axes.append((label, size, stride))
                 continue
             inner = stride * size
-            for name, part in zip(cuts[label], _part_sizes(label, size, cuts[label], given), strict=True):
+            for name, part in zip(splits[label], _part_sizes(label, size, splits[label], given), strict=True):
                 inner //= part
-                kept.append((name, part, inner))
-        return _region(kept, self.offset)
+                axes.append((name, part, inner))
+        return _region(axes, self.offset)
 
     def __iter__(self) -> Iterator[int]:
         steps = [range(0, size * stride, stride) for _, size, stride in self._axes()]
@@ -218,22 +277,22 @@ class Region:
 
 
 def _region(axes: list[tuple[str, int, int]], offset: int) -> Region:
-    """Raises ValueError as `Extent` does."""
+    """Builds a region from (label, size, stride) triples. Raises ValueError for an invalid shape."""
     extent = Extent(tuple(label for label, _, _ in axes), tuple(size for _, size, _ in axes))
     return Region(extent.labels, extent.sizes, tuple(stride for _, _, stride in axes), offset)
 
 
 def _part_sizes(label: str, size: int, names: tuple[str, ...], given: Mapping[str, int]) -> list[int]:
-    open_names = [name for name in names if name not in given]
+    unsized = [name for name in names if name not in given]
     known = math.prod(given[name] for name in names if name in given)
-    fits = known >= 1 and size % known == 0 if len(open_names) == 1 else not open_names and known == size
+    fits = known >= 1 and size % known == 0 if len(unsized) == 1 else not unsized and known == size
     if not fits:
-        words = ", ".join(f"{name}={given[name]}" if name in given else name for name in names)
-        raise ValueError(f"{label} of size {size} cannot be split into ({words})")
+        requested = ", ".join(f"{name}={given[name]}" if name in given else name for name in names)
+        raise ValueError(f"{label} of size {size} cannot be split into ({requested})")
     return [given.get(name, size // known) for name in names]
 
 
-def _checked(label: str, coordinate: int, size: int) -> int:
+def _check_coordinate(label: str, coordinate: int, size: int) -> int:
     if not 0 <= coordinate < size:
         raise IndexError(f"{label}={coordinate} is outside 0 to {size - 1}")
     return coordinate

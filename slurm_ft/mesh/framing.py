@@ -1,7 +1,6 @@
-"""How messages travel inside a host: framed Unix streams between the host process and its workers.
+"""Length-prefixed messages over Unix sockets between a host process and its workers.
 
-A worker loads this and no network library. `dump` makes objects into bytes, with a limit: the control channel is not
-for tensors.
+Workers import this module, so it must not import ZeroMQ.
 """
 
 from __future__ import annotations
@@ -21,20 +20,27 @@ _LENGTHS = struct.Struct("!IQ")
 
 
 def decode(data: bytes) -> Any:
-    """What JSON says, None for what is no JSON."""
+    """Parses JSON. Returns None if the data is invalid."""
     try:
         return json.loads(data)
     except ValueError:
         return None
 
 
-class Framed(asyncio.Protocol):
-    """One connection of a worker to its host process. `owner` is for whoever has it to note whose it is."""
+class FramedConnection(asyncio.Protocol):
+    """An asyncio connection between a worker and its host process.
+
+    The host process sets `owner` to the worker's local rank.
+    """
 
     owner: int | None = None
 
-    def __init__(self, on_message: Callable[[Framed, Header, bytes], None], on_end: Callable[[Framed], None]) -> None:
-        self._on_message, self._on_end = on_message, on_end
+    def __init__(
+        self,
+        on_message: Callable[[FramedConnection, Header, bytes], None],
+        on_close: Callable[[FramedConnection], None],
+    ) -> None:
+        self._on_message, self._on_close = on_message, on_close
         self._buffer = bytearray()
         self._transport: asyncio.Transport | None = None
 
@@ -50,23 +56,23 @@ class Framed(asyncio.Protocol):
         self._buffer += data
         start, buffer = 0, self._buffer
         while len(buffer) - start >= _LENGTHS.size:
-            first, second = _LENGTHS.unpack_from(buffer, start)
+            header_size, payload_size = _LENGTHS.unpack_from(buffer, start)
             begin = start + _LENGTHS.size
-            if len(buffer) - begin < first + second:
+            if len(buffer) - begin < header_size + payload_size:
                 break
-            header = decode(bytes(buffer[begin : begin + first]))
-            start = begin + first + second
+            header = decode(bytes(buffer[begin : begin + header_size]))
+            start = begin + header_size + payload_size
             if isinstance(header, dict):
-                self._on_message(self, header, bytes(buffer[begin + first : start]))
+                self._on_message(self, header, bytes(buffer[begin + header_size : start]))
         if start:
             del buffer[:start]
 
     def connection_lost(self, _: Exception | None) -> None:
-        self._on_end(self)
+        self._on_close(self)
 
     def send(self, header: bytes, payload: bytes = b"") -> None:
         if self._transport is not None:
-            # Two writes would be two wake-ups of the worker; a large payload is not copied for that.
+            # A single write wakes the worker only once, but that is not worth copying a large payload.
             head = _LENGTHS.pack(len(header), len(payload)) + header
             if len(payload) < 65536:
                 self._transport.write(head + payload)
@@ -79,8 +85,8 @@ class Framed(asyncio.Protocol):
             self._transport.close()
 
 
-async def serve_framed(factory: Callable[[], Framed]) -> tuple[asyncio.Server, str]:
-    """Listen in the abstract namespace, where no file is left behind. Gives the server and its name."""
+async def serve_framed(factory: Callable[[], FramedConnection]) -> tuple[asyncio.Server, str]:
+    """Listens on an abstract Unix socket, which leaves no file behind. Returns the server and the socket name."""
     name = f"@slurm-ft-mesh-{secrets.token_hex(12)}"
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     listener.bind("\0" + name[1:])
@@ -88,7 +94,7 @@ async def serve_framed(factory: Callable[[], Framed]) -> tuple[asyncio.Server, s
 
 
 class WorkerConnection:
-    """A worker's blocking end of such a connection."""
+    """A worker's blocking connection to its host process."""
 
     def __init__(self, name: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
@@ -104,22 +110,22 @@ class WorkerConnection:
         self._socket.close()
 
     def receive(self) -> tuple[Header, bytes] | None:
-        """The next message, None when the host process is gone."""
-        lengths = self._exactly(_LENGTHS.size)
+        """Returns the next message, or None if the host process closed the connection."""
+        lengths = self._read_exactly(_LENGTHS.size)
         if lengths is None:
             return None
-        first, second = _LENGTHS.unpack(lengths)
-        body = self._exactly(first + second)
-        return None if body is None else (json.loads(body[:first]), bytes(memoryview(body)[first:]))
+        header_size, payload_size = _LENGTHS.unpack(lengths)
+        body = self._read_exactly(header_size + payload_size)
+        return None if body is None else (json.loads(body[:header_size]), bytes(memoryview(body)[header_size:]))
 
-    def _exactly(self, count: int) -> bytearray | None:
+    def _read_exactly(self, count: int) -> bytearray | None:
         data = bytearray(count)
-        view, got = memoryview(data), 0
-        while got < count:
+        view, filled = memoryview(data), 0
+        while filled < count:
             received = 0
             with contextlib.suppress(ConnectionError):
-                received = self._socket.recv_into(view[got:])
+                received = self._socket.recv_into(view[filled:])
             if not received:
                 return None
-            got += received
+            filled += received
         return data

@@ -1,7 +1,7 @@
-"""What a call gives: a future that threads and coroutines can both wait for, and a value or an error for each place.
+"""The future returned by mesh calls.
 
-What arrives is kept as bytes, and turned into values by whoever asks first, in his own thread: no code of the user's
-runs in the thread that talks to the mesh, and an import lock held by a waiting thread cannot stop that thread.
+The first thread that requests a result unpickles it. Unpickling can run user code and imports, which could block the
+mesh's event loop, for example on an import lock that a waiting thread holds.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ R = TypeVar("R")
 
 
 class Future(Generic[R]):
-    """A result to come. A time-out of `get` consumes nothing: ask again."""
+    """The pending result of a call. Threads use `get()`, and coroutines can `await` it."""
 
     def __init__(
         self,
@@ -29,21 +29,37 @@ class Future(Generic[R]):
         self._converted: tuple[R | None, BaseException | None] | None = None
 
     def get(self, timeout: float | None = None) -> R:
-        """The result, at the latest after `timeout` seconds. Raises TimeoutError then, or the call's error."""
+        """Waits for the result and returns it. `result` is an alias.
+
+        Args:
+            timeout: Seconds to wait. None waits indefinitely.
+
+        Raises:
+            TimeoutError: The result is not ready. The call keeps running, and `get` can be called again.
+            MeshError: A single-process call failed. Other calls return their errors in a `ValueMesh`.
+            concurrent.futures.CancelledError: The call was canceled.
+        """
         try:
             raw = self._raw.result(timeout)
         except TimeoutError:
             if self._raw.done():
                 raise
-            raise TimeoutError(f"no result yet after {timeout:g} s; the call goes on") from None
+            raise TimeoutError(f"no result yet after {timeout:g} s; the call is still running") from None
         return self._value(raw)
 
     result = get
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """The error, None if there is a result. Raises TimeoutError when there is neither after `timeout`."""
+        """Waits for the call and returns the exception that `get` would raise, or None.
+
+        Args:
+            timeout: Seconds to wait. None waits indefinitely.
+
+        Raises:
+            TimeoutError: The call is still running.
+        """
         if not concurrent.futures.wait([self._raw], timeout).done:
-            raise TimeoutError(f"no result yet after {timeout:g} s; the call goes on")
+            raise TimeoutError(f"no result yet after {timeout:g} s; the call is still running")
         try:
             self.get(0)
         except BaseException as error:
@@ -51,16 +67,21 @@ class Future(Generic[R]):
         return None
 
     def done(self) -> bool:
+        """Returns whether the call has completed or was canceled."""
         return self._raw.done()
 
     def cancelled(self) -> bool:
+        """Returns whether the call was canceled."""
         return self._raw.cancelled()
 
     def cancel(self) -> bool:
-        """Stop waiting, and have the processes stop too. False if the result was there already.
+        """Cancels the call in the client and in the workers.
 
-        What was sent and not begun is not run. An async endpoint is cancelled where it awaits; Python code
-        of a sync one is interrupted, a call into C when it returns.
+        Workers skip a call that has not started. An async call is canceled at an `await`. A sync call is interrupted as
+        by Ctrl-C, which takes effect only after any running C function returns.
+
+        Returns:
+            False if the call had already completed or been canceled.
         """
         if self._raw.done() or not self._raw.cancel():
             return False
@@ -68,7 +89,11 @@ class Future(Generic[R]):
         return True
 
     def add_done_callback(self, callback: Callable[[Future[R]], object]) -> None:
-        """Call it with this future when the result is there, in the mesh's own thread: it must be quick."""
+        """Registers a function to run when the call completes.
+
+        Args:
+            callback: Receives this future. It usually runs in the mesh's event loop and must not block.
+        """
         self._raw.add_done_callback(lambda _: callback(self))
 
     def __await__(self) -> Generator[Any, None, R]:
@@ -76,7 +101,7 @@ class Future(Generic[R]):
         return self._value(raw)
 
     async def as_asyncio(self) -> R:
-        """The same as awaiting it, as a coroutine for `asyncio.gather` and `asyncio.wait_for`."""
+        """Awaits the result. Use this where asyncio requires a coroutine."""
         return await self
 
     def _value(self, raw: Any) -> R:

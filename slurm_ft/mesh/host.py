@@ -1,11 +1,10 @@
-"""The process of a mesh on one host: `python -m slurm_ft.mesh.host --folder DIR --slot N --incarnation N`.
+"""The per-node process of a mesh: `python -m slurm_ft.mesh.host --folder DIR --slot N --incarnation N`.
 
-It forks the host's workers from a zygote, hands messages on between them and the client without looking
-into their payloads, and tells of every worker's end. A call to all workers of a host reaches it as one
-message, and what they answer at about the same time goes back as one.
+It forks the node's workers from a zygote, relays messages between them and the client without unpickling them, and
+reports worker exits. A call arrives as one message per node, and responses that are ready together are batched.
 
-It leaves, and its workers with it, when the client says so or cannot be reached any more: a message lost on a broken
-connection could be waited for in vain.
+It stops its workers and exits when the client asks it to or disconnects. It does not reconnect, because the client
+could wait forever for a message that was lost with the connection.
 """
 
 from __future__ import annotations
@@ -34,9 +33,9 @@ from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
 from slurm_ft.files import read_json
 from slurm_ft.gpu_visibility import apply_visibility, visibility
 from slurm_ft.gpus import all_gpus
-from slurm_ft.mesh.framing import Framed, Header, serve_framed
+from slurm_ft.mesh.framing import FramedConnection, Header, serve_framed
 from slurm_ft.mesh.host_step import mesh_file, worker_log
-from slurm_ft.mesh.wire import HostEnd
+from slurm_ft.mesh.wire import HostSocket
 from slurm_ft.paths import RunPaths
 from slurm_ft.peer_stream import address_towards
 from slurm_ft.stdio import ignore_stdio_errors
@@ -44,29 +43,29 @@ from slurm_ft.syscalls import ProcessHandle
 
 WORKER = (sys.executable, "-c", "from slurm_ft.mesh.worker import main; main()")
 PRELOAD = ("slurm_ft.mesh.worker",)
-FORKS_AT_ONCE = 32
-"""Requests that the zygote's socket holds, unless they are long."""
-LAST_WORDS = 0.1
-"""Seconds for which a dead worker's connection is read on, should a child of the worker keep it open."""
-CUT_OFF = 5.0
-"""Seconds that a worker has to end once it has closed its connection."""
-REACHED_WITHIN = 60.0
-KILLED_WITHIN = 2.0
+MAX_PENDING_FORKS = 32
+"""The number of typical fork requests that fit in the zygote's socket buffer."""
+DRAIN_TIMEOUT = 0.1
+"""Seconds to keep reading a dead worker's connection if one of its children holds it open."""
+EXIT_TIMEOUT = 5.0
+"""Seconds before a worker that has closed its connection is killed."""
+CONNECT_TIMEOUT = 60.0
+KILL_TIMEOUT = 2.0
 
 
 @dataclass
 class _Worker:
-    """What the host knows of one worker. Its place, `local`, may have another one meanwhile."""
+    """One incarnation of a worker. A newer one may already have the same local rank, `local`."""
 
     local: int
     incarnation: int
     pid: int = 0
     handle: ProcessHandle | None = None
     code: int | None = None
-    data: Framed | None = None
-    control: Framed | None = None
-    read_out: bool = False
-    told: bool = False
+    data: FramedConnection | None = None
+    control: FramedConnection | None = None
+    drained: bool = False
+    exit_reported: bool = False
 
 
 class Host:
@@ -78,72 +77,71 @@ class Host:
         self._workers: dict[int, _Worker] = {}
         self._results: list[tuple[Header, bytes]] = []
         self._forked: list[_Worker] = []
-        self._forks: deque[_Worker] = deque()
-        self._forking = 0
-        self._over = asyncio.Event()
+        self._fork_queue: deque[_Worker] = deque()
+        self._pending_forks = 0
+        self._stop_requested = asyncio.Event()
         self._grace = 0.0
         self._orphan = False
         self._code = EXIT_DONE
 
     async def run(self) -> int:
-        """Serve until the end; gives the exit code."""
-        server, self._socket = await serve_framed(lambda: Framed(self._from_worker, self._worker_ended))
-        self._environment, self._cpus = await self._surroundings()
+        """Serves until shutdown and returns the exit code."""
+        server, self._socket = await serve_framed(lambda: FramedConnection(self._from_worker, self._on_disconnect))
+        self._environment, self._cpus = await self._prepare_environ()
         self._forker = ZygoteClient(
             ZygoteSpec(WORKER, [*PRELOAD, *self._config["preload"]], self._environment),
-            self._born,
-            self._exited,
-            partial(self._leave, "the zygote is gone", EXIT_FAILED),
+            self._on_forked,
+            self._on_exit,
+            partial(self._shut_down, "the zygote exited unexpectedly", EXIT_FAILED),
         )
         identity = f"{self._slot}.{self._incarnation}.{os.getpid()}".encode()
-        self._end = HostEnd(self._paths, identity, self._from_client, self._orphaned)
-        self._address = address_towards(self._end.endpoint)
-        self._end.send({"k": "hello", "slot": self._slot, "incarnation": self._incarnation, "pid": os.getpid()})
+        self._client = HostSocket(self._paths, identity, self._from_client, self._on_client_lost)
+        self._address = address_towards(self._client.endpoint)
+        self._client.send({"k": "hello", "slot": self._slot, "incarnation": self._incarnation, "pid": os.getpid()})
         for local in range(self._per_host):
             self._fork(local, self._incarnation)
-        beats = asyncio.create_task(self._beat())
-        await self._over.wait()
-        beats.cancel()
-        await self._end_workers()
+        heartbeats = asyncio.create_task(self._send_heartbeats())
+        await self._stop_requested.wait()
+        heartbeats.cancel()
+        await self._stop_workers()
         server.close()
-        self._end.close()
+        self._client.close()
         if self._orphan and self._config["temporary"] and not Path(f"/proc/{self._config['client']}").exists():
-            # The client is not there to do it. One that was only stopped comes back, and starts hosts again.
+            # A dead client cannot clean up. A suspended one needs the directory to restart its nodes later.
             shutil.rmtree(self._paths.root, ignore_errors=True)
         return self._code
 
-    async def _surroundings(self) -> tuple[dict[str, str], list[frozenset[int]]]:
+    async def _prepare_environ(self) -> tuple[dict[str, str], list[frozenset[int]]]:
         platform = ""
         if host_has_gpu():
-            found = await asyncio.to_thread(all_gpus)
-            platform = found[0].platform if found else ""
-        self._seen = [visibility(os.environ, local, self._per_host, platform) for local in range(self._per_host)]
+            gpus = await asyncio.to_thread(all_gpus)
+            platform = gpus[0].platform if gpus else ""
+        self._visibility = [visibility(os.environ, local, self._per_host, platform) for local in range(self._per_host)]
         defaults = {"OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
-        environment = {**defaults, **apply_visibility(os.environ, self._seen[0]), **self._config["environment"]}
+        environment = {**defaults, **apply_visibility(os.environ, self._visibility[0]), **self._config["environment"]}
         return environment, split_cpus(sorted(os.sched_getaffinity(0)), self._per_host)
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         waited = 0.0
         while True:
             await asyncio.sleep(HEARTBEAT)
             waited += HEARTBEAT
-            if not self._end.reached and waited > REACHED_WITHIN:
-                self._leave(f"the client was not reached within {REACHED_WITHIN:g} s")
-            self._end.send({"k": "beat"})
+            if not self._client.connected and waited > CONNECT_TIMEOUT:
+                self._shut_down(f"could not connect to the client within {CONNECT_TIMEOUT:g} s")
+            self._client.send({"k": "beat"})
 
     # Workers.
 
     def _fork(self, local: int, incarnation: int) -> None:
         self._workers[local] = _Worker(local, incarnation)
-        self._forks.append(self._workers[local])
+        self._fork_queue.append(self._workers[local])
         self._fork_next()
 
     def _fork_next(self) -> None:
-        while self._forks and self._forking < FORKS_AT_ONCE:
-            worker = self._forks.popleft()
-            self._forking += 1
-            # The zygote calls it by a number that no other worker ever has: a place may be filled again
-            # before the end of the last one there has been told.
+        while self._fork_queue and self._pending_forks < MAX_PENDING_FORKS:
+            worker = self._fork_queue.popleft()
+            self._pending_forks += 1
+            # Identify the worker by a unique number: its local rank may be reused before its exit is reported.
             number = len(self._forked)
             self._forked.append(worker)
             index = self._slot * self._per_host + worker.local
@@ -151,18 +149,18 @@ class Host:
             environment, cpus = self._worker_environment(worker, index), sorted(self._cpus[worker.local])
             try:
                 self._forker.fork(number, environment, str(log), cpus)
-            except BlockingIOError:  # long requests fill the zygote's socket earlier: the next birth makes room
+            except BlockingIOError:  # large requests filled the zygote's socket: retry after the next fork
                 self._forked.pop()
-                self._forks.appendleft(worker)
-                self._forking -= 1
+                self._fork_queue.appendleft(worker)
+                self._pending_forks -= 1
                 return
             except OSError:
-                pass  # the zygote is gone: we are told of that too
+                pass  # the zygote died, which the forker reports separately
 
     def _worker_environment(self, worker: _Worker, index: int) -> dict[str, str]:
         local = worker.local
-        device = self._seen[local].device
-        about: dict[str, Any] = {
+        device = self._visibility[local].device
+        config: dict[str, Any] = {
             **{name: self._config[name] for name in ("labels", "sizes", "name", "sys_path")},
             "socket": self._socket,
             "index": index,
@@ -173,25 +171,25 @@ class Host:
         }
         return {
             **self._environment,
-            env.MESH: json.dumps(about),
+            env.MESH: json.dumps(config),
             "RANK": str(index),
             "WORLD_SIZE": str(self._config["size"]),
             "LOCAL_RANK": str(local if device is None else device),
             "LOCAL_WORLD_SIZE": str(self._per_host),
         }
 
-    def _born(self, number: int, pid: int) -> None:
+    def _on_forked(self, number: int, pid: int) -> None:
         worker = self._forked[number]
         worker.pid = pid
-        with contextlib.suppress(OSError):  # it has ended already, and we are about to be told
+        with contextlib.suppress(OSError):  # the worker already exited, which the zygote will report
             worker.handle = ProcessHandle(pid)
-        self._forking -= 1
+        self._pending_forks -= 1
         self._fork_next()
-        self._tell_up(worker)
+        self._report_up(worker)
 
-    def _from_worker(self, connection: Framed, header: Header, payload: bytes) -> None:
+    def _from_worker(self, connection: FramedConnection, header: Header, payload: bytes) -> None:
         if header["k"] == "hello":
-            self._connected(connection, header)
+            self._on_connect(connection, header)
             return
         local = connection.owner
         if local is None or self._workers[local].data is not connection:
@@ -200,7 +198,7 @@ class Host:
             asyncio.get_running_loop().call_soon(self._flush)
         self._results.append(({**header, "local": local}, payload))
 
-    def _connected(self, connection: Framed, header: Header) -> None:
+    def _on_connect(self, connection: FramedConnection, header: Header) -> None:
         worker = self._workers.get(header["local"])
         if worker is None or worker.incarnation != header["incarnation"]:
             connection.close()
@@ -209,45 +207,45 @@ class Host:
             worker.control = connection
         else:
             worker.data, connection.owner = connection, header["local"]
-        self._tell_up(worker)
+        self._report_up(worker)
 
-    def _tell_up(self, worker: _Worker) -> None:
+    def _report_up(self, worker: _Worker) -> None:
         if worker.pid and worker.data is not None and worker.control is not None and worker.code is None:
-            self._end.send({"k": "up", "local": worker.local, "incarnation": worker.incarnation, "pid": worker.pid})
+            self._client.send({"k": "up", "local": worker.local, "incarnation": worker.incarnation, "pid": worker.pid})
 
     def _flush(self) -> None:
         results, self._results = self._results, []
         if results:
-            self._end.send({"k": "rs", "rs": [header for header, _ in results]}, [payload for _, payload in results])
+            self._client.send({"k": "rs", "rs": [header for header, _ in results]}, [payload for _, payload in results])
 
-    def _worker_ended(self, connection: Framed) -> None:
+    def _on_disconnect(self, connection: FramedConnection) -> None:
         local = connection.owner
         if local is not None and self._workers[local].data is connection:
             worker = self._workers[local]
-            worker.read_out = True
-            self._tell_end(worker)
-            if worker.code is None:  # it cannot answer any more, so it must not seem to live
-                asyncio.get_running_loop().call_later(CUT_OFF, self._kill, worker)
+            worker.drained = True
+            self._report_exit(worker)
+            if worker.code is None:  # a disconnected worker cannot respond, so it must not appear healthy
+                asyncio.get_running_loop().call_later(EXIT_TIMEOUT, self._kill, worker)
 
-    def _exited(self, number: int, code: int, at: float) -> None:
+    def _on_exit(self, number: int, code: int, at: float) -> None:
         worker = self._forked[number]
         worker.code = code
         if worker.handle is not None:
             worker.handle.close()
             worker.handle = None
         if worker.data is None:
-            worker.read_out = True
-        self._tell_end(worker)
-        if not worker.told:
-            asyncio.get_running_loop().call_later(LAST_WORDS, self._tell_end, worker, True)
+            worker.drained = True
+        self._report_exit(worker)
+        if not worker.exit_reported:
+            asyncio.get_running_loop().call_later(DRAIN_TIMEOUT, self._report_exit, worker, True)
 
-    def _tell_end(self, worker: _Worker, now: bool = False) -> None:
-        """Tell of a worker's end once, after whatever it had still answered."""
-        if worker.told or worker.code is None or not (worker.read_out or now):
+    def _report_exit(self, worker: _Worker, force: bool = False) -> None:
+        """Reports a worker's exit to the client once, after forwarding its remaining responses."""
+        if worker.exit_reported or worker.code is None or not (worker.drained or force):
             return
-        worker.told = True
+        worker.exit_reported = True
         self._flush()
-        self._end.send({"k": "died", "local": worker.local, "incarnation": worker.incarnation, "code": worker.code})
+        self._client.send({"k": "died", "local": worker.local, "incarnation": worker.incarnation, "code": worker.code})
 
     # The client.
 
@@ -259,7 +257,7 @@ class Host:
             self._kill(self._workers[header["local"]])
         elif kind == "stop":
             self._grace = header["grace"]
-            self._over.set()
+            self._stop_requested.set()
         else:
             payload = parts[0] if parts else b""
             for local in header["to"]:
@@ -269,38 +267,38 @@ class Host:
                     connection.send(raw, payload)
 
     def _kill(self, worker: _Worker) -> None:
-        """End it at once. The zygote ends what it has forked itself."""
+        """Sends SIGKILL to a worker. The zygote kills the worker's children."""
         if worker.handle is not None:
             worker.handle.send_signal(signal.SIGKILL)
 
-    def _leave(self, why: str, code: int = EXIT_DONE) -> None:
-        if self._over.is_set():  # what comes after the first reason follows from it
+    def _shut_down(self, reason: str, code: int = EXIT_DONE) -> None:
+        if self._stop_requested.is_set():  # later reasons are consequences of the first
             return
-        print(f"slurm-ft mesh: {why}", file=sys.stderr, flush=True)
+        print(f"slurm-ft mesh: {reason}", file=sys.stderr, flush=True)
         self._code = code
-        self._over.set()
+        self._stop_requested.set()
 
-    def _orphaned(self) -> None:
+    def _on_client_lost(self) -> None:
         self._orphan = True
-        self._leave("the client is gone")
+        self._shut_down("lost the connection to the client")
 
-    async def _end_workers(self) -> None:
-        """Close their connections, which ends those that are idle, and kill the others after the grace."""
+    async def _stop_workers(self) -> None:
+        """Closes all connections, which makes idle workers exit, and kills the rest after the grace period."""
         for worker in self._forked:
             for connection in (worker.data, worker.control):
                 if connection is not None:
                     connection.close()
-        await self._until_all_ended(self._grace)
+        await self._wait_for_workers(self._grace)
         for worker in self._forked:
             self._kill(worker)
-        await self._until_all_ended(KILLED_WITHIN)
+        await self._wait_for_workers(KILL_TIMEOUT)
         with contextlib.suppress(OSError):
             self._forker.kill()
 
-    async def _until_all_ended(self, seconds: float) -> None:
-        give_up = asyncio.get_running_loop().time() + seconds
+    async def _wait_for_workers(self, seconds: float) -> None:
+        deadline = asyncio.get_running_loop().time() + seconds
         while any(worker.pid and worker.code is None for worker in self._forked):
-            if asyncio.get_running_loop().time() > give_up:
+            if asyncio.get_running_loop().time() > deadline:
                 return
             await asyncio.sleep(0.01)
 

@@ -1,14 +1,4 @@
-"""What is known of a running mesh: its processes and hosts. Data only; who changes it is beside it.
-
-process   STARTING ──> UP ──lost──> REPAIRING ──> UP
-                                        ├──> LEFT     handled by the owner: calls get a SupervisionError
-                                        ├──> FAILED   propagated: calls raise its MeshFailure
-                                        └──> OUT      the mesh shrank: calls go to the others
-host      the same; its processes follow it
-
-A call is over when nobody is waited for; its answers are kept as they came, and made into values by whoever asks for
-them (see `slurm_ft.mesh.values`).
-"""
+"""The job step that runs a mesh's host process, and the paths of its files."""
 
 from __future__ import annotations
 
@@ -20,7 +10,7 @@ from slurm_ft.paths import RunPaths
 
 @dataclass(frozen=True)
 class HostStep:
-    """What a launcher starts: one process on one host, so that each host can be replaced alone."""
+    """A launch request for one process on one node. Separate job steps let each node be replaced independently."""
 
     paths: RunPaths
     name: str
@@ -33,10 +23,13 @@ class HostStep:
 
 
 def mesh_file(paths: RunPaths) -> Path:
-    """What the host processes must know. Not `run.json`: this is no folder of a run."""
+    """Returns the path of the host processes' configuration.
+
+    It is not named `run.json`, which would identify the directory as a run folder.
+    """
     return paths.root / "mesh.json"
 
 
 def worker_log(root: Path, index: int, incarnation: int) -> Path:
-    """The log of one worker: what it printed."""
+    """Returns the path of the file that captures a worker's output."""
     return root / "logs" / f"{index}-{incarnation}.log"

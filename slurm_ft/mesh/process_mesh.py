@@ -1,8 +1,4 @@
-"""What a Python program holds: the hosts that it may use, meshes of processes on them, and of actors in those.
-
-Every slice is a mesh again and shares its processes with the mesh it was cut from. All methods may be used
-from any thread; results are `Future`s, which threads `get` and coroutines `await`.
-"""
+"""The client-side handle for a mesh of worker processes."""
 
 from __future__ import annotations
 
@@ -13,13 +9,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, Unpack
 
 from slurm_ft.errors import UsageError
-from slurm_ft.mesh.actor import Actor, endpoints_of
+from slurm_ft.mesh.actor import Actor, find_endpoints
 from slurm_ft.mesh.actor_mesh import ActorMesh
-from slurm_ft.mesh.call import Call, value_mesh
-from slurm_ft.mesh.caller import Caller, Options, Shaped, Stream, next_number
+from slurm_ft.mesh.call import Call, to_value_mesh
+from slurm_ft.mesh.caller import Caller, MeshBase, OptionChanges, Options, Stream, next_id
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.future import Future
 from slurm_ft.mesh.host_step import worker_log
@@ -27,144 +23,213 @@ from slurm_ft.mesh.router import ActorRecord
 from slurm_ft.mesh.runtime import STOP_GRACE, Runtime
 from slurm_ft.mesh.serialization import dump
 from slurm_ft.mesh.state import Handler, ProcessState
-from slurm_ft.mesh.values import SHOWN, ValueMesh, html_table
+from slurm_ft.mesh.values import MAX_TABLE_ROWS, ValueMesh, html_table
 from slurm_ft.mesh.worker_context import MeshView
 
 
-class ProcessMesh(Shaped):
-    """Processes on the hosts of an allocation, or a slice of them. Made by `Allocation.processes`."""
+class ProcessMesh(MeshBase):
+    """Worker processes arranged along named dimensions. Create one with `Allocation.processes`.
+
+    A slice is also a `ProcessMesh` and shares its processes with the original. All methods are thread-safe. Use the
+    mesh in a `with` or `async with` block to stop it on exit.
+    """
 
     def __init__(self, runtime: Runtime, region: Region, started: Call, options: Options | None = None) -> None:
         self._runtime, self._region, self._started = runtime, region, started
         self._options = options or Options()
 
-    def _with(self, region: Region) -> Self:
+    def _with_region(self, region: Region) -> Self:
         return type(self)(self._runtime, region, self._started, self._options)
 
-    def options(self, **changes: Any) -> Self:
-        """The same processes, called in another way: `timeout=`, `limit=`, `wait=` (see `Options`)."""
+    def options(self, **changes: Unpack[OptionChanges]) -> Self:
+        """Returns a handle for the same processes with different call options.
+
+        Args:
+            **changes: New values for `timeout`, `limit` or `wait`. See `Options`.
+        """
         return type(self)(self._runtime, self._region, self._started, replace(self._options, **changes))
 
     @property
     def name(self) -> str:
-        return self._runtime.crew.name
+        """The name of the mesh in logs and errors."""
+        return self._runtime.mesh_state.name
 
     @property
     def folder(self) -> Path:
-        """Where the logs of its processes are."""
-        return self._runtime.crew.paths.root
+        """The directory that holds the mesh's logs."""
+        return self._runtime.mesh_state.paths.root
 
     @property
     def generation(self) -> int:
-        """The number of repairs so far. Coordinates outlive them, state in the processes does not."""
-        return self._runtime.crew.generation
+        """The number of restarts and shrinks so far. A restarted process keeps its coordinates but loses its state."""
+        return self._runtime.mesh_state.generation
 
     @property
     def initialized(self) -> Future[ValueMesh[None]]:
-        """Done when all processes of the whole mesh have come up for the first time."""
-        return Future(self._started.raw, partial(value_mesh, self._started))
+        """A future that completes when every process of the whole mesh has started or has failed to start."""
+        return Future(self._started.raw, partial(to_value_mesh, self._started))
 
     # Functions.
 
-    def _function(self, function: Callable[..., Any]) -> Caller:
+    def _caller(self, function: Callable[..., Any]) -> Caller:
         if not callable(function):
-            raise TypeError(f"the first argument is a function, not {type(function).__name__}")
-        what = getattr(function, "__name__", type(function).__name__)
-        return Caller(self, what, {"async": inspect.iscoroutinefunction(function)}, self._options, function)
+            raise TypeError(f"the first argument must be a function, not {type(function).__name__}")
+        description = getattr(function, "__name__", type(function).__name__)
+        return Caller(self, description, {"async": inspect.iscoroutinefunction(function)}, self._options, function)
 
     def call(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[ValueMesh[Any]]:
-        """Run a function in every process. The result has a value or an error for each, whatever happens.
+        """Runs a function in every process.
 
-        Raises NotPicklable or PayloadTooLarge when it cannot be sent, and a process's MeshFailure when it
-        was lost before and nobody repaired it.
+        Args:
+            function: A sync or async function. It is serialized with cloudpickle.
+            *args: Positional arguments for the function.
+            **kwargs: Keyword arguments for the function.
+
+        Returns:
+            A future with a value or an error for each process. It completes even if processes fail.
+
+        Raises:
+            NotPicklable: The function or its arguments cannot be pickled.
+            PayloadTooLarge: Their pickled size exceeds `Options.limit`.
+            MeshFailure: A process failed earlier and was not recovered.
+            UsageError: The mesh was stopped.
         """
-        return self._function(function).call(*args, **kwargs)
+        return self._caller(function).call(*args, **kwargs)
 
     def call_one(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
-        """Run a function in the only process of the mesh. Raises UsageError if there are more."""
-        return self._function(function).call_one(*args, **kwargs)
+        """Like `call`, for a mesh of exactly one process.
+
+        Returns:
+            A future of the function's return value.
+
+        Raises:
+            UsageError: The mesh has more than one process.
+        """
+        return self._caller(function).call_one(*args, **kwargs)
 
     def choose(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
-        """Run a function in any one process that is up."""
-        return self._function(function).choose(*args, **kwargs)
+        """Like `call`, but runs the function in one random process, preferably one that is up.
+
+        Returns:
+            A future of the function's return value.
+
+        Raises:
+            UsageError: No process is running or starting.
+        """
+        return self._caller(function).choose(*args, **kwargs)
 
     def broadcast(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        """Run a function in every process and wait for nothing."""
-        self._function(function).broadcast(*args, **kwargs)
+        """Like `call`, but discards the results. Exceptions raised by the function are logged."""
+        self._caller(function).broadcast(*args, **kwargs)
 
     def stream(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Stream:
-        """Run a function in every process and give the answers as they come."""
-        return self._function(function).stream(*args, **kwargs)
+        """Like `call`, but returns a `Stream` that yields the results as they arrive."""
+        return self._caller(function).stream(*args, **kwargs)
 
     # Actors.
 
     def spawn(self, name: str, cls: type[Actor], *args: Any, **kwargs: Any) -> ActorMesh:
-        """Make an actor of this class in every process, and again in a process that was repaired.
+        """Creates an actor in every process, and creates it again whenever a process restarts.
 
-        Returns at once; a call before it is made waits. Raises TypeError for a class that is no Actor.
+        Args:
+            name: The name of the actor in logs and errors.
+            cls: A subclass of `Actor`.
+            *args: Positional arguments for the constructor.
+            **kwargs: Keyword arguments for the constructor.
+
+        Returns:
+            A handle that can be used immediately. Calls wait for the constructor to finish.
+
+        Raises:
+            TypeError: `cls` is not a subclass of `Actor`. The errors of `call` also apply.
         """
         if not (isinstance(cls, type) and issubclass(cls, Actor)):
-            raise TypeError(f"{getattr(cls, '__name__', cls)} is no subclass of slurm_ft.Actor")
-        self._usable()
+            raise TypeError(f"{getattr(cls, '__name__', cls)} is not a subclass of slurm_ft.Actor")
+        self._check_usable()
         payload = dump((cls, args, kwargs), self._options.limit, f"{cls.__name__} or its arguments")
-        number = next_number()
-        made = Call(number, self._region, f"{name} ({cls.__name__})")
-        header = {**self._common(number, made.what, self._options), "k": "spawn", "a": number}
-        record = ActorRecord(number, header, payload, made)
-        self._runtime.loop.soon(self._runtime.switchboard.spawn, record)
-        return ActorMesh(self._runtime, self._region, record, name, endpoints_of(cls))
+        number = next_id()
+        spawn_call = Call(number, self._region, f"{name} ({cls.__name__})")
+        header = {**self._call_header(number, spawn_call.description, self._options), "k": "spawn", "a": number}
+        record = ActorRecord(number, header, payload, spawn_call)
+        self._runtime.loop.schedule(self._runtime.router.spawn, record)
+        return ActorMesh(self._runtime, self._region, record, name, find_endpoints(cls))
 
     # Supervision.
 
     def on_failure(self, handler: Handler) -> Handler:
-        """Have `handler(failure)` asked what to do about a lost process or host; usable as a decorator.
+        """Registers a handler for failed processes and nodes of the whole mesh. Can be used as a decorator.
 
-        It answers with an `Action`, with another truthy value if it has seen to it itself, or with a falsy
-        one to leave it to the handlers before it, the owner's `__supervise__`, and then to the ladder. It runs
-        in a thread of its own, for 60 s at most, and may use the mesh. The handlers are those of the whole mesh.
+        Handlers run newest first, followed by the owner's `__supervise__`. If none handles the failure, the restart
+        policy decides. Each handler runs in its own thread and may use the mesh. A handler that raises or takes more
+        than 60 s is skipped.
+
+        Args:
+            handler: Receives a `MeshFailure`. It returns an `Action`, any other truthy value for `Action.LEAVE`, or a
+                falsy value to defer to the next handler.
+
+        Returns:
+            The same handler.
         """
         self._runtime.check()
-        self._runtime.repairs.handlers.append(handler)
+        self._runtime.supervisor.handlers.append(handler)
         return handler
 
     def restart(self) -> Future[ValueMesh[None]]:
-        """End these processes and start them again, also those that were given up. Done when they are up."""
+        """Kills and restarts these processes, including failed and removed ones, without using the restart budget.
+
+        Returns:
+            A future that completes when the new processes are up.
+        """
         self._runtime.check()
-        call = Call(next_number(), self._region, "restart")
-        self._runtime.loop.soon(self._runtime.restart, self._region, call)
-        return Future(call.raw, partial(value_mesh, call), self._cancel(call))
+        call = Call(next_id(), self._region, "restart")
+        self._runtime.loop.schedule(self._runtime.restart, self._region, call)
+        return Future(call.raw, partial(to_value_mesh, call), self._cancel(call))
 
     def states(self) -> ValueMesh[str]:
-        """What each process is doing: starting, up, repairing, failed, ..."""
-        processes = self._runtime.crew.processes
+        """Returns the state of each process.
+
+        The states are "starting", "up", "repairing" (being restarted), "failed" (after `Action.PROPAGATE`), "lost,
+        handled" (after `Action.LEAVE`) and "taken out" (after `Action.SHRINK`).
+        """
+        processes = self._runtime.mesh_state.processes
         states = {rank: processes[index].state.value for rank, index in enumerate(self._region)}
         return ValueMesh(self.extent, states, {}, "states")
 
     def logs(self) -> ValueMesh[Path]:
-        """The log of each process as it is now: what it has printed."""
-        processes = self._runtime.crew.processes
+        """Returns the path of each process's current log file. A restart begins a new file."""
+        processes = self._runtime.mesh_state.processes
         files = {
-            rank: worker_log(self._runtime.crew.paths.root, index, processes[index].incarnation)
+            rank: worker_log(self._runtime.mesh_state.paths.root, index, processes[index].incarnation)
             for rank, index in enumerate(self._region)
         }
         return ValueMesh(self.extent, files, {}, "logs")
 
     def hosts(self) -> list[str]:
-        """The names of the hosts that carry these processes now."""
-        crew = self._runtime.crew
-        return list(dict.fromkeys(crew.slot_of(crew.processes[index]).host for index in self._region))
+        """Returns the names of the nodes that currently run these processes."""
+        mesh_state = self._runtime.mesh_state
+        return list(dict.fromkeys(mesh_state.slot_of(mesh_state.processes[index]).host for index in self._region))
 
     def torch_device_mesh(self) -> Any:
-        """Only inside the processes: send this mesh to them, or use `slurm_ft.mesh.current_mesh()` there."""
+        """Works only in a worker: pass the mesh as a call argument, or use `current_mesh()` there.
+
+        See `MeshView.torch_device_mesh`.
+
+        Raises:
+            UsageError: Always, when called in the client.
+        """
         raise UsageError(
-            "torch_device_mesh is for the processes of the mesh, and this is their client",
-            "call it in a function: `mesh.call(lambda m: m.torch_device_mesh(), mesh)`, or on current_mesh() there",
+            "torch_device_mesh must be called in the mesh's workers, not in the client",
+            "call `current_mesh().torch_device_mesh()` in a function that you pass to `mesh.call`",
         )
 
-    # End.
+    # Shutdown.
 
     def stop(self, grace: float = STOP_GRACE) -> None:
-        """End all processes of the whole mesh: idle ones at once, busy ones after `grace` seconds."""
+        """Stops all processes of the whole mesh, even if called on a slice.
+
+        Args:
+            grace: Seconds that busy processes get before they are killed. Idle processes exit immediately.
+        """
         self._runtime.stop(grace)
 
     def __enter__(self) -> Self:
@@ -183,15 +248,15 @@ class ProcessMesh(Shaped):
         return MeshView, (self.name, self._region)
 
     def __repr__(self) -> str:
-        states = [self._runtime.crew.processes[index].state for index in self._region]
+        states = [self._runtime.mesh_state.processes[index].state for index in self._region]
         counts = ", ".join(f"{states.count(state)} {state}" for state in ProcessState if state in states)
         stopped = "stopped" if self._runtime.stopped else counts
-        return f"<ProcessMesh {self.name} {self.extent} on {len(self.hosts())} hosts: {stopped}>"
+        return f"<ProcessMesh {self.name} {self.extent} on {len(self.hosts())} nodes: {stopped}>"
 
     def _repr_html_(self) -> str:
-        crew, rows = self._runtime.crew, []
-        for rank, index in itertools.islice(enumerate(self._region), SHOWN):
-            process = crew.processes[index]
-            about = (crew.slot_of(process).host, process.pid or "", process.state.value, process.incarnation)
-            rows.append([*self.extent.point(rank).values(), *about])
-        return html_table(repr(self), [*self.extent.labels, "on", "pid", "state", "incarnation"], rows)
+        mesh_state, rows = self._runtime.mesh_state, []
+        for rank, index in itertools.islice(enumerate(self._region), MAX_TABLE_ROWS):
+            process = mesh_state.processes[index]
+            details = (mesh_state.slot_of(process).host, process.pid or "", process.state.value, process.incarnation)
+            rows.append([*self.extent.point(rank).values(), *details])
+        return html_table(repr(self), [*self.extent.labels, "node", "pid", "state", "incarnation"], rows)

@@ -1,7 +1,7 @@
-"""A running mesh, and how calls are made on it.
+"""The client-side runtime of a mesh.
 
-All meshes of a process live in one thread with an asyncio loop, so that notebooks, scripts and asyncio programs can use
-them alike. It is started with the first mesh; a forked child has none and is told so.
+All meshes of a process share one background thread with an asyncio loop, so they work the same way in scripts,
+notebooks and asyncio programs. The first mesh starts the thread. A forked child does not inherit it.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from slurm_ft.launch.base import Launcher
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.extent import Region
 from slurm_ft.mesh.framing import Header
-from slurm_ft.mesh.router import Switchboard
-from slurm_ft.mesh.state import Crew, Handler
-from slurm_ft.mesh.supervisor import Repairs
+from slurm_ft.mesh.router import CallRouter
+from slurm_ft.mesh.state import Handler, MeshState
+from slurm_ft.mesh.supervisor import Supervisor
 from slurm_ft.mesh.values import log
-from slurm_ft.mesh.wire import ClientEnd
+from slurm_ft.mesh.wire import ClientSocket
 
 R = TypeVar("R")
 
 
-class Loop:
+class LoopThread:
     """One event loop in a daemon thread."""
 
     def __init__(self) -> None:
@@ -37,65 +37,73 @@ class Loop:
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, name="slurm-ft-mesh", daemon=True).start()
 
-    def soon(self, function: Callable[..., object], *arguments: Any) -> None:
-        """Have it run in the loop, from any thread."""
+    def schedule(self, function: Callable[..., object], *arguments: Any) -> None:
+        """Schedules a function on the loop. Thread-safe."""
         self._loop.call_soon_threadsafe(function, *arguments)
 
     def run(self, coroutine: Coroutine[Any, Any, R]) -> R:
-        """Run it in the loop and give its result, or raise what it raises."""
+        """Runs a coroutine on the loop, blocks until it finishes, and returns its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
 
-_the_loop: Loop | None = None
+_shared_loop: LoopThread | None = None
 _lock = threading.Lock()
 
 
-def _loop_of_this_process() -> Loop:
-    global _the_loop
+def _get_loop() -> LoopThread:
+    global _shared_loop
     with _lock:
-        if _the_loop is None or _the_loop.pid != os.getpid():
-            _the_loop = Loop()
-        return _the_loop
+        if _shared_loop is None or _shared_loop.pid != os.getpid():
+            _shared_loop = LoopThread()
+        return _shared_loop
 
 
 STOP_GRACE = 2.0
 """Seconds that a busy process has to finish when its mesh is stopped."""
-_open: set[Runtime] = set()
-"""The meshes that are to be stopped at exit. Held here also when nobody else holds one: its processes live on."""
+_running: set[Runtime] = set()
+"""Meshes to stop at exit. The references are strong because workers outlive the user's handle to the mesh."""
 
 
 class Runtime:
-    """What a mesh and all its slices have in common: its wire, its calls and its repairs.
+    """The state, call router and supervisor that a mesh shares with all its slices.
 
-    Other threads may read what is in `crew`. `temporary` says that the mesh's folder goes with it.
+    Other threads may read `mesh_state`. If `temporary` is set, stopping the mesh removes its directory.
     """
 
     def __init__(
-        self, crew: Crew, mesh_id: str, launcher: Launcher, owner: object, fault_hook: Handler, temporary: bool
+        self,
+        mesh_state: MeshState,
+        mesh_id: str,
+        launcher: Launcher,
+        owner: object,
+        fault_hook: Handler,
+        temporary: bool,
     ) -> None:
-        self.crew, self._temporary = crew, temporary
-        self.switchboard = Switchboard(crew)
-        self.repairs = Repairs(crew, self.switchboard, mesh_id, launcher, owner, fault_hook)
-        self.loop = _loop_of_this_process()
-        self._stopping = threading.Lock()
+        self.mesh_state, self._temporary = mesh_state, temporary
+        self.router = CallRouter(mesh_state)
+        self.supervisor = Supervisor(mesh_state, self.router, mesh_id, launcher, owner, fault_hook)
+        self.loop = _get_loop()
+        self._stop_lock = threading.Lock()
         self.stopped = False
 
     def start(self, address: str, started: Call) -> None:
-        """Listen, and launch the hosts. Raises LaunchError when nobody can listen at `address`."""
+        """Listens on `address` and launches the host processes. Raises LaunchError if the bind fails."""
 
         async def start() -> None:
-            self.crew.end = ClientEnd(self.crew.paths, address, self._from_host)
-            self.switchboard.wait_up(started)
-            self.repairs.start()
+            self.mesh_state.socket = ClientSocket(self.mesh_state.paths, address, self._from_host)
+            self.router.wait_up(started)
+            self.supervisor.start()
 
         self.loop.run(start())
-        _open.add(self)
+        _running.add(self)
 
     def check(self) -> None:
-        """Raises UsageError in a forked child, and when the mesh was stopped."""
+        """Raises UsageError if the mesh was stopped or the caller is a forked child."""
         self._check_process()
         if self.stopped:
-            raise UsageError(f"the mesh {self.crew.name} was stopped", "make another with `processes`")
+            raise UsageError(
+                f"the mesh {self.mesh_state.name} was stopped", "create a new one with `Allocation.processes`"
+            )
 
     def _check_process(self) -> None:
         if os.getpid() != self.loop.pid:
@@ -105,56 +113,56 @@ class Runtime:
             )
 
     def stop(self, grace: float) -> None:
-        """End all processes: idle ones at once, busy ones after `grace` seconds."""
+        """Stops all workers: idle ones immediately, busy ones after `grace` seconds."""
         self._check_process()
-        with self._stopping:
+        with self._stop_lock:
             if not self.stopped:
                 self.stopped = True
                 try:
                     self.loop.run(self._stop(grace))
                 finally:
-                    _open.discard(self)
-                    paths = self.crew.paths
+                    _running.discard(self)
+                    paths = self.mesh_state.paths
                     shutil.rmtree(paths.root if self._temporary else paths.secret, ignore_errors=True)
 
     async def _stop(self, grace: float) -> None:
-        self.crew.stopping = True
-        await self.repairs.stop(grace)
-        self.switchboard.fail_all()
-        self.crew.end.close()
+        self.mesh_state.stopping = True
+        await self.supervisor.stop(grace)
+        self.router.fail_all()
+        self.mesh_state.socket.close()
 
     def restart(self, region: Region, call: Call) -> None:
-        """End these processes and start them again; answer the call when they are up. In the loop."""
-        if not self.crew.stopping:
-            self.repairs.restart(region)
-        self.switchboard.wait_up(call)
+        """Restarts the processes of `region` and completes `call` when they are up. Must run on the event loop."""
+        if not self.mesh_state.stopping:
+            self.supervisor.restart(region)
+        self.router.wait_up(call)
 
     def _from_host(self, peer: bytes, header: Header, parts: list[bytes]) -> None:
         kind = header["k"]
         if kind == "hello":
-            self.repairs.hello(peer, header)
+            self.supervisor.on_hello(peer, header)
             return
-        slot = self.crew.slots[int(peer.partition(b".")[0])]
-        if slot.peer != peer:  # another host has taken its place meanwhile
+        slot = self.mesh_state.slots[int(peer.partition(b".")[0])]
+        if slot.peer != peer:  # the sender has since been replaced
             return
-        slot.seen = time.monotonic()
+        slot.last_seen = time.monotonic()
         if kind == "rs":
             for result, payload in zip(header["rs"], parts, strict=True):
-                self.switchboard.result(slot, result, payload)
+                self.router.on_result(slot, result, payload)
         elif kind == "up":
-            self.repairs.up(slot, header)
+            self.supervisor.on_up(slot, header)
         elif kind == "died":
-            self.repairs.died(slot, header)
+            self.supervisor.on_died(slot, header)
 
 
 def _stop_all() -> None:
-    for runtime in list(_open):
+    for runtime in list(_running):
         try:
             runtime.stop(STOP_GRACE)
         except UsageError:
             pass
-        except Exception:  # at exit threads may be gone already; the other meshes are stopped all the same
-            log.exception("a mesh was not stopped in order")
+        except Exception:  # threads may be gone at exit; still stop the other meshes
+            log.exception("failed to stop a mesh at exit")
 
 
 atexit.register(_stop_all)

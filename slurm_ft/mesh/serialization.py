@@ -1,8 +1,4 @@
-"""How messages travel inside a host: framed Unix streams between the host process and its workers.
-
-A worker loads this and no network library. `dump` makes objects into bytes, with a limit: the control channel is not
-for tensors.
-"""
+"""Pickling with a size limit, because the mesh's control channel is not meant for large tensors."""
 
 from __future__ import annotations
 
@@ -14,47 +10,47 @@ import cloudpickle
 
 from slurm_ft.mesh.errors import NotPicklable, PayloadTooLarge
 
-LIMIT = 16 * 2**20
-"""Bytes of one call's arguments, or of one process's result, unless the call says otherwise."""
+DEFAULT_SIZE_LIMIT = 16 * 2**20
+"""The default size limit in bytes for a call's arguments and for each result."""
 
 
-class _TooMuch(Exception):
+class _LimitExceeded(Exception):
     pass
 
 
-class _Bounded(io.BytesIO):
-    """Refuses to grow beyond the limit, so that an oversized object is not copied as a whole first."""
+class _BoundedBuffer(io.BytesIO):
+    """A buffer that raises at the size limit, so that an oversized object is never copied in full."""
 
     def __init__(self, limit: int) -> None:
         super().__init__()
-        self._left = limit
+        self._remaining = limit
 
     def write(self, data: Any) -> int:
         size = data.nbytes if isinstance(data, memoryview) else len(data)
-        self._left -= size
-        if self._left < 0:
-            raise _TooMuch
+        self._remaining -= size
+        if self._remaining < 0:
+            raise _LimitExceeded
         return super().write(data)
 
 
-def dump(value: Any, limit: int, what: str) -> bytes:
-    """Pickle by cloudpickle. `what` names the value in errors, as in "the arguments of step".
+def dump(value: Any, limit: int, description: str) -> bytes:
+    """Serializes `value` with cloudpickle. Raises NotPicklable or PayloadTooLarge.
 
-    Raises NotPicklable and PayloadTooLarge.
+    `description` names the value in errors, as in "the arguments of step".
     """
-    buffer = _Bounded(limit)
+    buffer = _BoundedBuffer(limit)
     try:
         cloudpickle.Pickler(buffer, protocol=pickle.HIGHEST_PROTOCOL).dump(value)
-    except _TooMuch:
+    except _LimitExceeded:
         raise PayloadTooLarge(
-            f"{what}: more than the limit of {limit / 2**20:g} MiB that one message of the control channel may have",
-            "have the processes load or make large data themselves, or exchange it with torch.distributed; "
+            f"{description}: more than the limit of {limit / 2**20:g} MiB per message",
+            "load large data in the workers, or exchange it with torch.distributed; "
             "`options(limit=bytes)` raises the limit of one call",
         ) from None
     except Exception as error:
         reason = str(error).splitlines()[0] if str(error) else type(error).__name__
         raise NotPicklable(
-            f"{what} cannot be pickled: {reason}",
-            "locks, open files, sockets and generators cannot travel: make them inside the function",
+            f"{description} cannot be pickled: {reason}",
+            "locks, open files, sockets and generators cannot be pickled: create them inside the function",
         ) from error
     return buffer.getvalue()

@@ -1,13 +1,11 @@
-"""What is known of a running mesh: its processes and hosts. Data only; who changes it is beside it.
+"""The client's record of the processes and nodes of a mesh. The supervisor and the call router update it.
 
-process   STARTING ──> UP ──lost──> REPAIRING ──> UP
-                                        ├──> LEFT     handled by the owner: calls get a SupervisionError
-                                        ├──> FAILED   propagated: calls raise its MeshFailure
-                                        └──> OUT      the mesh shrank: calls go to the others
-host      the same; its processes follow it
+Processes and nodes have the same states:
 
-A call is over when nobody is waited for; its answers are kept as they came, and made into values by whoever asks for
-them (see `slurm_ft.mesh.values`).
+    STARTING ──> UP ──failure──> RECOVERING ──> UP
+                                     ├──> HANDLED   calls return a SupervisionError for the process
+                                     ├──> FAILED    calls raise the MeshFailure
+                                     └──> REMOVED   the mesh shrank; calls skip the process
 """
 
 from __future__ import annotations
@@ -22,36 +20,36 @@ from slurm_ft.core.spec import Policy
 from slurm_ft.launch.base import StepHandle
 from slurm_ft.launch.layout import Layout
 from slurm_ft.mesh.call import Call
-from slurm_ft.mesh.decisions import Repair
+from slurm_ft.mesh.decisions import RestartRecord
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Extent
 from slurm_ft.paths import RunPaths
 
 if TYPE_CHECKING:
     from slurm_ft.mesh.framing import Header
-    from slurm_ft.mesh.wire import ClientEnd
+    from slurm_ft.mesh.wire import ClientSocket
 
 
 Handler = Callable[[MeshFailure], object]
 
 
 class ProcessState(StrEnum):
-    """Of a process or a host; see the module's table."""
+    """The state of a process or node. The values are public: `ProcessMesh.states` returns them."""
 
     STARTING = "starting"
     UP = "up"
-    REPAIRING = "repairing"
-    LEFT = "lost, handled"
+    RECOVERING = "repairing"
+    HANDLED = "lost, handled"
     FAILED = "failed"
-    OUT = "taken out"
+    REMOVED = "taken out"
 
 
-GIVEN_UP = (ProcessState.LEFT, ProcessState.FAILED, ProcessState.OUT)
+TERMINAL_STATES = (ProcessState.HANDLED, ProcessState.FAILED, ProcessState.REMOVED)
 
 
 @dataclass
 class MeshProcess:
-    """One process. `sent` holds the calls that it has and has not answered, `queue` those it is to get."""
+    """One worker. `sent` holds its calls in flight, and `queue` the calls to send once it is up."""
 
     index: int
     state: ProcessState = ProcessState.STARTING
@@ -60,12 +58,12 @@ class MeshProcess:
     failure: MeshFailure | None = None
     sent: dict[int, Call] = field(default_factory=dict)
     queue: list[tuple[Call | None, Header, bytes]] = field(default_factory=list)
-    asked_to_end: bool = False
+    restart_requested: bool = False
 
 
 @dataclass
 class MeshSlot:
-    """One host of the mesh, whichever host it is just now. News of another `incarnation` does not count."""
+    """A node's position in the mesh, which a spare can take over. Messages from other incarnations are ignored."""
 
     number: int
     host: str
@@ -73,13 +71,14 @@ class MeshSlot:
     incarnation: int = 0
     peer: bytes = b""
     step: StepHandle | None = None
-    seen: float = 0.0
+    last_seen: float = 0.0
 
 
-class Crew:
-    """The processes and hosts of one mesh, and the client's end of the wire to them.
+class MeshState:
+    """The processes and nodes of one mesh, and the client's socket to them.
 
-    `failed` holds the failures that were propagated, by place; other threads read it. `generation` counts repairs.
+    `failed` maps process indices to propagated failures, and user threads read it. `generation` counts restarts and
+    shrinks.
     """
 
     def __init__(self, name: str, paths: RunPaths, layout: Layout, extent: Extent, policy: Policy) -> None:
@@ -90,31 +89,31 @@ class Crew:
         self.per_host = extent.size // len(self.slots)
         self.processes = [MeshProcess(index) for index in range(extent.size)]
         self.failed: dict[int, MeshFailure] = {}
-        self.repairs: list[Repair] = []
+        self.restarts: list[RestartRecord] = []
         self.generation = 0
         self.stopping = False
-        self.end: ClientEnd
+        self.socket: ClientSocket
 
     def processes_of(self, slot: MeshSlot) -> list[MeshProcess]:
         return self.processes[slot.number * self.per_host : (slot.number + 1) * self.per_host]
 
-    def at(self, slot: MeshSlot, local: int) -> MeshProcess:
-        """The process that a host knows by this number."""
+    def process_at(self, slot: MeshSlot, local: int) -> MeshProcess:
+        """Returns the process with local rank `local` on a node."""
         return self.processes[slot.number * self.per_host + local]
 
     def slot_of(self, process: MeshProcess) -> MeshSlot:
         return self.slots[process.index // self.per_host]
 
-    def order(self, process: MeshProcess, kind: str, **more: int) -> None:
-        """Have a process's host "fork" or "kill" it, if the host is there."""
+    def send_command(self, process: MeshProcess, kind: str, **fields: int) -> None:
+        """Sends a "fork" or "kill" command for a worker to its host process, if that is connected."""
         if peer := self.slot_of(process).peer:
-            self.end.send(peer, {"k": kind, "local": process.index % self.per_host, **more})
+            self.socket.send(peer, {"k": kind, "local": process.index % self.per_host, **fields})
 
     def send(self, indices: Iterable[int], header: Header, parts: Sequence[bytes] = ()) -> None:
-        """Send to those of these processes that are up: one message a host."""
-        locals_: dict[bytes, list[int]] = {}
+        """Sends a message to those of the given processes that are up, batched into one message per node."""
+        ranks_by_peer: dict[bytes, list[int]] = {}
         for process in [self.processes[index] for index in indices]:
             if process.state is ProcessState.UP:
-                locals_.setdefault(self.slot_of(process).peer, []).append(process.index % self.per_host)
-        for peer, to in locals_.items():
-            self.end.send(peer, {**header, "to": to}, parts)
+                ranks_by_peer.setdefault(self.slot_of(process).peer, []).append(process.index % self.per_host)
+        for peer, local_ranks in ranks_by_peer.items():
+            self.socket.send(peer, {**header, "to": local_ranks}, parts)

@@ -1,9 +1,8 @@
-"""How messages travel between client and hosts: ZeroMQ under CURVE.
+"""ZeroMQ messaging with CURVE encryption between the mesh client and its host processes.
 
-A message is a small JSON object and any number of byte strings, which nobody on the way looks into.
-Keys and gate are those of the control channel (`slurm_ft.channel`). The sockets are read when the event
-loop says that something happened, and emptied then: a future for each message would cost more than the
-message.
+A message is a small JSON header followed by opaque byte strings. Keys and authentication come from `slurm_ft.channel`.
+Sockets are drained from an event loop reader callback, because a future per message would cost more than the message
+itself.
 """
 
 from __future__ import annotations
@@ -31,46 +30,51 @@ Receive = Callable[[bytes, Header, list[bytes]], None]
 _LENGTH = struct.Struct("!I")
 PEER_IVL_MS = 1000
 PEER_TIMEOUT_MS = 10_000
-"""A peer whose machine answers no ZeroMQ ping for this long is gone. The I/O thread answers, so a client
-that is busy, or holds the GIL for long, is not taken for a dead one."""
+"""A peer that answers no ZeroMQ ping for this long is disconnected.
+
+ZeroMQ's I/O thread answers the pings, so a client that is busy or holds the GIL stays connected.
+"""
 
 
-class _Emptied:
-    """A socket whose messages are handed to `receive` as they come."""
+class _SocketReader:
+    """Passes each message that arrives on a ZeroMQ socket to `receive`."""
 
     def __init__(self, raw: zmq.Socket[bytes], receive: Callable[[list[bytes]], None]) -> None:
-        self._raw, self._receive = raw, receive
+        self._socket, self._receive = raw, receive
         self._loop = asyncio.get_running_loop()
         self._fd = int(raw.getsockopt(zmq.FD))
         self._scheduled = False
-        self._loop.add_reader(self._fd, self._empty)
-        self.look()
+        self._loop.add_reader(self._fd, self._drain)
+        self.poll()
 
-    def look(self) -> None:
-        """ZeroMQ's descriptor tells of changes only, and sending may swallow one: look after a send too."""
-        if not self._scheduled and self._full():
+    def poll(self) -> None:
+        """Schedules a read if messages are waiting.
+
+        Call this after every send: ZeroMQ's file descriptor is edge-triggered, and a send can consume the edge.
+        """
+        if not self._scheduled and self._readable():
             self._scheduled = True
-            self._loop.call_soon(self._empty)
+            self._loop.call_soon(self._drain)
 
-    def _full(self) -> bool:
-        return not self._raw.closed and bool(int(self._raw.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
+    def _readable(self) -> bool:
+        return not self._socket.closed and bool(int(self._socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
 
-    def _empty(self) -> None:
+    def _drain(self) -> None:
         self._scheduled = False
-        while self._full():
-            message = self._raw.recv_multipart(zmq.NOBLOCK)
+        while self._readable():
+            message = self._socket.recv_multipart(zmq.NOBLOCK)
             try:
                 self._receive(message)
-            except Exception:  # the descriptor tells of changes only: what is left must be read all the same
-                log.exception("a message was lost by a fault of slurm-ft itself")
+            except Exception:  # keep reading: the edge-triggered descriptor will not fire again
+                log.exception("dropped a mesh message because of an internal slurm-ft error")
 
     def close(self) -> None:
         self._loop.remove_reader(self._fd)
-        self._raw.close()
+        self._socket.close()
 
 
 def pack(header: Header, parts: Sequence[bytes] = ()) -> bytes:
-    """One message as one frame: each frame of ZeroMQ's costs as much as a small message."""
+    """Encodes a message as a single ZeroMQ frame, because each extra frame costs as much as a small message."""
     if len(parts) > 1:
         header = {**header, "lengths": [len(part) for part in parts]}
     encoded = json.dumps(header).encode()
@@ -78,7 +82,10 @@ def pack(header: Header, parts: Sequence[bytes] = ()) -> bytes:
 
 
 def unpack(data: bytes) -> tuple[bytes, Header, list[bytes]] | None:
-    """(header's bytes, header, parts), None for what is no message. The inverse of `pack`, but for empty parts."""
+    """Decodes a frame into (encoded header, header, parts). Returns None if it is malformed.
+
+    A message that was packed without parts is decoded with one empty part.
+    """
     if len(data) < _LENGTH.size:
         return None
     start = _LENGTH.size + _LENGTH.unpack_from(data)[0]
@@ -93,7 +100,7 @@ def unpack(data: bytes) -> tuple[bytes, Header, list[bytes]] | None:
     return raw, header, parts
 
 
-def _tune(raw: zmq.Socket[bytes]) -> None:
+def _set_options(raw: zmq.Socket[bytes]) -> None:
     raw.setsockopt(zmq.SNDHWM, 0)
     raw.setsockopt(zmq.RCVHWM, 0)
     raw.setsockopt(zmq.LINGER, 500)
@@ -101,79 +108,79 @@ def _tune(raw: zmq.Socket[bytes]) -> None:
     raw.setsockopt(zmq.HEARTBEAT_TIMEOUT, PEER_TIMEOUT_MS)
 
 
-class ClientEnd:
-    """The client's end: hosts dial it. Made and used in the mesh's loop."""
+class ClientSocket:
+    """The client's listening socket, to which host processes connect. Use it only on the mesh's event loop."""
 
     def __init__(self, paths: RunPaths, address: str, receive: Receive) -> None:
-        """Raises LaunchError when nothing can be bound at `address`."""
+        """Binds a random port on `address`. Raises LaunchError on failure."""
         keys = Keys.load(paths)
         self._receive = receive
         self._context = zmq.asyncio.Context()
-        self._gate = AsyncioAuthenticator(self._context)
+        self._authenticator = AsyncioAuthenticator(self._context)
         plain: zmq.Context[zmq.Socket[bytes]] = zmq.Context.shadow(self._context)
-        self._raw = plain.socket(zmq.ROUTER)
-        _tune(self._raw)
-        keys.secure_server(self._raw, self._gate)
+        self._socket = plain.socket(zmq.ROUTER)
+        _set_options(self._socket)
+        keys.secure_server(self._socket, self._authenticator)
         try:
-            endpoint = bind(self._raw, address, "the mesh")
+            endpoint = bind(self._socket, address, "the mesh")
         except LaunchError:
-            self._raw.close()
-            self._gate.stop()
+            self._socket.close()
+            self._authenticator.stop()
             raise
         write_atomic(paths.endpoint, endpoint, 0o600)
-        self._emptied = _Emptied(self._raw, self._take)
+        self._reader = _SocketReader(self._socket, self._on_message)
 
     def send(self, peer: bytes, header: Header, parts: Sequence[bytes] = ()) -> None:
-        """Send to a host; one that is gone is not an error, its loss is seen elsewhere."""
-        self._raw.send_multipart([peer, pack(header, parts)])
-        self._emptied.look()
+        """Sends a message to a host process. Drops it if the peer is gone, which the supervisor detects."""
+        self._socket.send_multipart([peer, pack(header, parts)])
+        self._reader.poll()
 
-    def _take(self, parts: list[bytes]) -> None:
+    def _on_message(self, parts: list[bytes]) -> None:
         message = unpack(parts[1]) if len(parts) == 2 else None
         if message is not None:
             self._receive(parts[0], message[1], message[2])
 
     def close(self) -> None:
-        self._emptied.close()
-        self._gate.stop()
+        self._reader.close()
+        self._authenticator.stop()
         self._context.term()
 
 
-class HostEnd:
-    """A host's end. `on_gone` is called once the client, once reached, cannot be reached any more."""
+class HostSocket:
+    """A host process's connection to the client. Calls `on_disconnect` if the established connection is lost."""
 
-    def __init__(self, paths: RunPaths, identity: bytes, receive: Receive, on_gone: Callable[[], None]) -> None:
+    def __init__(self, paths: RunPaths, identity: bytes, receive: Receive, on_disconnect: Callable[[], None]) -> None:
         keys = Keys.load(paths)
-        self._receive, self._on_gone = receive, on_gone
+        self._receive, self._on_disconnect = receive, on_disconnect
         self.endpoint = paths.endpoint.read_text()
-        self.reached = False
+        self.connected = False
         self._context = zmq.Context()
-        self._raw = self._context.socket(zmq.DEALER)
-        _tune(self._raw)
-        self._raw.setsockopt(zmq.IDENTITY, identity)
+        self._socket = self._context.socket(zmq.DEALER)
+        _set_options(self._socket)
+        self._socket.setsockopt(zmq.IDENTITY, identity)
         events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
-        monitor = self._raw.get_monitor_socket(events)
-        self._monitor = _Emptied(monitor, self._event)
-        keys.connect(self._raw, self.endpoint)
-        self._emptied = _Emptied(self._raw, self._take)
+        monitor = self._socket.get_monitor_socket(events)
+        self._monitor = _SocketReader(monitor, self._on_monitor_event)
+        keys.connect(self._socket, self.endpoint)
+        self._reader = _SocketReader(self._socket, self._on_message)
 
     def send(self, header: Header, parts: Sequence[bytes] = ()) -> None:
-        self._raw.send(pack(header, parts))
-        self._emptied.look()
+        self._socket.send(pack(header, parts))
+        self._reader.poll()
 
-    def _take(self, parts: list[bytes]) -> None:
+    def _on_message(self, parts: list[bytes]) -> None:
         message = unpack(parts[0])
         if message is not None:
-            self._receive(*message)  # the header's bytes too, which go on to the workers as they came
+            self._receive(*message)  # includes the encoded header, which is forwarded to workers unchanged
 
-    def _event(self, parts: list[bytes]) -> None:
+    def _on_monitor_event(self, parts: list[bytes]) -> None:
         if parse_monitor_message(parts)["event"] == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-            self.reached = True
-        elif self.reached:
-            self._on_gone()
+            self.connected = True
+        elif self.connected:
+            self._on_disconnect()
 
     def close(self) -> None:
-        self._raw.disable_monitor()
+        self._socket.disable_monitor()
         self._monitor.close()
-        self._emptied.close()
+        self._reader.close()
         self._context.term()

@@ -1,15 +1,4 @@
-"""What code inside a process of a mesh uses: actors, their endpoints, and where it is.
-
-    class Trainer(Actor):
-        def __init__(self, config): ...
-        @endpoint
-        def step(self, x): ...          # one at a time, in the process's main thread
-        @endpoint
-        async def status(self): ...     # several at a time, on the process's event loop
-
-A sync endpoint runs in the main thread, where signal handlers and torch expect to be, and holds up the sync
-calls behind it; an async one does not, and answers while a sync one is busy. One actor may have both.
-"""
+"""The API for code that runs in a mesh worker: its rank, its mesh and torch.distributed setup."""
 
 from __future__ import annotations
 
@@ -27,9 +16,13 @@ from slurm_ft.mesh.extent import Extent, Point, Region
 
 @dataclass(frozen=True)
 class MeshView:
-    """A mesh as seen from inside one of its processes: its shape and a way to torch, no calls.
+    """A worker's view of a mesh. It describes the shape and can initialize torch.distributed, but cannot make calls.
 
-    A ProcessMesh that is sent to a process arrives as one of these.
+    A `ProcessMesh` passed as a call argument arrives in the worker as a `MeshView`.
+
+    Attributes:
+        name: The name of the mesh.
+        region: The processes that this view covers.
     """
 
     name: str
@@ -37,73 +30,99 @@ class MeshView:
 
     @property
     def extent(self) -> Extent:
+        """The names and sizes of the dimensions."""
         return self.region.extent
 
     @property
     def size(self) -> int:
+        """The number of processes."""
         return self.region.size
 
     def slice(self, **selection: int | slice) -> MeshView:
-        """A part of it."""
+        """Returns a view of the selected processes. See `Region.slice`."""
         return MeshView(self.name, self.region.slice(**selection))
 
     def split(self, **parts: tuple[str, ...] | int) -> MeshView:
+        """Returns a view with dimensions split into several. See `Region.split`."""
         return MeshView(self.name, self.region.split(**parts))
 
     def flatten(self, name: str) -> MeshView:
+        """Returns a view with a single dimension called `name`. See `Region.flatten`."""
         return MeshView(self.name, self.region.flatten(name))
 
     def rename(self, **names: str) -> MeshView:
+        """Returns a view with renamed dimensions. See `Region.rename`."""
         return MeshView(self.name, self.region.rename(**names))
 
     @property
     def point(self) -> Point:
-        """Our own place in it. Raises KeyError when we are not in it."""
+        """The coordinates of the calling process within this view.
+
+        Raises:
+            KeyError: The view does not contain the calling process.
+        """
         index = context().rank.index
-        for rank, place in enumerate(self.region):
-            if place == index:
+        for rank, member in enumerate(self.region):
+            if member == index:
                 return self.extent.point(rank)
-        raise KeyError(f"place {index} is not in {self.extent}")
+        raise KeyError(f"this process (rank {index}) is not in the slice {self.extent}")
 
     def torch_device_mesh(self, backend: str = "", timeout: float = 60.0) -> Any:
-        """Start torch.distributed over these processes and give the DeviceMesh with their dimensions.
+        """Initializes torch.distributed across the processes of this view.
 
-        Every process of the mesh calls it within one call, as a collective. Each time a new store is made, so that it
-        works again after a repair: nothing of an earlier attempt is met, and nobody waits for a process that was lost
-        before. `backend` is gloo, and nccl (RCCL too) beside it where there are GPUs. `timeout` in seconds bounds the
-        meeting. Raises MeshError when another of the processes is lost before all have met, TimeoutError when it does
-        not come, ImportError without torch.
+        This is a collective: all processes of the view must run it within the same sync call. It replaces any existing
+        process group and uses a new TCPStore. It can therefore be repeated after a restart without reading stale keys
+        or waiting for dead processes.
+
+        Args:
+            backend: The torch.distributed backend. Default: gloo, plus nccl (RCCL on AMD) if GPUs are available.
+            timeout: Timeout in seconds for the rendezvous and for the process group.
+
+        Returns:
+            A torch `DeviceMesh` with the dimensions of this view.
+
+        Raises:
+            MeshError: Another process failed during the rendezvous.
+            TimeoutError: Another process did not join in time.
+            ImportError: torch is not installed.
         """
         import torch
         import torch.distributed as dist
         from torch.distributed.device_mesh import init_device_mesh
 
-        here, rank, within = context(), self.point.rank, datetime.timedelta(seconds=timeout)
-        assert here.meet is not None
-        gpus = torch.cuda.is_available()
-        if gpus:
+        current, rank, store_timeout = context(), self.point.rank, datetime.timedelta(seconds=timeout)
+        assert current.rendezvous is not None
+        has_gpus = torch.cuda.is_available()
+        if has_gpus:
             torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
-        _leave_process_group()
-        # One start is one key: the call, the processes, and how many starts of theirs the call has had before.
-        places = json.dumps([self.region.sizes, self.region.strides, self.region.offset])
-        key = f"{here.call}/{_starts(here.call, places)}/{places}"
+        _destroy_process_group()
+        # Each initialization needs a unique key, even if one call initializes the same region twice.
+        region_key = json.dumps([self.region.sizes, self.region.strides, self.region.offset])
+        key = f"{current.call}/{_count_init(current.call, region_key)}/{region_key}"
         if rank == 0:
-            store = dist.TCPStore(here.address, 0, is_master=True, wait_for_workers=False, timeout=within)
-            here.meet(key, list(self.region), f"{here.address} {store.port}", timeout)
+            store = dist.TCPStore(current.address, 0, is_master=True, wait_for_workers=False, timeout=store_timeout)
+            current.rendezvous(key, list(self.region), f"{current.address} {store.port}", timeout)
         else:
-            address, port = here.meet(key, list(self.region), None, timeout).split()
-            store = dist.TCPStore(address, int(port), is_master=False, timeout=within)
-        chosen = backend or ("cpu:gloo,cuda:nccl" if gpus else "gloo")
-        dist.init_process_group(chosen, store=store, rank=rank, world_size=self.size, timeout=within)
-        return init_device_mesh("cuda" if gpus else "cpu", self.region.sizes, mesh_dim_names=self.region.labels)
+            address, port = current.rendezvous(key, list(self.region), None, timeout).split()
+            store = dist.TCPStore(address, int(port), is_master=False, timeout=store_timeout)
+        backend_name = backend or ("cpu:gloo,cuda:nccl" if has_gpus else "gloo")
+        dist.init_process_group(backend_name, store=store, rank=rank, world_size=self.size, timeout=store_timeout)
+        return init_device_mesh("cuda" if has_gpus else "cpu", self.region.sizes, mesh_dim_names=self.region.labels)
 
 
 @dataclass(frozen=True)
 class Context:
-    """Where the running code is.
+    """Describes the current worker process and the call that it is running.
 
-    `rank` is the process's place in the whole mesh, which never changes; `mesh` is what was called: the
-    mesh or a slice of it. `incarnation` grows when the process is started again.
+    Attributes:
+        rank: The coordinates of the process in the whole mesh. They survive restarts.
+        mesh: The mesh or slice on which the call was made.
+        host: The node name.
+        address: The node's IP address on the route to the client.
+        local_rank: The index of the process on its node.
+        incarnation: Starts at 0 and increases whenever the process is restarted.
+        call: The ID of the running call.
+        meet: The older name of `rendezvous`.
     """
 
     rank: Point
@@ -116,54 +135,78 @@ class Context:
     meet: Callable[[str, list[int], str | None, float], str] | None = field(default=None, repr=False, compare=False)
 
     @property
+    def rendezvous(self) -> Callable[[str, list[int], str | None, float], str] | None:
+        """The barrier function `(key, ranks, value, timeout)` that `torch_device_mesh` uses.
+
+        It blocks until all `ranks` of the running call have joined under `key`. One rank supplies `value`, the others
+        pass None, and it returns that value to all of them.
+        """
+        return self.meet
+
+    @property
     def message_rank(self) -> Point:
-        """Our place within what was called, counted from 0 in a slice too: Monarch's `current_rank()`."""
+        """The coordinates of the process within the called mesh or slice. Same as `current_rank()`."""
         return self.mesh.point
 
 
 _context: contextvars.ContextVar[Context] = contextvars.ContextVar("slurm_ft_mesh_context")
 
 
-def enter(value: Context) -> None:
-    """Set the context of the code that runs next; for the process's own main loop."""
+def set_context(value: Context) -> None:
+    """Sets the context for the call that the worker is about to run."""
     _context.set(value)
 
 
 def context() -> Context:
-    """Where we are. Raises UsageError outside of a mesh's process."""
+    """Returns the `Context` of the running call.
+
+    Raises:
+        UsageError: The caller is not in a mesh worker, or is in a thread that user code started.
+    """
     try:
         return _context.get()
     except LookupError:
         raise UsageError(
-            "this is not a process of a mesh, or a thread that the mesh does not know",
-            "call it in a function that `mesh.call` runs, or in an actor",
+            "this thread is not running a mesh call",
+            "use this inside an actor or a function passed to `mesh.call`, not in a thread that you started",
         ) from None
 
 
 def current_rank() -> Point:
-    """Our place within what was called, as in Monarch."""
+    """Returns the coordinates of this process within the called mesh or slice, as in Monarch.
+
+    Ranks start at 0 in every slice. Use `context().rank` for the coordinates in the whole mesh.
+
+    Raises:
+        UsageError: The caller is not running as part of a mesh call.
+    """
     return context().message_rank
 
 
 def current_mesh() -> MeshView:
-    """What was called: the mesh or the slice of it."""
+    """Returns the mesh or slice on which the running call was made.
+
+    Raises:
+        UsageError: The caller is not running as part of a mesh call.
+    """
     return context().mesh
 
 
-_started: tuple[int, dict[str, int]] = (0, {})
+_init_counts: tuple[int, dict[str, int]] = (0, {})
 
 
-def _starts(call: int, places: str) -> int:
-    global _started
-    if _started[0] != call:
-        _started = (call, {})
-    count = _started[1].get(places, 0)
-    _started[1][places] = count + 1
+def _count_init(call: int, region_key: str) -> int:
+    """Counts a process group initialization. Returns how many came before it for the same call and region."""
+    global _init_counts
+    if _init_counts[0] != call:
+        _init_counts = (call, {})
+    count = _init_counts[1].get(region_key, 0)
+    _init_counts[1][region_key] = count + 1
     return count
 
 
-def _leave_process_group() -> None:
-    """That of an earlier start, without waiting for peers that may be dead."""
+def _destroy_process_group() -> None:
+    """Destroys the existing process group, if any, without waiting for peers that may be dead."""
     import torch.distributed as dist
 
     if not dist.is_initialized():

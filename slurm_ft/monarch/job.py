@@ -1,4 +1,4 @@
-"""Monarch's job interface over a slurm-ft allocation: `state()` gives HostMeshes over what is there now."""
+"""Implements Monarch's job interface on a slurm-ft allocation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from slurm_ft.launch.base import Launcher
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.launch.srun import SrunLauncher, site_allocation
 from slurm_ft.monarch.slots import Slot, Slots
-from slurm_ft.monarch.tls import hand_over, prepare_client
+from slurm_ft.monarch.tls import copy_authority, prepare_client
 from slurm_ft.paths import RunPaths
 from slurm_ft.submit.placement import LOOPBACK, allocation_placement
 
@@ -29,14 +29,21 @@ from monarch.job import JobState, JobTrait  # noqa: E402
 log = logging.getLogger(__name__)
 
 
-class SlurmFTJob(JobTrait):  # type: ignore[misc]  # Monarch's types are not read here
-    """`meshes` maps the name of each mesh to its number of hosts; they are laid out in this order, spares last.
+class SlurmFTJob(JobTrait):  # type: ignore[misc]  # mypy does not follow Monarch's types
+    """A Monarch job whose worker loops slurm-ft monitors and restarts.
 
-    Inside a Slurm allocation each host is one of its nodes; elsewhere, or with `cluster="local"`, all are on this
-    machine. `folder` is for logs and keys, on a file system that all hosts share.
+    Create it before any other use of Monarch, because a process can select its transport (mutual TLS) only once.
 
-    It must be made before Monarch is used in this process: the transport, mutual TLS, is chosen once.
-    Raises UsageError when the allocation has too few hosts.
+    Args:
+        meshes: The number of nodes for each mesh name. Nodes are assigned in this order, with spares last.
+        spares: The number of nodes reserved to replace failed ones.
+        cluster: "slurm" uses the nodes of the current Slurm job, and "local" simulates nodes on this machine. "auto"
+            selects "slurm" inside a job.
+        folder: A directory for logs and keys that all nodes share. Default: `runs/monarch-JOBID` in a Slurm job,
+            otherwise a temporary directory.
+
+    Raises:
+        UsageError: The allocation has too few nodes.
     """
 
     def __init__(
@@ -47,18 +54,18 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # Monarch's types are not rea
         self._count = sum(self._meshes.values())
         slurm = "SLURM_JOB_ID" in os.environ if cluster == "auto" else cluster == "slurm"
         if slurm:
-            place = allocation_placement(os.environ)
-            self._hosts, self._address = list(place.hosts), place.address
+            allocation = allocation_placement(os.environ)
+            self._hosts, self._address = list(allocation.hosts), allocation.address
             self._launcher: Callable[[], Launcher] = partial(SrunLauncher, site_allocation(os.environ))
-            folder = folder or Path("runs", f"monarch-{place.job_id}")
+            folder = folder or Path("runs", f"monarch-{allocation.job_id}")
         else:
             self._hosts, self._address = local.hosts(self._count + spares), LOOPBACK
             self._launcher = LocalLauncher
             folder = folder or tempfile.mkdtemp(prefix="slurm-ft-monarch-")
         if len(self._hosts) < self._count + spares:
             raise UsageError(
-                f"{self._count} hosts and {spares} spares were asked for and the allocation has {len(self._hosts)}",
-                "ask Slurm for more nodes, or lower the meshes' sizes",
+                f"the job needs {self._count} nodes and {spares} spares, but the allocation has {len(self._hosts)}",
+                "request more nodes from Slurm, or use smaller meshes",
             )
         self._hosts = self._hosts[: self._count + spares]
         self._paths = RunPaths(folder)
@@ -67,23 +74,29 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # Monarch's types are not rea
     # --- Monarch's interface ---------------------------------------------------------------------------------
 
     def state(self, cached_path: str | None = None) -> JobState:
-        """HostMeshes over the worker loops of now, by their names. Nothing is pickled into the working directory,
-        as Monarch's jobs do by default: no other process can take these loops over."""
+        """Returns a Monarch `JobState` with a new HostMesh for each mesh name, over the current worker loops.
+
+        Args:
+            cached_path: Ignored. The job is never cached on disk, because no other process can take it over.
+
+        Raises:
+            LaunchError: A worker loop failed to start or restart.
+        """
         return super().state(cached_path=None)
 
     def _create(self, client_script: str | None) -> None:
         if client_script is not None:
-            raise UsageError("a SlurmFTJob runs in the allocation it is made in", "run the client there, without one")
+            raise UsageError("SlurmFTJob does not support client_script", "run the client inside the allocation")
         self._paths.create()
-        hand_over(CLIENT_FOLDER, self._paths.secret)
-        where = f"[{self._address}]" if ":" in self._address else self._address
-        enable_transport(f"tls://{where}:0")
-        # The second line of defence; the first is `Slot.race`.
+        copy_authority(CLIENT_FOLDER, self._paths.secret)
+        url_host = f"[{self._address}]" if ":" in self._address else self._address
+        enable_transport(f"tls://{url_host}:0")
+        # Shorter timeouts are a fallback for calls that do not use `Slot.race`.
         configure(get_proc_state_max_idle="5s", get_actor_state_max_idle="5s")
-        self._slots = Slots(self._paths, self._launcher, self._hosts, self._count, self._address, tell=log.info)
+        self._slots = Slots(self._paths, self._launcher, self._hosts, self._count, self._address, notify=log.info)
 
     def _state(self) -> JobState:
-        """New meshes over the worker loops of now. Raises LaunchError when one does not come (back) up."""
+        """Attaches new meshes to the current worker loops. Raises LaunchError if a loop does not start."""
         slots, meshes, first = self.slots, {}, 0
         for name, size in self._meshes.items():
             addresses = [slot.address for slot in slots[first : first + size]]
@@ -93,29 +106,40 @@ class SlurmFTJob(JobTrait):  # type: ignore[misc]  # Monarch's types are not rea
         return JobState(meshes)
 
     def can_run(self, spec: JobTrait) -> bool:
-        """Never: the worker loops of another process are not ours."""
+        """Returns False: the worker loops of a cached job belong to another process and cannot be reused."""
         return False
 
     def _kill(self) -> None:
         self.close()
 
-    # --- ours ------------------------------------------------------------------------------------------------
+    # --- Extensions ------------------------------------------------------------------------------------------
 
     @property
     def slots(self) -> list[Slot]:
-        """All slots, up: those of the first mesh first. One that is being replaced is waited for."""
+        """All slots in mesh order. Starts the job if necessary and blocks until every slot is up.
+
+        Raises:
+            LaunchError: A slot did not start within 60 s or has exhausted its restart budget.
+        """
         if self._slots is None:
             self.apply()
         assert self._slots is not None
         return self._slots.current()
 
     def replacement(self, slot: Slot) -> Slot:
-        """What stands in the place of a lost slot, as soon as it is up."""
+        """Waits until the replacement for a lost slot is up and returns it.
+
+        Args:
+            slot: The lost slot.
+
+        Raises:
+            LaunchError: No replacement started within 60 s, or the restart budget is exhausted.
+        """
         assert self._slots is not None
         return self._slots.replacement(slot)
 
     def close(self) -> None:
-        """End all worker loops and their steps."""
+        """Stops all worker loops and their job steps."""
         if self._slots is not None:
             self._slots.close()
             self._slots = None

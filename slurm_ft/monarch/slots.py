@@ -1,8 +1,8 @@
-"""The worker loops of a job, each in a step of its own: started, watched, replaced within the allocation.
+"""Starts, monitors and replaces Monarch worker loops, each in its own job step.
 
-A thread with an asyncio loop does all of it; the methods of `Slots` and `Slot` may be called from any other thread. A
-slot is lost when its step ends, or when its loop has been silent for `silence` seconds. What is done then is what is
-done about a lost host of a mesh: `slurm_ft.mesh.decisions` says it.
+The work runs on an asyncio loop in a background thread. Any other thread may call the public methods. A slot is lost
+when its job step exits or its heartbeats time out. `slurm_ft.mesh.decisions` then chooses the recovery, as for a node
+of a process mesh.
 """
 
 from __future__ import annotations
@@ -21,26 +21,37 @@ from slurm_ft.channel import Server, make_keys
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import LaunchError, RunFailed
 from slurm_ft.launch.base import Launcher, StepHandle
-from slurm_ft.mesh.decisions import Action, Loss, Repair, decide
+from slurm_ft.mesh.decisions import Action, Loss, RestartRecord, decide
 from slurm_ft.mesh.host_step import HostStep
 from slurm_ft.paths import RunPaths
 from slurm_ft.protocol import Disconnected, WorkerCommand, WorkerHello
 
 POLICY = Policy(step=Budget(5, 600.0), backoff=0.5)
-START_SECONDS = 60.0
-KILLED_WITHIN = 5.0
-TICK = 0.1
-LATE = 1.0
-"""A look that comes this many seconds after the last one tells of a pause of this process."""
+START_TIMEOUT = 60.0
+KILL_TIMEOUT = 5.0
+CHECK_INTERVAL = 0.1
+PAUSE_THRESHOLD = 1.0
+"""A gap of this many seconds between heartbeat checks means that this process itself was paused."""
 
 
 class SlotLost(RunFailed):
-    """The worker loop of a slot is gone. What was called on it will not answer."""
+    """The worker loop of a slot has failed, so its pending calls will not return."""
 
 
 @dataclass
 class Slot:
-    """One incarnation of a worker loop. A replacement is another `Slot` with the same number."""
+    """One incarnation of a Monarch worker loop. Its replacement is a new `Slot` with the same number.
+
+    Attributes:
+        number: The position of the slot in the job, starting at 0.
+        incarnation: How often this position has been restarted.
+        host: The node name.
+        address: The Monarch address of the worker loop. Empty until it is up.
+        pid: The process ID of the worker loop. 0 until it is up.
+        heard: The older name of `last_seen`.
+        up: A future that completes when the worker loop first reports its address.
+        lost: A future that completes with the reason when the worker loop fails or the job is closed.
+    """
 
     number: int
     incarnation: int
@@ -53,40 +64,61 @@ class Slot:
     _mesh: Any = None
 
     @property
+    def last_seen(self) -> float:
+        """The `time.monotonic()` value at the last heartbeat."""
+        return self.heard
+
+    @last_seen.setter
+    def last_seen(self, value: float) -> None:
+        self.heard = value
+
+    @property
     def host_mesh(self) -> Any:
-        """Monarch's HostMesh of this one worker loop; attached when it is first asked for. Raises SlotLost."""
+        """A Monarch HostMesh of this worker loop alone, attached on first access.
+
+        Raises:
+            SlotLost: The slot was lost while attaching.
+        """
         if self._mesh is None:
             from monarch.actor import attach_to_workers
 
             name = f"slot{self.number}i{self.incarnation}"
             self._mesh = attach_to_workers(ca="trust_all_connections", workers=[self.address], name=name)
-            self.race(self._mesh.initialized, START_SECONDS)
+            self.race(self._mesh.initialized, START_TIMEOUT)
         return self._mesh
 
     def race(self, future: Any, timeout: float | None = None) -> Any:
-        """The value of a Monarch future, or SlotLost as soon as this slot is lost; TimeoutError after `timeout` s.
+        """Returns the result of a Monarch future, unless this slot is lost first.
 
-        Monarch by itself lets a call to a lost host wait for about a minute.
+        Monarch alone takes about a minute to fail a call to a lost node.
+
+        Args:
+            future: The Monarch future of a call to this slot.
+            timeout: Seconds to wait. None waits indefinitely.
+
+        Raises:
+            SlotLost: The slot was lost before the result arrived.
+            TimeoutError: The timeout expired.
         """
-        answer: concurrent.futures.Future[Any] = concurrent.futures.Future()
+        outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
 
         def wait() -> None:
             try:
-                answer.set_result(future.get())
-            except BaseException as error:  # whatever the call raised is the caller's
-                answer.set_exception(error)
+                outcome.set_result(future.get())
+            except BaseException as error:  # re-raised in the calling thread
+                outcome.set_exception(error)
 
         threading.Thread(target=wait, name="slurm-ft race", daemon=True).start()
-        concurrent.futures.wait([answer, self.lost], timeout, concurrent.futures.FIRST_COMPLETED)
-        if answer.done():
-            return answer.result()
+        concurrent.futures.wait([outcome, self.lost], timeout, concurrent.futures.FIRST_COMPLETED)
+        if outcome.done():
+            return outcome.result()
         if self.lost.done():
             raise SlotLost(f"slot {self.number} on {self.host} is lost: {self.lost.result()}")
-        raise TimeoutError(f"slot {self.number} did not answer within {timeout:g} s")
+        raise TimeoutError(f"slot {self.number} did not respond within {timeout:g} s")
 
 
 class Slots:
-    """`count` worker loops on the first of `hosts`; the others are spares."""
+    """Runs a worker loop on each of the first `count` nodes of `hosts`. The remaining nodes are spares."""
 
     def __init__(
         self,
@@ -95,15 +127,17 @@ class Slots:
         hosts: Sequence[str],
         count: int,
         address: str,
-        silence: float = 3.0,
-        tell: Callable[[str], None] = lambda words: None,
+        heartbeat_timeout: float = 3.0,
+        notify: Callable[[str], None] = lambda message: None,
     ) -> None:
-        """`address` is ours, as the workers reach it. `tell` hears, from another thread, of losses and
-        replacements. Raises LaunchError when the loops do not come up."""
-        self._paths, self._silence, self._tell = paths, silence, tell
+        """Launches the worker loops, which connect back to `address`.
+
+        The background thread calls `notify` with a message whenever a slot starts or fails.
+        """
+        self._paths, self._heartbeat_timeout, self._notify = paths, heartbeat_timeout, notify
         self._hosts, self._spares = hosts[:count], list(hosts[count:])
         self._slots: dict[int, Slot] = {}
-        self._repairs: list[Repair] = []
+        self._restarts: list[RestartRecord] = []
         self._given_up: set[int] = set()
         self._steps: dict[int, StepHandle] = {}
         self._loop = asyncio.new_event_loop()
@@ -119,27 +153,26 @@ class Slots:
     async def _open(self, launcher: Callable[[], Launcher], address: str) -> None:
         self._server = Server[WorkerHello, WorkerCommand](self._paths, address)
         self._launcher = launcher()
-        self._tasks = {asyncio.ensure_future(work) for work in (self._listen(), self._watch())}
+        self._tasks = {asyncio.ensure_future(work) for work in (self._listen(), self._monitor_heartbeats())}
         for number, host in enumerate(self._hosts):
             self._start(Slot(number, 0, host))
 
     # --- from any thread -------------------------------------------------------------------------------------
 
-    def current(self, timeout: float = START_SECONDS) -> list[Slot]:
-        """The slots as they are now, all up; one that is being replaced is waited for.
+    def current(self, timeout: float = START_TIMEOUT) -> list[Slot]:
+        """Waits until all slots are up and returns them.
 
-        Raises LaunchError when one does not come up in time, or has been given up.
+        Raises LaunchError if a slot does not start in time or has exhausted its restart budget.
         """
         return self._wait(dict.fromkeys(range(len(self._hosts)), -1), timeout)
 
-    def replacement(self, slot: Slot, timeout: float = START_SECONDS) -> Slot:
-        """What stands in the place of a slot that was lost, as soon as it is up; one that is lost again itself is not
-        given out. Raises as `current` does."""
+    def replacement(self, slot: Slot, timeout: float = START_TIMEOUT) -> Slot:
+        """Waits for a running replacement of a lost slot and returns it. Raises LaunchError like `current`."""
         return self._wait({slot.number: slot.incarnation}, timeout)[0]
 
     def _wait(self, after: dict[int, int], timeout: float) -> list[Slot]:
-        """The slots of these numbers, up, and of later incarnations than those given."""
-        end = time.monotonic() + timeout
+        """Waits until each slot number in `after` is up with a later incarnation than the one given for it."""
+        deadline = time.monotonic() + timeout
         while True:
             slots = [self._slots[number] for number in after]
             up = {slot.number for slot in slots if slot.up.done() and not slot.lost.done()}
@@ -147,22 +180,24 @@ class Slots:
             if not missing:
                 return slots
             given_up = [number for number in missing if number in self._given_up]
-            if given_up or time.monotonic() > end:
-                why = "failed again and again" if given_up else f"did not come up within {timeout:g} s"
-                which = given_up or missing
-                raise LaunchError(f"the worker loops of slots {which} {why}", f"see {self._paths.root / 'workers'}")
+            if given_up or time.monotonic() > deadline:
+                reason = "exhausted their restart budget" if given_up else f"did not come up within {timeout:g} s"
+                numbers = given_up or missing
+                raise LaunchError(
+                    f"the worker loops of slots {numbers} {reason}", f"see {self._paths.root / 'workers'}"
+                )
             time.sleep(0.02)
 
     def close(self) -> None:
-        """End all worker loops and their steps."""
+        """Stops all worker loops and their job steps."""
         if self._loop.is_running():
             self._run(self._close())
             self._loop.call_soon_threadsafe(self._loop.stop)
 
-    # --- in our thread ---------------------------------------------------------------------------------------
+    # --- in the background thread ----------------------------------------------------------------------------
 
     def _start(self, slot: Slot) -> None:
-        slot.heard = time.monotonic()
+        slot.last_seen = time.monotonic()
         self._slots[slot.number] = slot
         name, paths = f"{slot.number}-{slot.incarnation}", self._paths
         options = [f"--run-dir={paths.root}", f"--slot={slot.number}", f"--incarnation={slot.incarnation}"]
@@ -171,72 +206,72 @@ class Slots:
         try:
             handle = self._launcher.launch(step)
         except LaunchError as error:
-            self._lose(slot, error.message)
+            self._on_lost(slot, error.message)
             return
         self._steps[slot.number] = handle
-        self._do(self._await_step(slot, handle))
+        self._spawn(self._await_step(slot, handle))
 
-    def _do(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     async def _await_step(self, slot: Slot, handle: StepHandle) -> None:
         ended = await handle.wait()
-        self._lose(slot, ended.what)
+        self._on_lost(slot, ended.what)
 
     async def _listen(self) -> None:
         async for name, message in self._server.messages():
-            self._hear(name, message)
+            self._on_message(name, message)
 
-    def _hear(self, name: bytes, message: WorkerHello | Disconnected) -> None:
+    def _on_message(self, name: bytes, message: WorkerHello | Disconnected) -> None:
         number, incarnation = (int(part) for part in name.decode().split("."))
         slot = self._slots.get(number)
         if slot is None or slot.incarnation != incarnation or slot.lost.done():
-            self._server.send(name, {"type": "leave"})  # of an incarnation that was given up
+            self._server.send(name, {"type": "leave"})  # the sender has been declared lost
             return
-        slot.heard = time.monotonic()
+        slot.last_seen = time.monotonic()
         if message["type"] == "hello" and not slot.up.done():
             slot.address, slot.pid = str(message["address"]), int(message["pid"])
             slot.up.set_result(None)
-            self._tell(f"slot {number} is up on {slot.host}")
+            self._notify(f"slot {number} is up on {slot.host}")
         self._server.send(name, {"type": "alive"})
 
-    async def _watch(self) -> None:
-        """Look for silent slots. A look that comes late itself says nothing about them."""
+    async def _monitor_heartbeats(self) -> None:
+        """Detects heartbeat timeouts. A late check means that this process was paused, and resets the timers."""
         last = time.monotonic()
         while True:
-            await asyncio.sleep(TICK)
+            await asyncio.sleep(CHECK_INTERVAL)
             now, before, last = time.monotonic(), last, time.monotonic()
             for slot in self._slots.values():
-                if now - before > LATE:
-                    slot.heard = now
-                limit = self._silence if slot.up.done() else START_SECONDS
-                if not slot.lost.done() and now - slot.heard > limit:
-                    self._lose(slot, f"silent for {limit:g} s", silent=True)
+                if now - before > PAUSE_THRESHOLD:
+                    slot.last_seen = now
+                limit = self._heartbeat_timeout if slot.up.done() else START_TIMEOUT
+                if not slot.lost.done() and now - slot.last_seen > limit:
+                    self._on_lost(slot, f"no heartbeat for {limit:g} s", silent=True)
 
-    def _lose(self, slot: Slot, why: str, silent: bool = False) -> None:
+    def _on_lost(self, slot: Slot, reason: str, silent: bool = False) -> None:
         if slot.lost.done():
             return
-        slot.lost.set_result(why)
-        self._tell(f"slot {slot.number} on {slot.host} is lost: {why}")
+        slot.lost.set_result(reason)
+        self._notify(f"slot {slot.number} on {slot.host} is lost: {reason}")
         loss = Loss(slot.number, None, silent, launch=not slot.up.done())
-        decision = decide(time.monotonic(), loss, self._repairs, POLICY, len(self._spares))
+        decision = decide(time.monotonic(), loss, self._restarts, POLICY, len(self._spares))
         if decision.action is Action.PROPAGATE:
             self._given_up.add(slot.number)
-            self._tell(f"slot {slot.number} is given up: {decision.why}")
+            self._notify(f"slot {slot.number} will not be restarted: {decision.why}")
             return
-        self._repairs.append(decision.repair(time.monotonic(), loss))
+        self._restarts.append(decision.record(time.monotonic(), loss))
         host = self._spares.pop(0) if decision.action is Action.REPLACE else slot.host
-        self._do(self._replace(slot, Slot(slot.number, slot.incarnation + 1, host), decision.delay, silent))
+        self._spawn(self._replace(slot, Slot(slot.number, slot.incarnation + 1, host), decision.delay, silent))
 
     async def _replace(self, old: Slot, new: Slot, delay: float, silent: bool) -> None:
         handle = self._steps.pop(old.number, None)
         if handle is not None and silent:
-            self._do(handle.kill())  # its host may never answer: that is not waited for
+            self._spawn(handle.kill())  # do not wait: the node may be unreachable
         elif handle is not None:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(START_SECONDS):  # wait_for may swallow that the job is closed meanwhile
+                async with asyncio.timeout(START_TIMEOUT):  # wait_for could swallow the cancellation from close()
                     await handle.kill()
         await asyncio.sleep(delay)
         self._start(new)
@@ -244,18 +279,18 @@ class Slots:
     async def _close(self) -> None:
         for slot in self._slots.values():
             if not slot.lost.done():
-                slot.lost.set_result("the job was ended")
+                slot.lost.set_result("the job was closed")
                 self._server.send(f"{slot.number}.{slot.incarnation}".encode(), {"type": "leave"})
-        endings = [asyncio.ensure_future(handle.wait()) for handle in self._steps.values()]
-        if endings:
-            await asyncio.wait(endings, timeout=2.0)
+        exits = [asyncio.ensure_future(handle.wait()) for handle in self._steps.values()]
+        if exits:
+            await asyncio.wait(exits, timeout=2.0)
         await asyncio.gather(*(handle.kill() for handle in self._steps.values()), return_exceptions=True)
         for task in list(self._tasks):
             task.cancel()
-        if orders := asyncio.all_tasks() - self._tasks - {asyncio.current_task()}:  # to Slurm, to kill what is left
-            await asyncio.wait(orders, timeout=KILLED_WITHIN)
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in left:
+        if kills := asyncio.all_tasks() - self._tasks - {asyncio.current_task()}:  # the launcher's kill requests
+            await asyncio.wait(kills, timeout=KILL_TIMEOUT)
+        remaining = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in remaining:
             task.cancel()
-        await asyncio.gather(*left, return_exceptions=True)
+        await asyncio.gather(*remaining, return_exceptions=True)
         self._server.close()

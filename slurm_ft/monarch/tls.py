@@ -1,14 +1,10 @@
-"""The process of a slot: `python -m slurm_ft.monarch.worker --run-dir DIR --slot N --incarnation N --host NAME`.
+"""Certificates for Monarch's `tls://` transport.
 
-Monarch's worker loop in the main thread, and in another thread our connection to the job: it says where the loop
-listens, then that it lives. When the job says nothing for ORPHAN_SECONDS, or says `leave`, the process ends at once,
-and Monarch's processes below it end with it.
+Without TLS, anyone who can reach a worker loop's port could run code as the job's owner. Each job keeps a certificate
+authority in its secret directory (mode 0700), and each process issues a certificate for its own addresses.
 
-**Certificates** are for Monarch's `tls://` transport: one authority a job, one certificate a process. Whoever reaches
-the port of a worker loop without TLS can run code as the job's owner. The authority lies in the job's secret folder
-(0700); each process issues its own certificate for its own addresses. Monarch looks for the certificate when it is
-first imported. So a client's is made before that, when slurm_ft.monarch is imported, together with the authority, in a
-folder of this process; a job takes the authority over into its own.
+Monarch reads the certificate when it is first imported, before any job exists. The client therefore creates the
+authority in a temporary directory, and each job copies it from there.
 """
 
 from __future__ import annotations
@@ -28,11 +24,14 @@ from slurm_ft.files import write_atomic
 from slurm_ft.submit.placement import LOOPBACK, allocation_placement
 
 VARIABLES = ("HYPERACTOR_TLS_CERT", "HYPERACTOR_TLS_KEY", "HYPERACTOR_TLS_CA")
-"""Where Monarch's transport looks for them."""
+"""The environment variables from which Monarch reads the paths of the certificate, key and authority."""
 
 
-def prepare_client(surroundings: Mapping[str, str]) -> Path:
-    """Make an authority and this process's certificate; gives their folder. Raises UsageError when it is too late."""
+def prepare_client(environ: Mapping[str, str]) -> Path:
+    """Creates a certificate authority and the client's certificate, and returns their directory.
+
+    Raises UsageError if Monarch has already been imported.
+    """
     if "monarch" in sys.modules:
         raise UsageError("monarch was imported before slurm_ft.monarch", "import slurm_ft.monarch first")
     folder = Path(tempfile.mkdtemp(prefix="slurm-ft-monarch-"))
@@ -41,21 +40,20 @@ def prepare_client(surroundings: Mapping[str, str]) -> Path:
     authority.cert_pem.write_to_path(folder / "authority.pem")
     write_atomic(folder / "authority.key", authority.private_key_pem.bytes().decode(), 0o600)
     addresses = {LOOPBACK}
-    if "SLURM_JOB_ID" in surroundings:
-        addresses.add(allocation_placement(surroundings).address)
+    if "SLURM_JOB_ID" in environ:
+        addresses.add(allocation_placement(environ).address)
     use_certificate(folder, sorted(addresses), "client")
     return folder
 
 
-def hand_over(client: Path, folder: Path) -> None:
-    """Copy the authority to where the workers find it."""
+def copy_authority(client: Path, folder: Path) -> None:
+    """Copies the certificate authority from the client's directory to `folder`, where the workers read it."""
     shutil.copyfile(client / "authority.pem", folder / "authority.pem")
     write_atomic(folder / "authority.key", (client / "authority.key").read_text(), 0o600)
 
 
 def use_certificate(folder: Path, addresses: Sequence[str], name: str) -> None:
-    """Issue this process's certificate for its addresses, and tell Monarch where it is. Call it before Monarch is
-    imported."""
+    """Issues a certificate for `addresses` and points Monarch to it. Must run before Monarch is imported."""
     authority = trustme.CA.from_pem((folder / "authority.pem").read_bytes(), (folder / "authority.key").read_bytes())
     issued = authority.issue_cert(*addresses)
     certificate, key = folder / f"{name}.pem", folder / f"{name}.key"

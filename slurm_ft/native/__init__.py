@@ -1,7 +1,7 @@
-"""The Python face of `native/`: memory that outlives a rank, collectives that can be aborted, and probes.
+"""Python bindings for the native libraries: memory that outlives a rank, abortable collectives and device probes.
 
-Nothing is loaded when this is imported, and no library has to be there: `load()` raises `Unavailable` with the reason,
-and `report()` says what there is. See docs/native.md.
+The libraries are optional, and importing this package loads none of them. `load()` raises `Unavailable` if none is
+usable, and `report()` lists what is installed. See docs/native.md.
 """
 
 from __future__ import annotations

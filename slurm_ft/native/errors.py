@@ -1,11 +1,4 @@
-"""The native libraries by ctypes: which there are, which one to use, typed calls, and their errors.
-
-A library is a file `libslurm_ft_<platform>.so` that knows no Python and is not linked to any GPU software; it finds
-CUDA or ROCm when it is opened. None of them has to be there.
-
-`GPU_PLATFORM=rocm|cuda|host` (a list is fine) restricts the choice. Without it the first of rocm, cuda, host is taken
-that can be opened and has a device. `SLURM_FT_NATIVE_LIB` names another folder for the files.
-"""
+"""Status codes of the native libraries and the corresponding exceptions."""
 
 from __future__ import annotations
 
@@ -15,7 +8,7 @@ from slurm_ft.errors import SlurmFTError
 
 
 class Status(IntEnum):
-    """The statuses of `slurm_ft_native.h`."""
+    """The status codes of `slurm_ft_native.h`. All except `OK` and `IN_PROGRESS` are errors."""
 
     OK = 0
     IN_PROGRESS = 1
@@ -34,7 +27,11 @@ class Status(IntEnum):
 
 
 class NativeError(SlurmFTError):
-    """A call of the native library failed."""
+    """A call into a native library failed.
+
+    Attributes:
+        status: The `Status` that the call returned.
+    """
 
     def __init__(self, message: str, status: Status = Status.INTERNAL, hint: str = "") -> None:
         super().__init__(message, hint)
@@ -42,23 +39,23 @@ class NativeError(SlurmFTError):
 
 
 class Unavailable(NativeError):
-    """There is no such library, driver or device here."""
+    """A required library, driver or device is missing."""
 
 
 class Unsupported(NativeError):
-    """This library, driver or device cannot do it."""
+    """The library, driver or device does not support the operation."""
 
 
 class InvalidUse(NativeError):
-    """A wrong argument, or something that is closed already."""
+    """An argument is invalid, or the object is already closed."""
 
 
 class OutOfMemory(NativeError):
-    """There is not enough memory."""
+    """The host or device has too little free memory."""
 
 
 class TimedOut(NativeError):
-    """Not finished within the time given. It still runs."""
+    """The operation did not finish before the timeout. It is still running."""
 
 
 class PeerLost(NativeError):
@@ -66,7 +63,7 @@ class PeerLost(NativeError):
 
 
 class Aborted(NativeError):
-    """This communicator was aborted or closed here."""
+    """This process aborted or closed the communicator."""
 
 
 CLASSES: dict[Status, type[NativeError]] = {
@@ -82,6 +79,6 @@ CLASSES: dict[Status, type[NativeError]] = {
 
 
 def error_of(status: int, text: str) -> NativeError:
-    """The error for a status that a library gave."""
+    """Returns the exception for a status code."""
     known = Status(status) if status in Status._value2member_map_ else Status.INTERNAL
     return CLASSES.get(known, NativeError)(text, known)

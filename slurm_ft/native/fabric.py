@@ -1,11 +1,17 @@
-"""One process writes into the memory of another over libfabric: by the network card where it can, else by sockets.
+"""One-sided writes into another process's memory through libfabric, using RDMA if available and sockets otherwise.
 
-    receiver   port = Port(node=host); place = port.expose(address, size)     tells port.provider, port.address, place
-    donor      port = Port(provider, host); port.lend(address, size); peer = port.connect(address of the receiver)
-               port.write(peer, [WriteSegment(from, size, place.address, place.key)], seconds)
+    # Receiver: sends port.provider, port.address and remote to the sender.
+    port = Port(node=host)
+    remote = port.expose(address, size)
 
-libfabric is opened when the first port is. Without it, or without a provider that can do this, `Port` raises
-`Unavailable`. Closing a port ends all that is under way, so use it in a `with` block.
+    # Sender
+    port = Port(provider, host)
+    port.lend(source, size)
+    peer = port.connect(receiver_address)
+    port.write(peer, [WriteSegment(source, size, remote.address, remote.key)], seconds)
+
+The first `Port` loads libfabric, and raises `Unavailable` if libfabric or a suitable provider is missing. Use ports in
+a `with` block: closing one cancels its transfers.
 """
 
 from __future__ import annotations
@@ -22,7 +28,7 @@ from slurm_ft.native.errors import Status, Unavailable
 from slurm_ft.native.library import Library, path_of
 
 if TYPE_CHECKING:
-    from typing import Self  # newer than the Python of some images
+    from typing import Self  # needs Python 3.11, and some container images have an older one
 
 KINDS = {"cpu": 0, "cuda": 1, "rocm": 2}
 
@@ -30,14 +36,14 @@ _int, _u64, _text, _size = ctypes.c_int, ctypes.c_uint64, ctypes.c_char_p, ctype
 _pu64, _psize = ctypes.POINTER(_u64), ctypes.POINTER(_size)
 
 
-class Place(ctypes.Structure):
-    """`sft_fabric_place`: where exposed memory is for its writers."""
+class RemoteAddress(ctypes.Structure):
+    """The address and key that a peer needs to write to exposed memory (`sft_fabric_place`)."""
 
     _fields_ = (("address", _u64), ("key", _u64))
 
 
 class WriteSegment(ctypes.Structure):
-    """`sft_fabric_piece`: bytes that lie together at both ends."""
+    """A byte range that is contiguous in both the sender and the receiver (`sft_fabric_piece`)."""
 
     _fields_ = (("source", _u64), ("bytes", _u64), ("address", _u64), ("key", _u64))
 
@@ -46,7 +52,7 @@ SIGNATURES: dict[str, tuple[Any, ...]] = {
     "sft_fabric_open": (_text, _text, _int, _pu64),
     "sft_fabric_provider": (_u64, _text, _size),
     "sft_fabric_address": (_u64, _text, _psize),
-    "sft_fabric_expose": (_u64, _u64, _u64, _int, _int, ctypes.POINTER(Place)),
+    "sft_fabric_expose": (_u64, _u64, _u64, _int, _int, ctypes.POINTER(RemoteAddress)),
     "sft_fabric_lend": (_u64, _u64, _u64, _int, _int),
     "sft_fabric_connect": (_u64, _text, _size, _pu64),
     "sft_fabric_write": (_u64, _u64, ctypes.POINTER(WriteSegment), _int, _int),
@@ -57,19 +63,20 @@ SIGNATURES: dict[str, tuple[Any, ...]] = {
 @functools.cache
 def _library(path: Path) -> Library:
     if not path.is_file():
-        raise Unavailable("fabric: its library was not built", Status.ABSENT, "scripts/build_native builds it")
-    # A library that libfabric loads ends the process on SIGTERM unless told not to. The program gets its signals back
-    # when libfabric is open, but one may come before.
+        raise Unavailable("fabric: the native library was not built", Status.ABSENT, "run scripts/build_native")
+    # Without this variable, a dependency of libfabric installs a SIGTERM handler that exits. The original handlers are
+    # restored after libfabric is loaded, but a signal could arrive before that.
     os.environ.setdefault("IPATH_NO_BACKTRACE", "1")
     return Library(path, SIGNATURES)
 
 
 class Port:
-    """An endpoint with the memory that is registered for it.
+    """A libfabric endpoint and its registered memory.
 
-    provider  as libfabric calls it; its first choice between hosts by default
-    node      the name or address by which peers reach this host, for providers that use IP
-    gpu       whether GPU memory will be registered
+    Args:
+        provider: The libfabric provider name. Default: libfabric's preferred inter-node provider.
+        node: The name or address at which peers reach this node. Used by IP-based providers.
+        gpu: Whether GPU memory will be registered.
     """
 
     def __init__(self, provider: str = "", node: str = "", gpu: bool = False) -> None:
@@ -77,8 +84,8 @@ class Port:
         handle = _u64()
         self._library.call("sft_fabric_open", provider.encode(), node.encode(), gpu, ctypes.byref(handle))
         self._handle = handle.value
-        self._closer = weakref.finalize(self, _close, self._library, self._handle, os.getpid())
-        self._closer.atexit = False
+        self._finalizer = weakref.finalize(self, _close, self._library, self._handle, os.getpid())
+        self._finalizer.atexit = False
         text = ctypes.create_string_buffer(256)
         self._library.call("sft_fabric_provider", self._handle, text, len(text))
         self.provider = text.value.decode(errors="replace")
@@ -92,33 +99,35 @@ class Port:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def expose(self, address: int, size: int, kind: str = "cpu", device: int = 0) -> Place:
-        """Let peers write there until `close`. The memory has to live as long."""
-        place = Place()
-        self._library.call("sft_fabric_expose", self._handle, address, size, KINDS[kind], device, ctypes.byref(place))
-        return place
+    def expose(self, address: int, size: int, kind: str = "cpu", device: int = 0) -> RemoteAddress:
+        """Registers memory that peers may write to. It must stay allocated until `close`."""
+        remote = RemoteAddress()
+        self._library.call("sft_fabric_expose", self._handle, address, size, KINDS[kind], device, ctypes.byref(remote))
+        return remote
 
     def lend(self, address: int, size: int, kind: str = "cpu", device: int = 0) -> None:
-        """Register memory to write from. It has to live until `close`."""
+        """Registers memory as a source for `write`. It must stay allocated until `close`."""
         self._library.call("sft_fabric_lend", self._handle, address, size, KINDS[kind], device)
 
     def connect(self, address: bytes) -> int:
-        """The number of a peer for `write`."""
+        """Returns the peer ID that `write` takes for the port at `address`."""
         peer = _u64()
         self._library.call("sft_fabric_connect", self._handle, address, len(address), ctypes.byref(peer))
         return peer.value
 
-    def write(self, peer: int, pieces: Sequence[WriteSegment], seconds: float) -> None:
-        """Returns when all is in the peer's memory. Raises PeerLost, or TimedOut: then some may still arrive, until
-        this port is closed."""
-        row = (WriteSegment * len(pieces))(*pieces)
-        self._library.call("sft_fabric_write", self._handle, peer, row, len(row), int(seconds * 1000))
+    def write(self, peer: int, segments: Sequence[WriteSegment], seconds: float) -> None:
+        """Writes the segments and blocks until they are in the peer's memory.
+
+        Raises PeerLost or TimedOut. After a timeout, data may still arrive until this port is closed.
+        """
+        array = (WriteSegment * len(segments))(*segments)
+        self._library.call("sft_fabric_write", self._handle, peer, array, len(array), int(seconds * 1000))
 
     def close(self) -> None:
-        """End what is under way. No memory is read or written after it."""
-        self._closer()
+        """Cancels all transfers. No registered memory is accessed afterward."""
+        self._finalizer()
 
 
 def _close(library: Library, handle: int, owner: int) -> None:
-    if os.getpid() == owner:  # a forked child has none of its threads
+    if os.getpid() == owner:  # a forked child does not have the port's threads
         library.call("sft_fabric_close", handle)

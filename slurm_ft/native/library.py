@@ -1,10 +1,7 @@
-"""The native libraries by ctypes: which there are, which one to use, typed calls, and their errors.
+"""Finds, loads and calls the optional native libraries with ctypes.
 
-A library is a file `libslurm_ft_<platform>.so` that knows no Python and is not linked to any GPU software; it finds
-CUDA or ROCm when it is opened. None of them has to be there.
-
-`GPU_PLATFORM=rocm|cuda|host` (a list is fine) restricts the choice. Without it the first of rocm, cuda, host is taken
-that can be opened and has a device. `SLURM_FT_NATIVE_LIB` names another folder for the files.
+Each library is a file `libslurm_ft_<platform>.so`. It links to neither Python nor GPU software, and loads CUDA or ROCm
+at run time.
 """
 
 from __future__ import annotations
@@ -26,15 +23,23 @@ from slurm_ft.native.errors import (
 
 ABI = 1
 PLATFORMS = ("rocm", "cuda", "host")
-FOLDER = "SLURM_FT_NATIVE_LIB"
-CHOICE = "GPU_PLATFORM"
+DIRECTORY_VARIABLE = "SLURM_FT_NATIVE_LIB"
+PLATFORM_VARIABLE = "GPU_PLATFORM"
 
 _int, _u32, _u64, _void, _size = ctypes.c_int, ctypes.c_uint32, ctypes.c_uint64, ctypes.c_void_p, ctypes.c_size_t
 _text, _pint, _pu64 = ctypes.c_char_p, ctypes.POINTER(ctypes.c_int), ctypes.POINTER(ctypes.c_uint64)
 
 
 class Feature(IntFlag):
-    """What a library or a device can do."""
+    """The capabilities of a library or device.
+
+    Attributes:
+        MEMORY: Memory can be exported as a file descriptor.
+        DMABUF: Memory can be exported as a dma-buf for RDMA.
+        COLLECTIVES: `Communicator` is available.
+        SPLIT: `Communicator.split` is available.
+        SHRINK: `Communicator.shrink` is available.
+    """
 
     MEMORY = 1
     DMABUF = 2
@@ -44,7 +49,7 @@ class Feature(IntFlag):
 
 
 class DeviceInfo(ctypes.Structure):
-    """`sft_device_info`."""
+    """Mirrors the C struct `sft_device_info`."""
 
     _fields_ = (
         ("name", ctypes.c_char * 128),
@@ -56,7 +61,7 @@ class DeviceInfo(ctypes.Structure):
 
 
 class MemoryInfo(ctypes.Structure):
-    """`sft_memory_info`."""
+    """Mirrors the C struct `sft_memory_info`."""
 
     _fields_ = (
         ("address", ctypes.c_uint64),
@@ -98,14 +103,24 @@ SIGNATURES: dict[str, tuple[Any, ...]] = {
 
 
 class Versions(NamedTuple):
-    """Of the driver and of NCCL or RCCL, as they number themselves; 0 where there is none."""
+    """Version numbers in the vendor's encoding. 0 means that the component is missing.
+
+    Attributes:
+        driver: The CUDA or HIP version, such as 13000 for CUDA 13.0.
+        collectives: The NCCL or RCCL version, such as 22707 for 2.27.7.
+    """
 
     driver: int
     collectives: int
 
 
 class Library:
-    """One native library. `call` turns a failed status into an exception."""
+    """A loaded native library. Obtain one from `load`.
+
+    Attributes:
+        path: The path of the shared object.
+        platform: The platform name, such as "rocm", "cuda" or "host".
+    """
 
     def __init__(self, path: Path, signatures: Mapping[str, tuple[Any, ...]] = SIGNATURES) -> None:
         self.path = path
@@ -116,7 +131,9 @@ class Library:
             raise Unavailable(f"{path.name}: {error}", Status.ABSENT) from error
         if abi != ABI:
             raise Unavailable(
-                f"{path.name} is of ABI {abi}, this slurm-ft wants {ABI}", Status.ABSENT, "build it again"
+                f"{path.name} has ABI {abi}, but this slurm-ft requires ABI {ABI}",
+                Status.ABSENT,
+                "rebuild it with scripts/build_native",
             )
         for name, arguments in signatures.items():
             function = getattr(self._dll, name)
@@ -126,7 +143,18 @@ class Library:
         self.platform = str(self._dll.sft_platform().decode())
 
     def call(self, name: str, *arguments: Any) -> Status:
-        """`OK` or `IN_PROGRESS`; anything else is raised."""
+        """Calls a C function of the library.
+
+        Args:
+            name: The function name, such as "sft_open".
+            *arguments: Its ctypes arguments.
+
+        Returns:
+            `Status.OK` or `Status.IN_PROGRESS`.
+
+        Raises:
+            NativeError: The function returned any other status.
+        """
         status = getattr(self._dll, name)(*arguments)
         if status in (Status.OK, Status.IN_PROGRESS):
             return Status(status)
@@ -135,78 +163,101 @@ class Library:
         raise error_of(status, f"{self.platform}: {text.value.decode(errors='replace')}")
 
     def open(self) -> None:
-        """Find the vendor's libraries; may be tried again."""
+        """Loads the GPU driver and NCCL or RCCL. Can be retried after a failure.
+
+        Raises:
+            NativeError: The driver is missing, too old or fails to initialize.
+        """
         self.call("sft_open")
 
     @property
     def features(self) -> Feature:
-        found = ctypes.c_uint32()
-        self.call("sft_features", ctypes.byref(found))
-        return Feature(found.value)
+        """The capabilities available with the installed driver and NCCL or RCCL."""
+        flags = ctypes.c_uint32()
+        self.call("sft_features", ctypes.byref(flags))
+        return Feature(flags.value)
 
     @property
     def versions(self) -> Versions:
+        """The versions of the driver and of NCCL or RCCL."""
         driver, collectives = ctypes.c_int(), ctypes.c_int()
         self.call("sft_versions", ctypes.byref(driver), ctypes.byref(collectives))
         return Versions(driver.value, collectives.value)
 
     def describe(self) -> list[str]:
-        """Which file each part came from, or why it is absent."""
+        """Returns a line each for the driver and the collectives library, with its path or why it is missing."""
         text = ctypes.create_string_buffer(4096)
         self.call("sft_describe", text, len(text))
         return text.value.decode(errors="replace").splitlines()
 
     def device_count(self) -> int:
+        """Returns the number of devices visible to this process."""
         count = ctypes.c_int()
         self.call("sft_device_count", ctypes.byref(count))
         return count.value
 
 
 def path_of(name: str, environ: Mapping[str, str] = os.environ) -> Path:
-    """Where the library of this name is, if it was built."""
-    return Path(environ.get(FOLDER) or Path(__file__).parent / "lib", f"libslurm_ft_{name}.so")
+    """Returns the expected path of a native library. The file may not exist."""
+    return Path(environ.get(DIRECTORY_VARIABLE) or Path(__file__).parent / "lib", f"libslurm_ft_{name}.so")
 
 
 def built(environ: Mapping[str, str] = os.environ) -> dict[str, Path]:
-    """The libraries that are there, by platform."""
+    """Returns the path of each installed native library, keyed by platform.
+
+    Args:
+        environ: Environment variables. `SLURM_FT_NATIVE_LIB` overrides the library directory.
+    """
     paths = {name: path_of(name, environ) for name in PLATFORMS}
     return {name: path for name, path in paths.items() if path.is_file()}
 
 
 def allowed(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
-    """The platforms that GPU_PLATFORM allows, in the order in which they are tried."""
-    words = {word for word in re.split(r"[\s,]+", environ.get(CHOICE, "auto").lower()) if word}
-    if unknown := words - set(PLATFORMS) - {"auto"}:
+    """Returns the platforms that GPU_PLATFORM allows, in order of preference."""
+    requested = {item for item in re.split(r"[\s,]+", environ.get(PLATFORM_VARIABLE, "auto").lower()) if item}
+    if unknown := requested - set(PLATFORMS) - {"auto"}:
         raise NativeError(
-            f"{CHOICE}: no platform {', '.join(sorted(unknown))}", Status.INVALID, "use rocm, cuda or host"
+            f"{PLATFORM_VARIABLE}: unknown platform {', '.join(sorted(unknown))}",
+            Status.INVALID,
+            "use rocm, cuda or host",
         )
-    return PLATFORMS if not words or "auto" in words else tuple(name for name in PLATFORMS if name in words)
+    return PLATFORMS if not requested or "auto" in requested else tuple(name for name in PLATFORMS if name in requested)
 
 
 _loaded: dict[Path, Library] = {}
 
 
 def load(platform: str | None = None, environ: Mapping[str, str] = os.environ) -> Library:
-    """The library of `platform`, opened; without one, the first allowed platform that has a device."""
+    """Loads and returns a native library.
+
+    Args:
+        platform: "rocm", "cuda" or "host". Default: the first of these that loads and has a device.
+        environ: Environment variables. `GPU_PLATFORM`, a comma-separated list, restricts the default choice.
+            `SLURM_FT_NATIVE_LIB` overrides the library directory.
+
+    Raises:
+        Unavailable: No library is usable. The message has the reason for each platform.
+        NativeError: `GPU_PLATFORM` is invalid, or the requested platform fails to initialize.
+    """
     if platform is not None:
         return _open(platform, built(environ))
-    reasons, there = [], built(environ)
+    reasons, paths = [], built(environ)
     for name in allowed(environ):
         try:
-            library = _open(name, there)
+            library = _open(name, paths)
             if library.device_count() > 0:
                 return library
             reasons.append(f"{name}: no device")
         except NativeError as error:
             reasons.append(error.message)
-    raise Unavailable("; ".join(reasons), Status.ABSENT, "`slurm_ft.native.report()` says what is there")
+    raise Unavailable("; ".join(reasons), Status.ABSENT, "run `slurm-ft check --native` for details")
 
 
-def _open(platform: str, there: Mapping[str, Path]) -> Library:
-    path = there.get(platform)
+def _open(platform: str, paths: Mapping[str, Path]) -> Library:
+    path = paths.get(platform)
     if path is None:
-        hint = "scripts/build_native builds it; a wheel holds those that could be built"
-        raise Unavailable(f"{platform}: its library was not built", Status.ABSENT, hint)
+        hint = "run scripts/build_native on a machine with a C++ compiler and this platform's headers"
+        raise Unavailable(f"{platform}: the native library was not built", Status.ABSENT, hint)
     if path not in _loaded:
         _loaded[path] = Library(path)
     _loaded[path].open()

@@ -1,9 +1,4 @@
-"""What is done on a device: memory that outlives the process that made it, and collectives that can be aborted.
-
-Whoever holds a descriptor from `export` keeps the memory alive: the keeper does, and the next attempt of a rank imports
-it. On the host it is a memfd; on a GPU an allocation of the virtual memory API. A `Memory` owns its handle: use it in a
-`with` block or call `close`. Descriptors that `export` and `dma_buf` give out belong to the caller.
-"""
+"""Describes tensors and buffers by address, length and element type for the native libraries."""
 
 from __future__ import annotations
 
@@ -12,7 +7,7 @@ from typing import Any, NamedTuple
 
 from slurm_ft.native.errors import InvalidUse, Status
 
-# Numbers and sizes of `sft_type`.
+# The `sft_type` value and the size in bytes of each element type.
 TYPES = {
     "int8": (0, 1),
     "uint8": (1, 1),
@@ -31,7 +26,14 @@ _FORMATS |= {"d": "float64", "q": "int64", "Q": "uint64", "l": "int64", "L": "ui
 
 
 class Region(NamedTuple):
-    """Elements at an address. `owner` keeps what is there alive."""
+    """A contiguous array in host or device memory.
+
+    Attributes:
+        address: The address of the first element.
+        length: The number of elements.
+        dtype: The element type, such as "float32".
+        owner: An object that keeps the memory alive.
+    """
 
     address: int
     length: int
@@ -41,12 +43,12 @@ class Region(NamedTuple):
 
 def size_of(dtype: str) -> int:
     if dtype not in TYPES:
-        raise InvalidUse(f"no element type {dtype}; there are {', '.join(TYPES)}", Status.INVALID)
+        raise InvalidUse(f"unknown element type {dtype}; use one of {', '.join(TYPES)}", Status.INVALID)
     return TYPES[dtype][1]
 
 
 def region_of(data: Any) -> Region:
-    """Where the elements of a Region, a contiguous tensor or a writable, contiguous buffer are. Imports no torch."""
+    """Returns the `Region` of a contiguous tensor or a writable, contiguous buffer. Does not import torch."""
     if isinstance(data, Region):
         size_of(data.dtype)
         return data
@@ -59,13 +61,13 @@ def region_of(data: Any) -> Region:
     try:
         view = memoryview(data)
     except TypeError as error:
-        raise InvalidUse(f"{type(data).__name__} is no buffer", Status.INVALID) from error
+        raise InvalidUse(f"{type(data).__name__} is not a buffer", Status.INVALID) from error
     dtype = _FORMATS.get(view.format.lstrip("@=<"))
     if dtype is None or view.readonly or not view.c_contiguous or size_of(dtype) != view.itemsize:
         raise InvalidUse("a collective needs a writable, contiguous buffer of a known type", Status.INVALID)
     if view.nbytes == 0:
         return Region(0, 0, dtype, view)
-    # The export that from_buffer takes keeps the memory from being moved or freed.
+    # from_buffer holds a buffer export, which prevents the memory from being moved or freed.
     flat = view.cast("B")
     raw = (ctypes.c_ubyte * view.nbytes).from_buffer(flat)
     return Region(ctypes.addressof(raw), view.nbytes // view.itemsize, dtype, raw)

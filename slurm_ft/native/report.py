@@ -1,7 +1,4 @@
-"""What there is of native libraries, GPUs and network plugins here, for people and for `slurm-ft check --native`.
-
-`report` opens the libraries, which initialises the driver, but creates no context and takes no memory on a GPU.
-"""
+"""Lists this node's native libraries, GPUs and network plugins, as shown by `slurm-ft check --native`."""
 
 from __future__ import annotations
 
@@ -16,12 +13,20 @@ from slurm_ft.native.library import PLATFORMS, DeviceInfo, Feature, Library, all
 from slurm_ft.nccl_plugins import Plugin, network_plugins
 
 GIB = 1 << 30
-NOTHING = Feature(0)
+NO_FEATURES = Feature(0)
 
 
 @dataclass(frozen=True)
 class Device:
-    """One device as its library sees it, so after the masks of this process."""
+    """A device as the native library sees it, after masks such as CUDA_VISIBLE_DEVICES.
+
+    Attributes:
+        name: The product name.
+        bus_id: The PCI address. Empty for host memory.
+        bytes: The total memory.
+        granularity: The allocation granularity in bytes.
+        features: The capabilities of the device.
+    """
 
     name: str
     bus_id: str
@@ -32,11 +37,21 @@ class Device:
 
 @dataclass(frozen=True)
 class Platform:
-    """One library: `missing` says why it cannot be used, and is empty when it can."""
+    """The status of one native library.
+
+    Attributes:
+        name: "rocm", "cuda" or "host".
+        missing: The reason why the library is unusable. Empty if it works.
+        features: The capabilities of the library.
+        driver: See `Versions`.
+        collectives: See `Versions`.
+        parts: The output of `Library.describe`.
+        devices: The visible devices.
+    """
 
     name: str
     missing: str = ""
-    features: Feature = NOTHING
+    features: Feature = NO_FEATURES
     driver: int = 0
     collectives: int = 0
     parts: tuple[str, ...] = ()
@@ -45,7 +60,15 @@ class Platform:
 
 @dataclass(frozen=True)
 class Report:
-    """All of it."""
+    """The native libraries, GPUs and network plugins of this node.
+
+    Attributes:
+        chosen: The platform that `load()` would select. Empty if none is usable.
+        platforms: The status of each native library.
+        gpus: The GPUs of the node.
+        holders: The processes that hold GPU memory.
+        plugins: The NCCL and RCCL network plugins. Empty on a node without GPUs.
+    """
 
     chosen: str
     platforms: tuple[Platform, ...]
@@ -54,41 +77,54 @@ class Report:
     plugins: tuple[Plugin, ...] = ()
 
     def lines(self) -> list[str]:
-        """One fact a line."""
+        """Returns the report as lines of text."""
         lines = [f"native platform: {self.chosen or 'none'}"]
         for platform in self.platforms:
             lines += _platform_lines(platform)
-        lines += [f"GPU {gpu.bus_id}: {gpu.name}, {_size(gpu.free)} of {_size(gpu.bytes)} free" for gpu in self.gpus]
-        lines += [f"GPU {item.bus_id}: process {item.pid} holds {_size(item.bytes)}" for item in self.holders]
+        lines += [
+            f"GPU {gpu.bus_id}: {gpu.name}, {_format_size(gpu.free)} of {_format_size(gpu.bytes)} free"
+            for gpu in self.gpus
+        ]
+        lines += [f"GPU {item.bus_id}: process {item.pid} holds {_format_size(item.bytes)}" for item in self.holders]
         return lines + [f"network plugin {item.name}: {item.path or 'not found'}" for item in self.plugins]
 
 
 def faults(found: Report) -> list[str]:
-    """What a user should mend, one sentence each; none on a host that is well."""
+    """Returns a message for each unusable library that this node needs and each process that holds GPU memory.
+
+    Args:
+        found: The result of `report`.
+    """
     missing = {platform.name: platform.missing for platform in found.platforms if platform.missing}
     lines = [f"the native library for {name} cannot be used: {why}" for name, why in missing.items() if name == "host"]
     for name in sorted({gpu.platform for gpu in found.gpus} & set(missing)):
         lines.append(f"there are {name} GPUs and their native library cannot be used: {missing[name]}")
     for item in found.holders:
-        lines.append(f"process {item.pid} holds {_size(item.bytes)} of GPU {item.bus_id}")
+        lines.append(f"process {item.pid} holds {_format_size(item.bytes)} of GPU {item.bus_id}")
     return lines
 
 
 def report(environ: Mapping[str, str] = os.environ) -> Report:
-    """Look at everything."""
-    platforms = tuple(_platform(name, environ) for name in PLATFORMS)
+    """Probes this node's native libraries, GPUs and network plugins.
+
+    This initializes the GPU driver, but creates no context and allocates no GPU memory.
+
+    Args:
+        environ: Environment variables, as for `load`.
+    """
+    platforms = tuple(_probe_platform(name, environ) for name in PLATFORMS)
     try:
         permitted = allowed(environ)
     except NativeError:
         permitted = ()
     usable = (item.name for item in platforms if not item.missing and item.devices and item.name in permitted)
     plugins = network_plugins(environ)
-    found, holding = tuple(all_gpus()), tuple(holders())
-    return Report(next(usable, ""), platforms, found, holding, tuple(plugins) if found else ())
+    gpus, gpu_holders = tuple(all_gpus()), tuple(holders())
+    return Report(next(usable, ""), platforms, gpus, gpu_holders, tuple(plugins) if gpus else ())
 
 
 def device_info(library: Library, number: int) -> Device:
-    """What a library says about one of its devices."""
+    """Returns the properties of the device with index `number`."""
     info = DeviceInfo()
     library.call("sft_device", number, ctypes.byref(info))
     bus = info.bus_id.decode(errors="replace")
@@ -96,7 +132,7 @@ def device_info(library: Library, number: int) -> Device:
     return Device(name, bus_id(bus) if bus else "", info.bytes, info.granularity, Feature(info.features))
 
 
-def _platform(name: str, environ: Mapping[str, str]) -> Platform:
+def _probe_platform(name: str, environ: Mapping[str, str]) -> Platform:
     if name not in built(environ):
         return Platform(name, "not built")
     try:
@@ -113,14 +149,18 @@ def _platform_lines(platform: Platform) -> list[str]:
     if platform.missing:
         return [f"{platform.name}: {platform.missing}"]
     features = ", ".join(item.name.lower() for item in Feature if item in platform.features and item.name)
-    numbers = f" (driver {platform.driver}, collectives {platform.collectives})" if platform.driver else ""
-    lines = [f"{platform.name}: {features}{numbers}", *(f"{platform.name} {part}" for part in platform.parts)]
+    versions = f" (driver {platform.driver}, collectives {platform.collectives})" if platform.driver else ""
+    lines = [f"{platform.name}: {features}{versions}", *(f"{platform.name} {part}" for part in platform.parts)]
     for number, device in enumerate(platform.devices):
-        what = ", ".join(item.name.lower() for item in Feature if item in device.features and item.name) or "nothing"
-        place = f" at {device.bus_id}" if device.bus_id else ""
-        lines.append(f"{platform.name} device {number}{place}: {device.name}, {_size(device.bytes)}, {what}")
+        supported = (
+            ", ".join(item.name.lower() for item in Feature if item in device.features and item.name) or "no features"
+        )
+        location = f" at {device.bus_id}" if device.bus_id else ""
+        lines.append(
+            f"{platform.name} device {number}{location}: {device.name}, {_format_size(device.bytes)}, {supported}"
+        )
     return lines
 
 
-def _size(size: int) -> str:
+def _format_size(size: int) -> str:
     return f"{size / GIB:.1f} GiB"

@@ -1,4 +1,4 @@
-"""Meshes of real processes on this machine. Whatever a test did to one, nothing of it is left."""
+"""Fixtures that start real local meshes and check that no process or file is left behind."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ class MakeMesh(Protocol):
 
 @pytest.fixture
 def make_mesh() -> Iterator[MakeMesh]:
-    made: list[ProcessMesh] = []
+    meshes: list[ProcessMesh] = []
 
     def make(hosts: int, gpus: int, **options: Any) -> ProcessMesh:
         mesh = Allocation.local(hosts=hosts).processes(per_host={"gpu": gpus}, **options)
-        made.append(mesh)
+        meshes.append(mesh)
         return mesh
 
     yield make
-    for mesh in made:
+    for mesh in meshes:
         mesh.stop()
         assert members(f"{mesh.folder}#") == []
         assert not mesh.folder.exists()
@@ -33,7 +33,7 @@ def make_mesh() -> Iterator[MakeMesh]:
 
 @pytest.fixture(scope="module")
 def mesh() -> Iterator[ProcessMesh]:
-    """Two hosts with two processes each, for tests that break nothing."""
+    """A shared mesh of two nodes with two processes each, for tests that inject no failures."""
     with Allocation.local(hosts=2).processes(per_host={"gpu": 2}) as shared:
         yield shared
     assert members(f"{shared.folder}#") == []

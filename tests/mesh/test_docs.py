@@ -1,4 +1,4 @@
-"""The example of docs/mesh.md does what the page says."""
+"""Runs the example in docs/mesh.md."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "mesh.md"
 
 
-def test_the_pages_example_runs_as_a_script(tmp_path: Path) -> None:
+def test_example_runs_as_a_script(tmp_path: Path) -> None:
     (example,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
     (tmp_path / "example.py").write_text(example)
     done = subprocess.run(

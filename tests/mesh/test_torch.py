@@ -1,4 +1,4 @@
-"""torch.distributed over the processes of a mesh: on demand, by dimension, and again after a repair."""
+"""Initializes torch.distributed across a mesh, across slices, and again after a restart."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ from tests.mesh.conftest import MakeMesh
 from tests.waiting import wait_until
 
 pytest.importorskip("torch", reason="needs torch (the extra `train`)")
-SOON = 90.0
+TIMEOUT = 90.0
 
 
 def sums(mesh: MeshView) -> dict[str, float]:
-    """Of each dimension, the sum of the ranks along it."""
+    """Returns the sum of the ranks along each dimension."""
     import torch
     import torch.distributed as dist
 
-    device_mesh = mesh.torch_device_mesh(timeout=SOON)
-    found = {}
+    device_mesh = mesh.torch_device_mesh(timeout=TIMEOUT)
+    totals = {}
     for label in device_mesh.mesh_dim_names:
         value = torch.tensor(float(mesh.point.rank))
         dist.all_reduce(value, group=device_mesh.get_group(label))
-        found[label] = value.item()
-    return found
+        totals[label] = value.item()
+    return totals
 
 
 def group_of(gpu: int) -> float:
@@ -37,7 +37,7 @@ def group_of(gpu: int) -> float:
 
     if current_rank()["gpu"] != gpu:
         return -1.0
-    current_mesh().slice(gpu=gpu).torch_device_mesh(timeout=SOON)
+    current_mesh().slice(gpu=gpu).torch_device_mesh(timeout=TIMEOUT)
     value = torch.tensor(1.0)
     dist.all_reduce(value)
     return value.item()
@@ -46,25 +46,25 @@ def group_of(gpu: int) -> float:
 def lose_one(pid_of: Any) -> None:
     if current_rank()["host"] == 1:
         os.kill(os.getpid(), signal.SIGKILL)
-    current_mesh().torch_device_mesh(timeout=SOON)
+    current_mesh().torch_device_mesh(timeout=TIMEOUT)
 
 
-def test_a_device_mesh_has_the_meshs_dimensions_and_can_be_made_again_after_a_loss(make_mesh: MakeMesh) -> None:
+def test_device_mesh_matches_the_mesh_and_survives_a_restart(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(2, 2, preload=("torch.distributed.device_mesh",)).slice(replica=0)
-    first = mesh.call(sums, mesh).get(SOON).check()
+    first = mesh.call(sums, mesh).get(TIMEOUT).check()
     assert first.item(host=0, gpu=1) == {"host": 1 + 3, "gpu": 0 + 1}
     assert first.item(host=1, gpu=0) == {"host": 0 + 2, "gpu": 2 + 3}
-    lost = mesh.call(lose_one, None).get(SOON)
+    lost = mesh.call(lose_one, None).get(TIMEOUT)
     assert [point["host"] for point, _ in lost.failed() if point["host"] == 1] == [1, 1]
-    assert lost.ok() == []  # those that waited to meet the lost ones were told
+    assert lost.ok() == []  # the survivors' rendezvous failed too
     assert any(isinstance(error, ActorError) and "killed by SIGKILL" in str(error) for _, error in lost.failed())
     wait_until(lambda: mesh.generation == 2)
     again = mesh.split(gpu=("dp", "tp"), tp=1)
-    values = again.call(sums, again).get(SOON).check()
+    values = again.call(sums, again).get(TIMEOUT).check()
     assert values.item(host=0, dp=1, tp=0) == {"host": 4, "dp": 1, "tp": 1}
-    assert list(mesh.call(group_of, 1).get(SOON).values()) == [-1, 2, -1, 2]
+    assert list(mesh.call(group_of, 1).get(TIMEOUT).values()) == [-1, 2, -1, 2]
 
 
-def test_the_client_is_told_where_a_device_mesh_belongs(make_mesh: MakeMesh) -> None:
-    with pytest.raises(UsageError, match="for the processes of the mesh"):
+def test_device_mesh_is_rejected_in_the_client(make_mesh: MakeMesh) -> None:
+    with pytest.raises(UsageError, match="must be called in the mesh's workers"):
         make_mesh(1, 1).torch_device_mesh()

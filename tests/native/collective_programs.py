@@ -1,4 +1,4 @@
-"""Single ranks on fake devices, in a process of their own. Each ends badly or says what the test wants to hear."""
+"""Collective scenarios on fake devices. Each runs in a subprocess and either fails or prints its result."""
 
 import sys
 import threading
@@ -19,16 +19,16 @@ from slurm_ft.native import (
 )
 
 
-def raises(kind: type[NativeError], call: Callable[[], object], words: str = "") -> None:
+def raises(kind: type[NativeError], call: Callable[[], object], message: str = "") -> None:
     try:
         call()
     except kind as error:
-        assert words in error.message, error.message
+        assert message in error.message, error.message
         return
     raise AssertionError(f"no {kind.__name__}")
 
 
-def alone(library: Library) -> Communicator:
+def single_rank(library: Library) -> Communicator:
     comm = Communicator.create(library, unique_id(library), 0, 1)
     comm.wait()
     return comm
@@ -47,7 +47,7 @@ def pair(library: Library) -> tuple[Communicator, Communicator]:
 
 
 def stuck_operation(library: Library) -> None:
-    """A peer that never comes: a time-out, then an abort from another thread while one waits."""
+    """A peer never joins the collective: the wait times out, then another thread aborts a second wait."""
     one, two = pair(library)
     data = bytearray(64)
     one.all_reduce(data)
@@ -72,20 +72,20 @@ def stuck_set_up(library: Library) -> None:
 
 
 def wrong_calls(library: Library) -> None:
-    with alone(library) as comm:
+    with single_rank(library) as comm:
         raises(InvalidUse, lambda: comm.shrink([0]))
         raises(InvalidUse, lambda: comm.broadcast(bytearray(4), root=1))
         child = comm.split(-1)
         assert child is None
-    raises(InvalidUse, comm.ready, "closed already")
-    raises(InvalidUse, comm.close, "closed already")
+    raises(InvalidUse, comm.ready, "already closed")
+    raises(InvalidUse, comm.close, "already closed")
     raises(InvalidUse, lambda: Communicator.create(library, unique_id(library), 0, 1, device=2))
     print("fine")
 
 
 def several_streams(library: Library) -> None:
-    """Memory of the device, and a stream of the caller's."""
-    with Memory.create(library, 4096) as memory, alone(library) as comm:
+    """Runs collectives on device memory with an explicit stream argument."""
+    with Memory.create(library, 4096) as memory, single_rank(library) as comm:
         memory.write(b"\x01\x00\x00\x00" * 1024)
         comm.all_reduce(memory.region("int32"), stream=0)
         comm.broadcast(memory.region("int32", offset=8, count=4))
@@ -95,12 +95,12 @@ def several_streams(library: Library) -> None:
 
 
 def abort_hangs(library: Library) -> None:
-    comm = alone(library)
-    raises(TimedOut, lambda: comm.abort(0.05), "this process has to end")
+    comm = single_rank(library)
+    raises(TimedOut, lambda: comm.abort(0.05), "this process must exit")
     print("fine", flush=True)
 
 
-def whole_life(library: Library) -> None:
+def life_cycle(library: Library) -> None:
     try:
         comm = Communicator.create(library, unique_id(library), 0, 1)
         comm.wait()

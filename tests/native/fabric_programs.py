@@ -1,4 +1,4 @@
-"""What the tests of the fabric do, in processes of their own: libfabric loads whatever drivers a machine has."""
+"""libfabric scenarios. They run in subprocesses, because libfabric loads every driver on the machine."""
 
 import ctypes
 import sys
@@ -8,72 +8,75 @@ from slurm_ft.native import InvalidUse, NativeError, PeerLost, Unavailable
 from slurm_ft.native.fabric import Port, WriteSegment
 
 SIZE = 3 << 20
-HERE = "127.0.0.1"
+LOOPBACK = "127.0.0.1"
 
 
 def memory(fill: int) -> ctypes.Array[ctypes.c_ubyte]:
-    made = (ctypes.c_ubyte * SIZE)()
-    ctypes.memset(made, fill, SIZE)
-    return made
+    buffer = (ctypes.c_ubyte * SIZE)()
+    ctypes.memset(buffer, fill, SIZE)
+    return buffer
 
 
 def writes_where_it_may_and_nowhere_else(provider: str) -> None:
     source, target, other = memory(1), memory(2), memory(3)
-    with Port(provider, HERE) as receiver, Port(receiver.provider, HERE) as donor:
-        place = receiver.expose(ctypes.addressof(target), SIZE)
+    with Port(provider, LOOPBACK) as receiver, Port(receiver.provider, LOOPBACK) as donor:
+        remote = receiver.expose(ctypes.addressof(target), SIZE)
         donor.lend(ctypes.addressof(source), SIZE)
         peer, start = donor.connect(receiver.address), ctypes.addressof(source)
         donor.write(
             peer,
-            [WriteSegment(start, 5, place.address, place.key), WriteSegment(start, 7, place.address + 9, place.key)],
+            [
+                WriteSegment(start, 5, remote.address, remote.key),
+                WriteSegment(start, 7, remote.address + 9, remote.key),
+            ],
             9,
         )
         assert bytes(target[:17]) == bytes([1] * 5 + [2] * 4 + [1] * 7 + [2])
-        donor.write(peer, [WriteSegment(start, SIZE, place.address, place.key)], 9)
+        donor.write(peer, [WriteSegment(start, SIZE, remote.address, remote.key)], 9)
         assert bytes(target) == bytes(source)
         source = memory(4)
-        refuses(InvalidUse, lambda: donor.write(peer, [WriteSegment(8, 5, place.address, place.key)], 9))
+        assert_raises(InvalidUse, lambda: donor.write(peer, [WriteSegment(8, 5, remote.address, remote.key)], 9))
         donor.lend(ctypes.addressof(source), SIZE)
         start = ctypes.addressof(source)
-        refuses(PeerLost, lambda: donor.write(peer, [WriteSegment(start, 5, place.address, place.key ^ 1)], 9))
+        assert_raises(PeerLost, lambda: donor.write(peer, [WriteSegment(start, 5, remote.address, remote.key ^ 1)], 9))
         assert 4 not in bytes(target) and bytes(other) == bytes(memory(3))
 
 
 def writes_nothing_behind_the_end(provider: str) -> None:
     source, target = memory(1), memory(2)
-    with Port(provider, HERE) as receiver, Port(receiver.provider, HERE) as donor:
-        place = receiver.expose(ctypes.addressof(target), SIZE // 2)
+    with Port(provider, LOOPBACK) as receiver, Port(receiver.provider, LOOPBACK) as donor:
+        remote = receiver.expose(ctypes.addressof(target), SIZE // 2)
         donor.lend(ctypes.addressof(source), SIZE)
         peer, start = donor.connect(receiver.address), ctypes.addressof(source)
-        behind = place.address + SIZE // 2
-        refuses(PeerLost, lambda: donor.write(peer, [WriteSegment(start, 5, behind, place.key)], 9))
+        past_end = remote.address + SIZE // 2
+        assert_raises(PeerLost, lambda: donor.write(peer, [WriteSegment(start, 5, past_end, remote.key)], 9))
         assert bytes(target) == bytes(memory(2))
 
 
 def writes_nothing_when_closed(provider: str) -> None:
     source, target = memory(1), memory(2)
-    with Port(provider, HERE) as donor:
+    with Port(provider, LOOPBACK) as donor:
         donor.lend(ctypes.addressof(source), SIZE)
-        with Port(donor.provider, HERE) as receiver:
-            place = receiver.expose(ctypes.addressof(target), SIZE)
+        with Port(donor.provider, LOOPBACK) as receiver:
+            remote = receiver.expose(ctypes.addressof(target), SIZE)
             peer = donor.connect(receiver.address)
-        piece = WriteSegment(ctypes.addressof(source), 5, place.address, place.key)
-        refuses(NativeError, lambda: donor.write(peer, [piece], 1))
+        segment = WriteSegment(ctypes.addressof(source), 5, remote.address, remote.key)
+        assert_raises(NativeError, lambda: donor.write(peer, [segment], 1))
         assert bytes(target) == bytes(memory(2))
-    refuses(InvalidUse, lambda: donor.write(peer, [piece], 1))
+    assert_raises(InvalidUse, lambda: donor.write(peer, [segment], 1))
 
 
 def has_no_such_provider(provider: str) -> None:
-    refuses(Unavailable, lambda: Port(provider, HERE))
+    assert_raises(Unavailable, lambda: Port(provider, LOOPBACK))
 
 
-def refuses(kind: type[NativeError], call: Callable[[], object]) -> None:
+def assert_raises(kind: type[NativeError], call: Callable[[], object]) -> None:
     try:
         call()
     except kind as error:
         print(error.message)
     else:
-        raise AssertionError("it went through")
+        raise AssertionError("the call did not raise")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the tests of the GPU libraries run in processes of their own, on fake devices."""
+"""GPU memory scenarios that run in subprocesses on fake devices."""
 
 import contextlib
 import ctypes
@@ -15,19 +15,19 @@ PATTERN = bytes(range(250)) * 400
 
 
 def live() -> tuple[int, int, int]:
-    """What the fake driver says is allocated, reserved and mapped; it also forgets its counts of calls."""
+    """Returns the fake driver's numbers of allocations, reservations and mappings, and resets its call counts."""
     name = {"cuda": "libcuda.so.1", "rocm": "libamdhip64.so.7"}[sys.argv[1]]
-    found = (ctypes.c_int * 3)()
-    ctypes.CDLL(name).fake_gpu_live(found)
-    return found[0], found[1], found[2]
+    counts = (ctypes.c_int * 3)()
+    ctypes.CDLL(name).fake_gpu_live(counts)
+    return counts[0], counts[1], counts[2]
 
 
 def descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def whole_life(platform: str) -> None:
-    """Everything that memory can do, once, on the second device."""
+def life_cycle(platform: str) -> None:
+    """Exercises every memory operation on the second device."""
     library = load(platform)
     assert library.platform == platform
     assert library.device_count() == 2
@@ -51,10 +51,10 @@ def whole_life(platform: str) -> None:
     with contextlib.suppress(Unsupported):
         memory.view()
         raise AssertionError("a view of GPU memory")
-    piece = memory.dma_buf(offset=8, size=4)
-    assert (piece.offset, piece.bytes) == (8, 131072)
-    assert os.pread(piece.fd, 4, piece.offset) == b"abcd"
-    os.close(piece.fd)
+    exported = memory.dma_buf(offset=8, size=4)
+    assert (exported.offset, exported.bytes) == (8, 131072)
+    assert os.pread(exported.fd, 4, exported.offset) == b"abcd"
+    os.close(exported.fd)
     for wrong in (lambda: dma_buf(library, memory.address, 131073), lambda: Memory.adopt(library, 0, SIZE)):
         try:
             wrong()
@@ -73,7 +73,7 @@ def whole_life(platform: str) -> None:
 
 
 def make_and_die(platform: str, channel: str) -> None:
-    """Fill memory, hand its descriptor to whoever holds the other end, and be killed."""
+    """Fills memory, sends its descriptor over the socket, and kills this process."""
     end = socket.socket(fileno=int(channel))
     memory = Memory.create(load(platform), SIZE)
     memory.write(PATTERN)
@@ -88,9 +88,9 @@ def find_again(platform: str, fd: str) -> None:
     print("fine")
 
 
-# Calls that give something back: made to fail, they lose it, and that is the driver's loss.
-UNDOING = {"memUnmap", "memUnreserve", "memRelease", "deviceGet", "streamDestroy"}
-UNDOING |= {"currentDevice", "useDevice", "contextRetain", "contextCurrent", "contextUse"}
+# Calls used during cleanup. If one of them fails, a leak is unavoidable.
+CLEANUP_CALLS = {"memUnmap", "memUnreserve", "memRelease", "deviceGet", "streamDestroy"}
+CLEANUP_CALLS |= {"currentDevice", "useDevice", "contextRetain", "contextCurrent", "contextUse"}
 
 
 def use_everything(platform: str) -> None:
@@ -111,7 +111,7 @@ def use_everything(platform: str) -> None:
 
 
 def each_call_fails(platform: str, *names: str) -> None:
-    """Each call of the driver fails in turn, at its first and its second use: an error or not, but nothing is lost."""
+    """Fails the first and second use of each driver call in turn, and checks that nothing leaks."""
     use_everything(platform)
     failed = set()
     for name, nth in [(name, nth) for name in names for nth in (1, 2)]:
@@ -124,7 +124,7 @@ def each_call_fails(platform: str, *names: str) -> None:
             failed.add(name)
         del os.environ["FAKE_FAIL"]
         after = (live(), descriptors())
-        assert after == before or name in UNDOING, f"{name}:{nth}: {before} became {after}"
+        assert after == before or name in CLEANUP_CALLS, f"{name}:{nth}: {before} became {after}"
     use_everything(platform)
     print(" ".join(sorted(failed)))
 

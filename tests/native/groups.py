@@ -1,4 +1,4 @@
-"""Ranks for the tests of collectives: functions that run in processes of their own."""
+"""Runs one subprocess per rank for the collective tests."""
 
 import multiprocessing
 import os
@@ -10,7 +10,7 @@ LIMIT = 60.0
 
 
 class Ranks:
-    """A process per rank that runs `body(rank, pipe, *arguments)`. At the end of a `with` block none is left."""
+    """Runs `body(rank, pipe, *arguments)` in one process per rank. Leaving the `with` block kills them."""
 
     def __init__(self, count: int, body: Callable[..., Any], *arguments: Any) -> None:
         context = multiprocessing.get_context("spawn")
@@ -34,19 +34,19 @@ class Ranks:
             process.close()
             pipe.close()
 
-    def hear(self, rank: int) -> Any:
-        """The next thing that a rank says; an exception in it is raised here."""
-        assert self.pipes[rank].poll(LIMIT), f"rank {rank} says nothing"
-        said = self.pipes[rank].recv()
-        if isinstance(said, BaseException):
-            raise said
-        return said
+    def receive(self, rank: int) -> Any:
+        """Returns the next message from a rank, or raises it if it is an exception."""
+        assert self.pipes[rank].poll(LIMIT), f"rank {rank} sent no message"
+        message = self.pipes[rank].recv()
+        if isinstance(message, BaseException):
+            raise message
+        return message
 
-    def hear_all(self) -> list[Any]:
-        return [self.hear(rank) for rank in range(len(self.pipes))]
+    def receive_all(self) -> list[Any]:
+        return [self.receive(rank) for rank in range(len(self.pipes))]
 
-    def tell(self, rank: int, word: Any) -> None:
-        self.pipes[rank].send(word)
+    def send(self, rank: int, message: Any) -> None:
+        self.pipes[rank].send(message)
 
     def kill(self, rank: int) -> None:
         self.processes[rank].kill()

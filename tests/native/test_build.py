@@ -1,4 +1,4 @@
-"""What is built where, and that a missing compiler or header never fails an install unless it was asked to."""
+"""The native build. A missing compiler or header fails an installation only with SLURM_FT_NATIVE=required."""
 
 import importlib.util
 import os
@@ -43,7 +43,7 @@ def test_old_hip_headers_are_refused_with_their_version(tmp_path: Path) -> None:
     include, why = build.hip_include({"ROCM_PATH": hip(tmp_path, 6, 4)})
     if include is not None:
         pytest.skip("this machine has newer HIP headers in a usual place")
-    assert "6.4" in why or "are of" in why
+    assert "6.4" in why or "have version" in why
 
 
 def test_old_headers_do_not_hide_newer_ones(tmp_path: Path) -> None:
@@ -52,7 +52,7 @@ def test_old_headers_do_not_hide_newer_ones(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("word", "chosen"),
+    ("value", "chosen"),
     [
         ("auto", ("host", "cuda", "rocm")),
         ("", ("host", "cuda", "rocm")),
@@ -61,40 +61,40 @@ def test_old_headers_do_not_hide_newer_ones(tmp_path: Path) -> None:
         ("ROCM, cuda", ("host", "cuda", "rocm")),
     ],
 )
-def test_gpu_platform_restricts(word: str, chosen: tuple[str, ...]) -> None:
-    assert build.chosen_platforms({"GPU_PLATFORM": word}) == chosen
+def test_gpu_platform_restricts(value: str, chosen: tuple[str, ...]) -> None:
+    assert build.chosen_platforms({"GPU_PLATFORM": value}) == chosen
 
 
-def test_unknown_words_are_refused(tmp_path: Path) -> None:
+def test_unknown_settings_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(build.BuildError, match="GPU_PLATFORM=vulkan"):
         build.chosen_platforms({"GPU_PLATFORM": "vulkan"})
     with pytest.raises(build.BuildError, match="SLURM_FT_NATIVE=maybe"):
         build.build(tmp_path, {"SLURM_FT_NATIVE": "maybe"})
 
 
-def test_without_a_compiler_auto_says_so_and_required_fails(tmp_path: Path) -> None:
+def test_missing_compiler_fails_only_when_required(tmp_path: Path) -> None:
     stale = put(tmp_path / build.file_name("host"))
-    words: list[str] = []
-    assert build.build(tmp_path, {"CXX": "no-such-compiler", "PATH": ""}, words.append) == []
-    assert words == ["native libraries: no C++ compiler (CXX, g++)"]
+    messages: list[str] = []
+    assert build.build(tmp_path, {"CXX": "no-such-compiler", "PATH": ""}, messages.append) == []
+    assert messages == ["native libraries: no C++ compiler (CXX, g++)"]
     assert not stale.exists(), "a library of an earlier build would get into the wheel"
     with pytest.raises(build.BuildError, match="no C\\+\\+ compiler"):
         build.build(tmp_path, {"CXX": "no-such-compiler", "PATH": "", "SLURM_FT_NATIVE": "required"})
 
 
-def test_a_compiler_that_fails_or_cannot_run_is_no_end_in_auto(tmp_path: Path) -> None:
+def test_compiler_error_fails_only_when_required(tmp_path: Path) -> None:
     compiler = put(tmp_path / "cxx", "#!/bin/sh\necho 'cannot do it' >&2\nexit 3\n")
     compiler.chmod(0o755)
-    words: list[str] = []
+    messages: list[str] = []
     environ = {"CXX": str(compiler), "GPU_PLATFORM": "host", "PATH": os.environ["PATH"]}
-    assert build.build(tmp_path / "lib", environ, words.append) == []
-    assert "not built" in words[0] and "cannot do it" in words[0]
+    assert build.build(tmp_path / "lib", environ, messages.append) == []
+    assert "not built" in messages[0] and "cannot do it" in messages[0]
     assert list((tmp_path / "lib").iterdir()) == []
     with pytest.raises(build.BuildError, match="cannot do it"):
-        build.build(tmp_path / "lib", {**environ, "SLURM_FT_NATIVE": "required"}, words.append)
+        build.build(tmp_path / "lib", {**environ, "SLURM_FT_NATIVE": "required"}, messages.append)
 
 
-def test_required_wants_the_platforms_that_were_named(tmp_path: Path) -> None:
+def test_required_mode_needs_the_named_platforms(tmp_path: Path) -> None:
     compiler = put(tmp_path / "cxx", '#!/bin/sh\nfor last; do :; done\n: > "$last"\n')
     compiler.chmod(0o755)
     environ = {"CXX": str(compiler), "SLURM_FT_NATIVE": "required", "PATH": os.environ["PATH"]}
@@ -112,56 +112,56 @@ def test_off_builds_nothing(tmp_path: Path) -> None:
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
-    """What a wheel is made from, without the rest of the repository."""
+    """A copy of only the files needed to build a wheel."""
     if importlib.util.find_spec("setuptools") is None:
         pytest.skip("setuptools is not installed")
-    place = tmp_path / "tree"
+    directory = tmp_path / "tree"
     ignore = shutil.ignore_patterns("__pycache__", "lib", "*.so")
     for name in ("slurm_ft", "native"):
-        shutil.copytree(workshop.ROOT / name, place / name, ignore=ignore)
+        shutil.copytree(workshop.ROOT / name, directory / name, ignore=ignore)
     for name in ("setup.py", "setup.cfg", "pyproject.toml", "README.md", "LICENSE", "MANIFEST.in"):
-        shutil.copy(workshop.ROOT / name, place / name)
-    return place
+        shutil.copy(workshop.ROOT / name, directory / name)
+    return directory
 
 
 def wheel(tree: Path, **environ: str) -> zipfile.ZipFile:
     command = [sys.executable, "setup.py", "-q", "bdist_wheel", "-d", "made"]
-    done = subprocess.run(
+    completed = subprocess.run(
         command, cwd=tree, env={**os.environ, **environ}, capture_output=True, text=True, timeout=workshop.LIMIT
     )
-    assert done.returncode == 0, done.stderr
+    assert completed.returncode == 0, completed.stderr
     (path,) = (tree / "made").iterdir()
     return zipfile.ZipFile(path)
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_wheel_holds_the_library_for_any_python(tree: Path) -> None:
+def test_wheel_contains_python_independent_libraries(tree: Path) -> None:
     quick = put(tree / "cxx", f'#!/bin/sh\nexec {workshop.compiler()} "$@" -O0\n')
     quick.chmod(0o755)
-    with wheel(tree, GPU_PLATFORM="host", SLURM_FT_NATIVE="required", CXX=str(quick)) as made:
-        assert "-py3-none-linux_" in str(made.filename)
-        names = made.namelist()
+    with wheel(tree, GPU_PLATFORM="host", SLURM_FT_NATIVE="required", CXX=str(quick)) as archive:
+        assert "-py3-none-linux_" in str(archive.filename)
+        names = archive.namelist()
         assert {f"slurm_ft/native/lib/libslurm_ft_{name}.so" for name in ("host", "fabric")} <= set(names)
         assert not [name for name in names if name.startswith(("native/", "slurm_ft/native/src"))]
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_wheel_without_a_compiler_is_pure_and_whole(tree: Path) -> None:
+def test_wheel_without_a_compiler_is_pure_python(tree: Path) -> None:
     stale = put(tree / "build/lib/slurm_ft/native/lib/libslurm_ft_host.so", "stale")
     assert stale.exists()
-    with wheel(tree, CXX="no-such-compiler") as made:
-        assert made.filename is not None and made.filename.endswith("-py3-none-any.whl")
-        assert "slurm_ft/native/library.py" in made.namelist()
-        assert not [name for name in made.namelist() if name.endswith(".so")]
+    with wheel(tree, CXX="no-such-compiler") as archive:
+        assert archive.filename is not None and archive.filename.endswith("-py3-none-any.whl")
+        assert "slurm_ft/native/library.py" in archive.namelist()
+        assert not [name for name in archive.namelist() if name.endswith(".so")]
 
 
 @pytest.mark.parametrize("platform", ["host", "fabric", "cuda", "rocm"])
-def test_the_sources_are_in_the_projects_format(platform: str) -> None:
+def test_sources_are_clang_formatted(platform: str) -> None:
     program = shutil.which("clang-format") or shutil.which("clang-format", path=Path(sys.executable).parent)
     if program is None:
         pytest.skip("clang-format is not installed")
     sources = [workshop.NATIVE / source for source in build.SOURCES[platform] if not source.startswith("hip/")]
     sources += sorted((workshop.NATIVE / "src").glob("*.h")) + sorted((workshop.NATIVE / "tests").glob("*.cpp"))
     sources += sorted((workshop.NATIVE / "fake").glob("*.*"))
-    done = subprocess.run([program, "--dry-run", "-Werror", *sources], capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stderr[-2000:]
+    completed = subprocess.run([program, "--dry-run", "-Werror", *sources], capture_output=True, text=True, timeout=60)
+    assert completed.returncode == 0, completed.stderr[-2000:]

@@ -1,4 +1,4 @@
-"""scripts/gpu_check as far as fakes go: the first person with a GPU must not meet a mistake of the script itself."""
+"""Runs scripts/gpu_check on fake devices, to catch bugs in the script before it reaches real GPUs."""
 
 import os
 import subprocess
@@ -18,7 +18,7 @@ NEEDS_MORE = {
 
 
 def gpu_check(folder: Path, environ: dict[str, str], *arguments: str) -> "subprocess.CompletedProcess[str]":
-    """With a group's id that is good only while its maker lives, as it is with NCCL."""
+    """Runs the script. As in real NCCL, a group ID is valid only while its creator is alive."""
     return subprocess.run(
         [sys.executable, str(SCRIPT), "--mib", "1", *arguments],
         env={**os.environ, "FAKE_NCCL_ROOT": "1", **environ},
@@ -35,46 +35,44 @@ def rows(text: str) -> dict[str, tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("platform", "only", "count"), [("rocm", "^(?!titan)", 13), ("cuda", "memory", 4)])
-def test_every_part_runs_and_the_file_says_what_became_of_it(
-    platform: str, only: str, count: int, tmp_path: Path
-) -> None:
+def test_every_check_runs_and_is_reported(platform: str, only: str, count: int, tmp_path: Path) -> None:
     workshop.library("host")  # for the keeper
-    done = gpu_check(tmp_path, workshop.fake_environ(platform, GPU_PLATFORM=f"{platform},host"), "--only", only)
-    table = rows(done.stdout)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert (tmp_path / "gpu_check.md").read_text() == done.stdout
+    completed = gpu_check(tmp_path, workshop.fake_environ(platform, GPU_PLATFORM=f"{platform},host"), "--only", only)
+    table = rows(completed.stdout)
+    assert completed.returncode == 0, completed.stdout + completed.stderr
+    assert (tmp_path / "gpu_check.md").read_text() == completed.stdout
     assert len(table) == count
-    for name, (result, words) in table.items():
+    for name, (result, message) in table.items():
         if name in NEEDS_MORE:
-            assert result == "needs hardware" and NEEDS_MORE[name] in words, (name, words)
-        elif "on the CPU" in words:  # what torch does
-            assert result == "needs hardware", (name, words)
+            assert result == "needs hardware" and NEEDS_MORE[name] in message, (name, message)
+        elif "on the CPU" in message:  # the checks that use torch
+            assert result == "needs hardware", (name, message)
         else:
-            assert result == "passed", (name, words)
+            assert result == "passed", (name, message)
     assert only == "memory" or "shrink works" in table["a peer is killed"][1]
     assert only == "memory" or "the same to the last bit" in table["state of a killed rank"][1]
-    assert f"{platform} device 0 at 0000:c0:00.0: Fake GPU 0" in done.stdout
+    assert f"{platform} device 0 at 0000:c0:00.0: Fake GPU 0" in completed.stdout
 
 
-def test_what_fails_is_a_line_and_the_next_part_runs(tmp_path: Path) -> None:
+def test_failed_check_does_not_stop_the_others(tmp_path: Path) -> None:
     environ = workshop.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_FAIL="memImport:1")
-    done = gpu_check(tmp_path, environ, "--only", "memory")
-    assert done.returncode == 1
-    table = rows(done.stdout)
-    result, words = table["memory outlives kill 9"]
-    assert result == "failed" and "hipMemImportFromShareableHandle: made to fail" in words
+    completed = gpu_check(tmp_path, environ, "--only", "memory")
+    assert completed.returncode == 1
+    table = rows(completed.stdout)
+    result, message = table["memory outlives kill 9"]
+    assert result == "failed" and "hipMemImportFromShareableHandle: made to fail" in message
     assert table["memory has a dma buf"][0] == "passed"
 
 
-def test_a_library_that_hangs_is_a_line_too(tmp_path: Path) -> None:
+def test_nccl_init_failure_is_reported(tmp_path: Path) -> None:
     environ = workshop.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_NCCL_FAIL="InitRankConfig")
-    done = gpu_check(tmp_path, environ, "--only", "split")
-    assert done.returncode == 1 and rows(done.stdout)["split"][0] == "failed"
+    completed = gpu_check(tmp_path, environ, "--only", "split")
+    assert completed.returncode == 1 and rows(completed.stdout)["split"][0] == "failed"
 
 
-def test_without_a_gpu_it_runs_through_and_says_what_needs_one(tmp_path: Path) -> None:
+def test_checks_need_hardware_without_a_gpu(tmp_path: Path) -> None:
     environ = {"SLURM_FT_NATIVE_LIB": str(workshop.library("host").parent), "GPU_PLATFORM": "host"}
-    done = gpu_check(tmp_path, environ, "--only", "memory")
-    assert done.returncode == 2, done.stdout
-    assert {result for result, _ in rows(done.stdout).values()} == {"needs hardware"}
-    assert "native platform: host" in done.stdout and "error: no GPU" in done.stderr
+    completed = gpu_check(tmp_path, environ, "--only", "memory")
+    assert completed.returncode == 2, completed.stdout
+    assert {result for result, _ in rows(completed.stdout).values()} == {"needs hardware"}
+    assert "native platform: host" in completed.stdout and "error: no GPU" in completed.stderr

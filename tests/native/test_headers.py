@@ -1,6 +1,6 @@
-"""Compiled against the vendors' real headers, where they can be had: from the system, from triton, from Debian.
+"""Compiles against the vendors' real headers, taken from the system, triton or Debian.
 
-The Debian packages are fetched into a folder of the test's own and unpacked there; nothing is added to the system.
+Debian packages are unpacked into a temporary directory and are not installed.
 """
 
 import functools
@@ -29,27 +29,29 @@ for deb in *.deb; do dpkg-deb -x "$deb" ../root; done
 
 @functools.cache
 def debian_rocm() -> Path | str:
-    """The folder with the HIP and RCCL headers of Debian's experimental suite; or why there is none."""
-    place = workshop.folder() / "debian-rocm"
-    place.mkdir()
+    """Returns the directory of the HIP and RCCL headers from Debian experimental, or why they are unavailable."""
+    directory = workshop.folder() / "debian-rocm"
+    directory.mkdir()
     try:
-        done = subprocess.run(["sh", "-c", FETCH], cwd=place, capture_output=True, text=True, timeout=60)
+        completed = subprocess.run(["sh", "-c", FETCH], cwd=directory, capture_output=True, text=True, timeout=60)
     except subprocess.TimeoutExpired:
         return "the package archive did not answer within 60 s"
-    include = place / "root" / "usr" / "include"
+    include = directory / "root" / "usr" / "include"
     version = workshop.build.hip_version(include)
-    if done.returncode != 0 or version is None:
-        return f"the ROCm headers cannot be fetched: {done.stderr.strip()[-200:] or done.stdout.strip()[-200:]}"
+    if completed.returncode != 0 or version is None:
+        return (
+            f"the ROCm headers cannot be fetched: {completed.stderr.strip()[-200:] or completed.stdout.strip()[-200:]}"
+        )
     if version < workshop.build.OLDEST_HIP:
         return f"the archive has ROCm {version[0]}.{version[1]}"
     return include
 
 
 def need_debian_rocm() -> Path:
-    found = debian_rocm()
-    if isinstance(found, str):
-        pytest.skip(found)
-    return found
+    include = debian_rocm()
+    if isinstance(include, str):
+        pytest.skip(include)
+    return include
 
 
 @pytest.mark.parametrize("platform", ["cuda", "rocm"])
@@ -59,7 +61,7 @@ def test_the_library_compiles_without_a_warning(platform: str) -> None:
 
 
 @pytest.mark.parametrize("source", ["hip/gpu_hip.cpp", "fake/hip/fake_driver_hip.cpp"])
-def test_the_twins_compile_against_debians_rocm(source: str) -> None:
+def test_hip_sources_compile_against_debian_rocm(source: str) -> None:
     include = need_debian_rocm()
     folders = [f"-I{workshop.NATIVE / part}" for part in ("include", "src", "fake")]
     options = [
@@ -74,7 +76,7 @@ def test_the_twins_compile_against_debians_rocm(source: str) -> None:
     workshop.make(workshop.folder() / "debian.o", [*options, "-c", str(workshop.NATIVE / source)])
 
 
-# HIP's own runtime, and what it needs that is newer than a stable release: run through a loader of its own.
+# The HIP runtime needs newer libraries than Debian stable has, so it runs with its own dynamic loader.
 RUNTIME = """
 set -e
 mkdir -p runtime/debs runtime/root
@@ -92,26 +94,26 @@ for deb in *.deb; do dpkg-deb -x "$deb" ../root; done
 """
 
 
-def test_the_library_meets_amds_own_runtime() -> None:
-    """All that is needed is there, the version is good, and without a device the right error comes back."""
+def test_library_loads_the_real_hip_runtime() -> None:
+    """All symbols resolve, the version is accepted, and a machine without a GPU gets the right error."""
     include = need_debian_rocm()
-    place = include.parents[2]
+    directory = include.parents[2]
     try:
-        done = subprocess.run(["sh", "-c", RUNTIME], cwd=place, capture_output=True, text=True, timeout=60)
+        completed = subprocess.run(["sh", "-c", RUNTIME], cwd=directory, capture_output=True, text=True, timeout=60)
     except subprocess.TimeoutExpired:
         pytest.skip("the package archive did not answer within 60 s")
-    loaders = sorted((place / "runtime" / "root").rglob("ld-linux-x86-64.so.2"))
-    if done.returncode != 0 or not loaders:
-        pytest.skip(f"HIP's runtime cannot be fetched: {done.stderr.strip()[-200:]}")
+    loaders = sorted((directory / "runtime" / "root").rglob("ld-linux-x86-64.so.2"))
+    if completed.returncode != 0 or not loaders:
+        pytest.skip(f"HIP's runtime cannot be fetched: {completed.stderr.strip()[-200:]}")
     program = workshop.folder() / "meets-hip"
     sources = [str(workshop.NATIVE / part) for part in ("hip/gpu_hip.cpp", "tests/fuzz.cpp")]
     workshop.make(program, [*workshop.options("rocm"), *sources, *workshop.common_objects(), *workshop.build.LINK[1:]])
-    folders = place / "runtime" / "root" / "usr" / "lib" / "x86_64-linux-gnu"
+    folders = directory / "runtime" / "root" / "usr" / "lib" / "x86_64-linux-gnu"
     command = [str(loaders[0]), "--library-path", str(folders), str(program), "1", "10"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    shutil.rmtree(place / "runtime")
+    completed = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    shutil.rmtree(directory / "runtime")
     without_device = (1, "", "hipInit: no ROCm-capable device is detected (100)\n")
-    assert (done.returncode, done.stdout, done.stderr) in [without_device, (0, "fine\n", "")]
+    assert (completed.returncode, completed.stdout, completed.stderr) in [without_device, (0, "fine\n", "")]
 
 
 def check_nccl(*options: str) -> None:
@@ -124,20 +126,20 @@ def check_nccl(*options: str) -> None:
         *options,
     ]
     source = str(workshop.NATIVE / "tests" / "nccl_check.cpp")
-    done = subprocess.run(
+    completed = subprocess.run(
         [workshop.compiler(), *flags, "-fsyntax-only", source], capture_output=True, text=True, timeout=60
     )
-    assert done.returncode == 0, done.stderr
+    assert completed.returncode == 0, completed.stderr
 
 
-def test_our_words_for_rccl_are_those_of_its_header() -> None:
+def test_abi_declarations_match_the_rccl_header() -> None:
     check_nccl(*workshop.build.ROCM_DEFINES, "-isystem", str(need_debian_rocm()))
 
 
-def test_our_words_for_nccl_are_those_of_its_header() -> None:
+def test_abi_declarations_match_the_nccl_header() -> None:
     cuda = workshop.need_headers("cuda")
-    places = [cuda, Path("/usr/include"), Path("/usr/local/include")]
-    found = next((place for place in places if (place / "nccl.h").is_file()), None)
-    if found is None:
+    candidates = [cuda, Path("/usr/include"), Path("/usr/local/include")]
+    include = next((directory for directory in candidates if (directory / "nccl.h").is_file()), None)
+    if include is None:
         pytest.skip("no nccl.h here: it comes only with NCCL itself")
-    check_nccl("-DNCCL", "-isystem", str(cuda), "-isystem", str(found))
+    check_nccl("-DNCCL", "-isystem", str(cuda), "-isystem", str(include))

@@ -1,4 +1,4 @@
-"""The check of all GPUs of a host together: by fakes, one of which computes wrongly or is slow."""
+"""The intra-node collective health check, on fake GPUs of which one is slow or produces wrong results."""
 
 import os
 import subprocess
@@ -23,37 +23,37 @@ SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
         ({"FAKE_NCCL_WRONG": 1, "FAKE_GPUS": 2}, f"GPU {GPUS[0]} or GPU {GPUS[1]} computes wrongly"),
         ({"FAKE_NCCL_FAIL": "AllReduce"}, "the 4 GPUs do not work together: rocm: "),
     ],
-    ids=["all are well", "one computes wrongly", "one is slow", "one of two", "the library fails"],
+    ids=["all healthy", "one computes wrongly", "one is slow", "one of two", "the library fails"],
 )
-def test_a_bad_card_is_named_in_one_sentence(settings: dict[str, object], fault: str) -> None:
+def test_faulty_gpu_is_named(settings: dict[str, object], fault: str) -> None:
     environ = workshop.fake_environ("rocm", **{"GPU_PLATFORM": "rocm", "FAKE_GPUS": 4, "FAKE_NCCL_ROOT": 1, **settings})
     command = [SLURM_FT, "check", "--collectives", "--gpus", "4"]
-    done = subprocess.run(command, env={**os.environ, **environ}, capture_output=True, text=True, timeout=60)
-    found = [line for line in done.stdout.splitlines() if line]
-    assert len(found) == bool(fault) == done.returncode, done.stdout + done.stderr
-    assert not fault or found[0].startswith(f"ERROR: {fault}")
-    assert "slow" not in fault or not any(word.isdigit() for word in found[0].split()), "it reads alike at each look"
+    completed = subprocess.run(command, env={**os.environ, **environ}, capture_output=True, text=True, timeout=60)
+    lines = [line for line in completed.stdout.splitlines() if line]
+    assert len(lines) == bool(fault) == completed.returncode, completed.stdout + completed.stderr
+    assert not fault or lines[0].startswith(f"ERROR: {fault}")
+    assert "slow" not in fault or not any(value.isdigit() for value in lines[0].split()), "the text must be stable"
 
 
-def test_a_host_without_gpus_is_well_unless_some_are_expected() -> None:
+def test_node_without_gpus_is_healthy_unless_gpus_are_expected() -> None:
     environ = {**os.environ, "SLURM_FT_NATIVE_LIB": str(workshop.library("host").parent), "GPU_PLATFORM": "host"}
-    for gpus, words in (("0", ""), ("4", "ERROR: the GPUs cannot be tried: ")):
+    for gpus, message in (("0", ""), ("4", "ERROR: the GPUs cannot be tried: ")):
         command = [SLURM_FT, "check", "--collectives", "--gpus", gpus]
-        said = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60).stdout
-        assert said.startswith(words) and bool(said) == bool(words)
+        output = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60).stdout
+        assert output.startswith(message) and bool(output) == bool(message)
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 5, 8])
-def test_each_neighbour_is_met_once_and_nobody_has_two_partners_at_a_time(count: int) -> None:
+def test_each_neighbor_pair_is_tested_once_without_overlap(count: int) -> None:
     rounds = list(neighbor_rounds(count))
-    met = [frozenset(pair) for pairs in rounds for pair in pairs]
-    assert len(met) == len(set(met)) == (count if count > 2 else 0)
+    tested = [frozenset(pair) for pairs in rounds for pair in pairs]
+    assert len(tested) == len(set(tested)) == (count if count > 2 else 0)
     for pairs in rounds:
         busy = [gpu for pair in pairs for gpu in pair]
         assert len(busy) == len(set(busy))
 
 
-def test_two_bad_cards_are_two_sentences() -> None:
+def test_two_faulty_gpus_are_reported_separately() -> None:
     pairs = [frozenset(pair) for pairs in neighbor_rounds(5) for pair in pairs]
     sums = [
         AllReduceResult(frozenset(range(5)), False, 1.0),

@@ -1,4 +1,4 @@
-"""Collectives of processes on one host: right results, and an error instead of a hang whatever a peer does."""
+"""Shared-memory collectives return correct results, and fail instead of hanging when a peer misbehaves."""
 
 import array
 import functools
@@ -29,13 +29,13 @@ from tests.waiting import wait_until
 MODULUS = {"b": 8, "B": 8, "i": 32, "I": 32, "q": 64, "Q": 64}
 
 
-def start(host: Library, count: int, what: Callable[..., Any], *rest: Any) -> Ranks:
-    place = (str(host.path.parent), host.platform)
-    return Ranks(count, body.in_group, place, unique_id(host), count, what, rest)
+def start(host: Library, count: int, function: Callable[..., Any], *rest: Any) -> Ranks:
+    library_args = (str(host.path.parent), host.platform)
+    return Ranks(count, body.in_group, library_args, unique_id(host), count, function, rest)
 
 
 def expected(kind: str, values: list[list[float]], reduction: str) -> bytes:
-    """What Python's own arithmetic gives, wrapped around as C's does."""
+    """Computes the reduction in Python, with C's integer wraparound."""
     result = array.array(kind)
     for column in zip(*values, strict=True):
         value: Any = {"max": max, "min": min, "sum": sum}.get(
@@ -50,15 +50,15 @@ def expected(kind: str, values: list[list[float]], reduction: str) -> bytes:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])
-def test_results_are_right_and_the_same_bits_on_all_ranks(host: Library, count: int) -> None:
+def test_results_are_correct_and_identical_on_all_ranks(host: Library, count: int) -> None:
     with start(host, count, body.reductions, 5) as ranks:
-        results = ranks.hear_all()
-    dice = random.Random(5)
+        results = ranks.receive_all()
+    rng = random.Random(5)
     for number, got in enumerate(zip(*results, strict=True)):
-        size = dice.choice([0, 1, 2, 15, 16, 17, 1000, 65536, 65537, 200_000])
-        kind = dice.choice("bBiIqQfd")
-        reduction = dice.choice(["sum", "product", "max", "min"])
-        dice.randrange(count)
+        size = rng.choice([0, 1, 2, 15, 16, 17, 1000, 65536, 65537, 200_000])
+        kind = rng.choice("bBiIqQfd")
+        reduction = rng.choice(["sum", "product", "max", "min"])
+        rng.randrange(count)
         period = [[(rank + 1) * (1 + i % 3) for i in range(min(size, 3))] for rank in range(count)]
         pattern = expected(kind, period, reduction)
         step = array.array(kind).itemsize
@@ -80,7 +80,7 @@ def test_bfloat16_is_rounded_to_nearest(host: Library) -> None:
 
 
 def pair(host: Library) -> tuple[Communicator, Communicator]:
-    """Two ranks in this process, ready: each has its thread, so they are as good as two processes."""
+    """Returns two connected ranks in this process. Each has its own thread, so they act like two processes."""
     group = unique_id(host)
     one, two = Communicator.create(host, group, 0, 2), Communicator.create(host, group, 1, 2)
     one.wait()
@@ -88,7 +88,7 @@ def pair(host: Library) -> tuple[Communicator, Communicator]:
     return one, two
 
 
-def test_creation_returns_at_once_and_is_in_progress_until_all_are_there(host: Library) -> None:
+def test_create_does_not_block(host: Library) -> None:
     group = unique_id(host)
     with Communicator.create(host, group, 1, 2) as early:
         assert not early.ready()
@@ -152,7 +152,7 @@ def test_abort_from_another_thread_wakes_a_wait(host: Library) -> None:
         assert len(caught) == 1
 
 
-def test_abort_ends_a_meeting_that_never_completes(host: Library) -> None:
+def test_abort_ends_an_incomplete_rendezvous(host: Library) -> None:
     for rank in (0, 1):
         with Communicator.create(host, unique_id(host), rank, 2) as lonely:
             lonely.abort()
@@ -169,7 +169,7 @@ def test_a_peer_that_left_is_named(host: Library) -> None:
             one.wait()
 
 
-def test_what_a_peer_delivered_before_it_left_still_counts(host: Library) -> None:
+def test_data_from_a_closed_peer_stays_valid(host: Library) -> None:
     one, two = pair(host)
     with one:
         data = bytearray(b"\x01")
@@ -183,57 +183,57 @@ def test_what_a_peer_delivered_before_it_left_still_counts(host: Library) -> Non
 def test_a_killed_peer_is_seen_by_all_that_wait_for_it(host: Library) -> None:
     """Rank 2 only sits there and is killed; it stays a zombie until the end, which must not hide its death."""
     with start(host, 3, body.reduce_until_error, (2,)) as ranks:
-        pids = ranks.hear_all()
+        pids = ranks.receive_all()
         killed = time.monotonic()
         ranks.kill(2)
         for rank in (0, 1):
-            name, words, seen = ranks.hear(rank)
+            name, message, seen = ranks.receive(rank)
             assert name == "PeerLost"
-            assert f"rank 2 (process {pids[2]}) died" in words
-            # The promise is 50 ms; a test on a busy machine asks for less, scripts/bench/native measures it.
+            assert f"rank 2 (process {pids[2]}) died" in message
+            # The target is 50 ms, which scripts/bench/native measures. This bound allows for a busy machine.
             assert killed < seen < killed + 5
 
 
 def test_a_peer_killed_in_the_middle_of_reductions_is_seen(host: Library) -> None:
     with start(host, 2, body.reduce_until_error, ()) as ranks:
-        ranks.hear_all()
+        ranks.receive_all()
         ranks.kill(0)
-        assert ranks.hear(1)[0] == "PeerLost"
+        assert ranks.receive(1)[0] == "PeerLost"
 
 
-def test_the_rest_goes_on_without_a_lost_peer(host: Library) -> None:
+def test_survivors_shrink_after_a_peer_is_killed(host: Library) -> None:
     with start(host, 3, body.shrink_after_error, 1) as ranks:
-        ranks.hear_all()
+        ranks.receive_all()
         ranks.kill(1)
         for rank in (0, 2):
-            assert ranks.hear(rank) == ("PeerLost", [4.0, 4.0])
+            assert ranks.receive(rank) == ("PeerLost", [4.0, 4.0])
 
 
 def test_split(host: Library) -> None:
     with start(host, 3, body.split_by_parity) as ranks:
-        results = ranks.hear_all()
+        results = ranks.receive_all()
     # Keys are reversed, so the old rank 2 is the first of the even ones; then 1 + 2 + 3 over all.
     assert results == [[2, 6.0, 6.0], [None, 6.0, 6.0], [2, 6.0, 6.0]]
 
 
-@pytest.mark.parametrize("what", [body.different_calls, body.skips_one])
-def test_ranks_in_different_operations_get_an_error(host: Library, what: Callable[..., Any]) -> None:
-    with start(host, 2, what) as ranks:
-        errors = {ranks.hear(rank)[0] for rank in (0, 1)}
+@pytest.mark.parametrize("function", [body.different_calls, body.skips_one])
+def test_ranks_in_different_operations_get_an_error(host: Library, function: Callable[..., Any]) -> None:
+    with start(host, 2, function) as ranks:
+        errors = {ranks.receive(rank)[0] for rank in (0, 1)}
     assert "InvalidUse" in errors and errors <= {"InvalidUse", "PeerLost"}
 
 
-def test_two_processes_with_one_rank_are_told(host: Library) -> None:
+def test_duplicate_rank_is_rejected(host: Library) -> None:
     group = unique_id(host)
     with Communicator.create(host, group, 0, 3) as zero:
         twins = [Communicator.create(host, group, 1, 3) for _ in range(2)]
-        with pytest.raises(InvalidUse, match="two processes came as rank 1"):
+        with pytest.raises(InvalidUse, match="two processes joined as rank 1"):
             zero.wait()
         for twin in twins:
             twin.close(0)
 
 
-def test_a_stranger_that_connects_and_says_nothing_holds_up_nobody(host: Library) -> None:
+def test_idle_connection_does_not_block_the_rendezvous(host: Library) -> None:
     import socket
 
     group = unique_id(host)
@@ -242,9 +242,9 @@ def test_a_stranger_that_connects_and_says_nothing_holds_up_nobody(host: Library
         socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as stranger,
     ):
         address = b"\0slurm-ft-native-" + group[8:24].hex().encode()
-        give_up = time.monotonic() + 10
+        deadline = time.monotonic() + 10
         while stranger.connect_ex(address) != 0:
-            assert time.monotonic() < give_up
+            assert time.monotonic() < deadline
         with Communicator.create(host, group, 1, 2) as one:
             zero.wait()
             one.wait()
@@ -254,13 +254,13 @@ def test_a_stranger_that_connects_and_says_nothing_holds_up_nobody(host: Library
 def test_nothing_is_left_in_shared_memory(host: Library) -> None:
     before = set(os.listdir("/dev/shm"))
     one, two = pair(host)
-    # Others that use this machine may take theirs away meanwhile.
+    # Other processes may remove their files meanwhile.
     assert not set(os.listdir("/dev/shm")) - before
     one.close()
     two.close()
 
 
-def test_descriptors_and_threads_are_given_back(host: Library) -> None:
+def test_descriptors_and_threads_are_released(host: Library) -> None:
     def held() -> tuple[int, int]:
         return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
 
@@ -276,18 +276,18 @@ def test_descriptors_and_threads_are_given_back(host: Library) -> None:
     wait_until(lambda: held() == before, what=f"{before} descriptors and threads")
 
 
-def test_misuse_is_an_exception(host: Library) -> None:
+def test_misuse_raises(host: Library) -> None:
     with Memory.create(host, 8) as memory, Communicator.create(host, unique_id(host), 0, 1) as comm:
         comm.wait()
         with pytest.raises(InvalidUse, match="writable"):
             comm.all_reduce(b"read only")
-        with pytest.raises(InvalidUse, match="no buffer"):
+        with pytest.raises(InvalidUse, match="not a buffer"):
             comm.all_reduce(7)
         with pytest.raises(InvalidUse, match="differ"):
             comm.all_reduce(bytearray(4), bytearray(5))
-        with pytest.raises(InvalidUse, match="no reduction"):
+        with pytest.raises(InvalidUse, match="unknown reduction"):
             comm.all_reduce(bytearray(4), reduction="average")
-        with pytest.raises(InvalidUse, match="root 1 of 1"):
+        with pytest.raises(InvalidUse, match="root 1 is out of range for 1"):
             comm.broadcast(bytearray(4), root=1)
         with pytest.raises(InvalidUse):
             comm.shrink([0])
@@ -297,27 +297,27 @@ def test_misuse_is_an_exception(host: Library) -> None:
             comm.wait(-1)
         with pytest.raises(Unsupported, match="float16"):
             comm.all_reduce(memory.region("float16"))
-    with pytest.raises(InvalidUse, match="closed already"):
+    with pytest.raises(InvalidUse, match="already closed"):
         comm.ready()
-    with pytest.raises(InvalidUse, match="closed already"):
+    with pytest.raises(InvalidUse, match="already closed"):
         comm.close()
 
 
 @pytest.mark.parametrize(("rank", "count"), [(-1, 1), (1, 1), (0, 0), (0, 1 << 40)])
-def test_a_seat_that_cannot_be_is_refused(host: Library, rank: int, count: int) -> None:
+def test_invalid_rank_or_world_size_is_rejected(host: Library, rank: int, count: int) -> None:
     with pytest.raises(InvalidUse):
         Communicator.create(host, unique_id(host), rank, count)
 
 
-def test_an_id_of_something_else_is_refused(host: Library) -> None:
+def test_invalid_group_id_is_rejected(host: Library) -> None:
     for group in (bytes(128), b"short"):
         with pytest.raises(InvalidUse):
             Communicator.create(host, group, 0, 1)
 
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
-def test_a_forked_child_can_end_without_its_parents_communicator(host: Library) -> None:
-    """Python's way out of a forked child runs finalizers; the thread that they would wait for is not there."""
+def test_forked_child_exits_without_affecting_the_communicator(host: Library) -> None:
+    """Finalizers in a forked child must not wait for the worker thread, which exists only in the parent."""
     one, two = pair(host)
     pid = os.fork()
     if pid == 0:
@@ -328,11 +328,11 @@ def test_a_forked_child_can_end_without_its_parents_communicator(host: Library) 
             code = 0
         finally:
             os._exit(code)
-    give_up = time.monotonic() + 20
-    while (done := os.waitpid(pid, os.WNOHANG)) == (0, 0):
-        assert time.monotonic() < give_up
+    deadline = time.monotonic() + 20
+    while (completed := os.waitpid(pid, os.WNOHANG)) == (0, 0):
+        assert time.monotonic() < deadline
         time.sleep(0.005)
-    assert done == (pid, 0)
+    assert completed == (pid, 0)
     data = bytearray(b"\x01")
     one.all_reduce(data)
     two.all_reduce(bytearray(b"\x01"))

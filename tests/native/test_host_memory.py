@@ -1,4 +1,4 @@
-"""Memory on the host: it outlives its process, and misuse is an exception."""
+"""Host memory outlives its process, and misuse raises exceptions."""
 
 import errno
 import gc
@@ -22,7 +22,7 @@ def open_descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def test_what_is_written_is_read_and_seen_in_another_mapping(host: Library) -> None:
+def test_writes_are_visible_in_another_mapping(host: Library) -> None:
     with Memory.create(host, 3 * MIB) as memory:
         memory.write(b"state of step 7", offset=MIB)
         fd = memory.export()
@@ -34,7 +34,7 @@ def test_what_is_written_is_read_and_seen_in_another_mapping(host: Library) -> N
         assert memory.read(15, offset=MIB) == b"state of step 8"
 
 
-def test_its_size_is_kept_and_rounded_for_the_device(host: Library) -> None:
+def test_size_is_rounded_to_the_granularity(host: Library) -> None:
     with Memory.create(host, 5000) as memory:
         assert (memory.bytes, memory.reserved % 4096, memory.device) == (5000, 0, 0)
         assert memory.reserved >= 5000
@@ -52,8 +52,8 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def test_it_outlives_a_process_that_is_killed(host: Library) -> None:
-    """The test plays the keeper: it has a descriptor, and the maker is dead by kill -9."""
+def test_memory_outlives_a_killed_process(host: Library) -> None:
+    """The test acts as the keeper: it holds a descriptor after the allocating process is killed by SIGKILL."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         environ = {**os.environ, "PYTHONPATH": str(workshop.ROOT), "SLURM_FT_NATIVE_LIB": str(host.path.parent)}
@@ -77,7 +77,7 @@ def test_a_view_is_a_buffer_and_stays_valid_after_close(host: Library) -> None:
     view.close()
 
 
-def test_a_tensor_can_lie_in_it(host: Library) -> None:
+def test_memory_can_back_a_tensor(host: Library) -> None:
     torch = pytest.importorskip("torch")
     with Memory.create(host, 4096) as memory:
         tensor = torch.frombuffer(memory.view(), dtype=torch.float32)
@@ -85,7 +85,7 @@ def test_a_tensor_can_lie_in_it(host: Library) -> None:
         assert memory.read(4) == b"\x00\x00\xc0\x3f"
 
 
-def test_a_flag_is_a_word(host: Library) -> None:
+def test_flag_writes_32_bits(host: Library) -> None:
     with Memory.create(host, 4096) as memory:
         memory.flag(0xDEADBEEF, offset=8)
         assert memory.read(4, offset=8) == 0xDEADBEEF.to_bytes(4, sys.byteorder)
@@ -99,23 +99,23 @@ def test_use_after_close_and_a_second_close_are_errors(host: Library) -> None:
     memory.close()
     uses = (memory.close, memory.export, memory.view, memory.read, lambda: memory.write(b"x"), lambda: memory.flag(1))
     for use in (*uses, lambda: memory.region("float32"), memory.dma_buf):
-        with pytest.raises(InvalidUse, match="is closed already") as caught:
+        with pytest.raises(InvalidUse, match="is already closed") as caught:
             use()
         assert caught.value.status is Status.BAD_HANDLE
 
 
-def test_closing_inside_a_with_block_is_no_second_close(host: Library) -> None:
+def test_close_inside_a_with_block_is_allowed(host: Library) -> None:
     with Memory.create(host, 4096) as memory:
         memory.close()
 
 
 @pytest.mark.parametrize("size", [0, -1, 1 << 62, 1 << 70])
-def test_a_size_that_cannot_be_is_refused(host: Library, size: int) -> None:
+def test_invalid_size_is_rejected(host: Library, size: int) -> None:
     with pytest.raises(InvalidUse):
         Memory.create(host, size)
 
 
-def test_bytes_outside_of_it_are_refused(host: Library) -> None:
+def test_out_of_range_access_is_rejected(host: Library) -> None:
     with Memory.create(host, 100) as memory:
         for offset, size in [(0, 101), (100, 1), (1 << 62, 1), (101, 0), (-1, 1)]:
             with pytest.raises(InvalidUse):
@@ -129,17 +129,17 @@ def test_bytes_outside_of_it_are_refused(host: Library) -> None:
         assert memory.read(0, offset=100) == b""
 
 
-def test_a_device_that_is_not_there_is_refused(host: Library) -> None:
-    with pytest.raises(InvalidUse, match="device 1 of 1"):
+def test_unknown_device_is_rejected(host: Library) -> None:
+    with pytest.raises(InvalidUse, match="device 1 is out of range for 1"):
         Memory.create(host, 4096, device=1)
 
 
-def test_a_descriptor_of_something_else_is_refused(host: Library) -> None:
+def test_foreign_descriptor_is_rejected(host: Library) -> None:
     with open(os.devnull, "rb") as nothing, pytest.raises(InvalidUse):
         Memory.adopt(host, nothing.fileno(), 4096)
     unsealed = memfd_create("other")
     os.ftruncate(unsealed, 4096)
-    with pytest.raises(InvalidUse, match="no memory of slurm-ft"):
+    with pytest.raises(InvalidUse, match="not a slurm-ft allocation"):
         Memory.adopt(host, unsealed, 4096)
     os.close(unsealed)
     with pytest.raises(InvalidUse):
@@ -149,12 +149,12 @@ def test_a_descriptor_of_something_else_is_refused(host: Library) -> None:
 def test_more_than_was_exported_cannot_be_adopted(host: Library) -> None:
     with Memory.create(host, 4096) as memory:
         fd = memory.export()
-        with pytest.raises(InvalidUse, match="has 4096 bytes, 4097 were asked for"):
+        with pytest.raises(InvalidUse, match="has 4096 bytes, 4097 were requested"):
             Memory.adopt(host, fd, 4097)
         os.close(fd)
 
 
-def test_a_holder_of_the_descriptor_cannot_cut_it(host: Library) -> None:
+def test_exported_memory_cannot_be_truncated(host: Library) -> None:
     with Memory.create(host, 4096) as memory:
         fd = memory.export()
         with pytest.raises(OSError) as caught:
@@ -163,12 +163,12 @@ def test_a_holder_of_the_descriptor_cannot_cut_it(host: Library) -> None:
         os.close(fd)
 
 
-def test_no_room_is_an_error_and_no_signal(host: Library) -> None:
+def test_out_of_memory_raises(host: Library) -> None:
     with pytest.raises(OutOfMemory):
         Memory.create(host, 1 << 47, populate=True)
 
 
-def test_descriptors_are_given_back(host: Library) -> None:
+def test_descriptors_are_released(host: Library) -> None:
     before = open_descriptors()
     for _ in range(20):
         with Memory.create(host, 4096, populate=True) as memory:
@@ -188,7 +188,7 @@ def test_an_exported_descriptor_is_not_inherited(host: Library) -> None:
         os.close(fd)
 
 
-def test_host_memory_has_no_dma_buf_and_says_so(host: Library) -> None:
+def test_host_memory_has_no_dma_buf(host: Library) -> None:
     with Memory.create(host, 4096) as memory:
         with pytest.raises(Unsupported, match="dma-buf"):
             memory.dma_buf()

@@ -1,4 +1,4 @@
-"""Which library is chosen, and what is said when none fits."""
+"""Selection of the native library, and the errors when none is usable."""
 
 import re
 from pathlib import Path
@@ -12,7 +12,7 @@ from tests.native import workshop
 
 
 @pytest.mark.parametrize(
-    ("word", "order"),
+    ("value", "order"),
     [
         ("auto", ("rocm", "cuda", "host")),
         ("", ("rocm", "cuda", "host")),
@@ -20,21 +20,21 @@ from tests.native import workshop
         ("cuda", ("cuda",)),
     ],
 )
-def test_gpu_platform_restricts(word: str, order: tuple[str, ...]) -> None:
-    assert allowed({"GPU_PLATFORM": word}) == order
+def test_gpu_platform_restricts(value: str, order: tuple[str, ...]) -> None:
+    assert allowed({"GPU_PLATFORM": value}) == order
 
 
-def test_a_word_that_is_no_platform_is_refused() -> None:
-    with pytest.raises(NativeError, match="no platform vulkan"):
+def test_unknown_platform_is_rejected() -> None:
+    with pytest.raises(NativeError, match="unknown platform vulkan"):
         load(environ={"GPU_PLATFORM": "host,vulkan"})
 
 
-def test_all_reasons_are_given(tmp_path: Path) -> None:
-    with pytest.raises(Unavailable, match=r"rocm: .*; cuda: .*; host: its library was not built"):
+def test_error_has_a_reason_for_each_platform(tmp_path: Path) -> None:
+    with pytest.raises(Unavailable, match=r"rocm: .*; cuda: .*; host: the native library was not built"):
         load(environ={"SLURM_FT_NATIVE_LIB": str(tmp_path)})
 
 
-def test_a_library_of_another_abi_or_none_at_all_is_refused(tmp_path: Path) -> None:
+def test_wrong_abi_or_invalid_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "other.cpp").write_text('extern "C" int sft_abi() { return 999; }\n')
     other = workshop.make(tmp_path / "libslurm_ft_host.so", ["-shared", "-fPIC", str(tmp_path / "other.cpp")])
     with pytest.raises(Unavailable, match="ABI 999"):
@@ -44,7 +44,7 @@ def test_a_library_of_another_abi_or_none_at_all_is_refused(tmp_path: Path) -> N
         Library(tmp_path / "text.so")
 
 
-def test_the_face_and_the_header_name_the_same_functions_and_statuses() -> None:
+def test_bindings_match_the_header() -> None:
     text = (workshop.NATIVE / "include" / "slurm_ft_native.h").read_text(encoding="utf-8")
     declared = set(re.findall(r"^SFT_API [a-z ]+\*? ?(sft_\w+)\(", text, re.MULTILINE))
     assert declared == {*SIGNATURES, "sft_abi", "sft_platform", "sft_last_error"}
@@ -52,6 +52,6 @@ def test_the_face_and_the_header_name_the_same_functions_and_statuses() -> None:
         assert f"SFT_{status.name} = {status.value}" in text
 
 
-def test_a_status_that_is_not_known_is_an_internal_error() -> None:
+def test_unknown_status_is_an_internal_error() -> None:
     assert error_of(99, "text").status is Status.INTERNAL
     assert type(error_of(2, "text")) is InvalidUse and CLASSES[Status.BAD_HANDLE] is InvalidUse

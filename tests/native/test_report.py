@@ -11,24 +11,24 @@ from slurm_ft.native import report
 from tests.native import workshop
 
 
-def test_the_report_on_this_machine_names_each_platform() -> None:
+def test_report_names_each_platform() -> None:
     lib = str(workshop.library("host").parent)
-    found = report({"SLURM_FT_NATIVE_LIB": lib, "GPU_PLATFORM": "host"})
-    assert found.chosen == "host"
-    assert [platform.name for platform in found.platforms] == ["rocm", "cuda", "host"]
-    assert "native platform: host" in found.lines()
-    assert any(line.startswith("host: memory, collectives, split, shrink") for line in found.lines())
+    summary = report({"SLURM_FT_NATIVE_LIB": lib, "GPU_PLATFORM": "host"})
+    assert summary.chosen == "host"
+    assert [platform.name for platform in summary.platforms] == ["rocm", "cuda", "host"]
+    assert "native platform: host" in summary.lines()
+    assert any(line.startswith("host: memory, collectives, split, shrink") for line in summary.lines())
 
 
-def test_the_report_without_any_library_says_so(tmp_path: Path) -> None:
-    found = report({"SLURM_FT_NATIVE_LIB": str(tmp_path)})
-    assert found.chosen == ""
-    assert {platform.missing for platform in found.platforms} == {"not built"}
-    assert "rocm: not built" in found.lines()
+def test_report_without_libraries(tmp_path: Path) -> None:
+    summary = report({"SLURM_FT_NATIVE_LIB": str(tmp_path)})
+    assert summary.chosen == ""
+    assert {platform.missing for platform in summary.platforms} == {"not built"}
+    assert "rocm: not built" in summary.lines()
 
 
 @pytest.mark.parametrize("platform", ["cuda", "rocm"])
-def test_the_report_on_fake_devices(platform: str) -> None:
+def test_report_on_fake_devices(platform: str) -> None:
     program = "from slurm_ft.native import report; print('\\n'.join(report().lines()))"
     environ = {
         **os.environ,
@@ -36,13 +36,13 @@ def test_the_report_on_fake_devices(platform: str) -> None:
         **workshop.fake_environ(platform),
         "GPU_PLATFORM": platform,
     }
-    done = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=60)
-    lines = workshop.said(done).splitlines()
+    completed = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=60)
+    lines = workshop.stdout_of(completed).splitlines()
     assert lines[0] == f"native platform: {platform}"
     assert f"{platform} device 1 at 0000:c1:00.0: Fake GPU 1, 16.0 GiB, memory, dmabuf" in lines
 
 
-def test_the_face_is_there_without_a_library_and_without_torch(tmp_path: Path) -> None:
+def test_package_imports_without_libraries_or_torch(tmp_path: Path) -> None:
     program = (
         "import sys, slurm_ft.native as n\n"
         "try: n.load()\n"
@@ -50,5 +50,5 @@ def test_the_face_is_there_without_a_library_and_without_torch(tmp_path: Path) -
         "assert 'torch' not in sys.modules\n"
     )
     environ = {**os.environ, "PYTHONPATH": str(workshop.ROOT), "SLURM_FT_NATIVE_LIB": str(tmp_path)}
-    done = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=60)
-    assert "host: its library was not built" in workshop.said(done)
+    completed = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=60)
+    assert "host: the native library was not built" in workshop.stdout_of(completed)

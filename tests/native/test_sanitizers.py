@@ -1,4 +1,4 @@
-"""The C face under AddressSanitizer and UndefinedBehaviorSanitizer: random calls, on the host and on fake devices."""
+"""Fuzzes the C API under AddressSanitizer and UndefinedBehaviorSanitizer, on the host and on fake devices."""
 
 import functools
 import os
@@ -39,11 +39,11 @@ def test_random_calls_neither_crash_nor_leak(platform: str) -> None:
         environ["LD_LIBRARY_PATH"] = str(workshop.fakes(platform))
     program = fuzzer(platform)
     for seed in (1, 2):
-        done = subprocess.run(
+        completed = subprocess.run(
             [program, str(seed), str(ROUNDS[platform])],
             env=environ,
             capture_output=True,
             text=True,
             timeout=workshop.LIMIT,
         )
-        assert done.stdout == "fine\n", f"seed {seed}: {done.returncode}\n{done.stderr[-4000:]}"
+        assert completed.stdout == "fine\n", f"seed {seed}: {completed.returncode}\n{completed.stderr[-4000:]}"

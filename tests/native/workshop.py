@@ -1,7 +1,7 @@
-"""What the tests of the native half build and where they put it: each thing once per session, at its first use.
+"""Builds native libraries and fake drivers for tests, each once per session on first use.
 
-Headers are looked for where a build would look, then in the triton package (it brings CUDA's and HIP's), so that most
-machines that have torch can compile both GPU libraries.
+If the CUDA or HIP headers are not installed, the copies in the triton package are used. Most machines with torch can
+therefore compile both GPU libraries.
 """
 
 import functools
@@ -25,7 +25,7 @@ LIMIT = 120
 
 
 def load_file(path: Path, name: str) -> ModuleType:
-    """A Python file as a module, whatever its name ends with."""
+    """Imports a Python file by path, regardless of its extension."""
     loader = SourceFileLoader(name, str(path))
     spec = importlib.util.spec_from_loader(name, loader)
     assert spec is not None
@@ -44,15 +44,15 @@ def _folder() -> tempfile.TemporaryDirectory[str]:
 
 
 def folder() -> Path:
-    """The session's folder for what is built."""
+    """Returns the session's build directory."""
     return Path(_folder().name)
 
 
 def compiler() -> str:
-    found = build.compiler(os.environ)
-    if found is None:
+    path = build.compiler(os.environ)
+    if path is None:
         pytest.skip("no C++ compiler")
-    return str(found)
+    return str(path)
 
 
 def triton_include(backend: str) -> Path | None:
@@ -67,24 +67,24 @@ def triton_include(backend: str) -> Path | None:
 def headers(platform: str) -> Path | None:
     """The vendor's headers for `platform`."""
     if platform == "cuda":
-        found = build.cuda_include(os.environ) or triton_include("nvidia")
-        return found if found and (found / "cuda.h").is_file() else None
-    found, _ = build.hip_include(os.environ)
-    if found is None and (other := triton_include("amd")) and (build.hip_version(other) or (0, 0)) >= build.OLDEST_HIP:
+        path = build.cuda_include(os.environ) or triton_include("nvidia")
+        return path if path and (path / "cuda.h").is_file() else None
+    path, _ = build.hip_include(os.environ)
+    if path is None and (other := triton_include("amd")) and (build.hip_version(other) or (0, 0)) >= build.OLDEST_HIP:
         return other
-    return found  # type: ignore[no-any-return]
+    return path  # type: ignore[no-any-return]
 
 
 def need_headers(platform: str) -> Path:
-    found = headers(platform)
-    if found is None:
+    path = headers(platform)
+    if path is None:
         name = {"cuda": "CUDA", "rocm": "HIP 7"}[platform]
         pytest.skip(f"no {name} headers here: not installed, and no triton package")
-    return found
+    return path
 
 
 def make(output: Path, options: list[str]) -> Path:
-    """Compile, and show the compiler's own words when it fails."""
+    """Compiles `output`, or fails the test with the compiler's error."""
     output.parent.mkdir(parents=True, exist_ok=True)
     try:
         build.compile_library(compiler(), options, output)
@@ -96,25 +96,25 @@ def make(output: Path, options: list[str]) -> Path:
 def options(platform: str) -> list[str]:
     """The compiler's arguments without sources."""
     include = None if platform in build.ALWAYS else need_headers(platform)
-    whole = build.arguments(platform, include)
-    return [word for word in whole if not word.endswith(".cpp") and word not in build.LINK]
+    arguments = build.arguments(platform, include)
+    return [argument for argument in arguments if not argument.endswith(".cpp") and argument not in build.LINK]
 
 
 @functools.cache
 def compiled(name: str) -> str:
-    """One source of native/src as an object, compiled once for all that share it."""
+    """Compiles a file of native/src once and returns the path of the object file."""
     source = NATIVE / "src" / f"{name}.cpp"
     return str(make(folder() / f"{name}.o", [*options("host"), "-O1", "-Werror", "-c", str(source)]))
 
 
 def common_objects() -> tuple[str, ...]:
-    """What the GPU libraries share."""
+    """Returns the object files that both GPU libraries use."""
     return compiled("abi"), compiled("vendor")
 
 
 @functools.cache
 def library(platform: str) -> Path:
-    """The library of `platform`, warnings being errors; its folder is what SLURM_FT_NATIVE_LIB takes."""
+    """Builds a platform's library with -Werror. Use its directory as SLURM_FT_NATIVE_LIB."""
     output = folder() / "lib" / build.file_name(platform)
     sources = [str(NATIVE / source) for source in build.SOURCES[platform]]
     if platform in build.ALWAYS:
@@ -135,34 +135,34 @@ def fake_collectives(old: bool) -> Path:
 
 @functools.cache
 def fakes(platform: str, old: bool = False) -> Path:
-    """A folder for LD_LIBRARY_PATH with a fake driver and fake collectives; `old` ones lack all that is optional."""
+    """Returns a directory for LD_LIBRARY_PATH with a fake driver and NCCL. `old` omits NCCL's optional calls."""
     include = need_headers(platform)
-    place = folder() / f"fake-{platform}{'-old' if old else ''}"
-    place.mkdir(parents=True, exist_ok=True)
+    directory = folder() / f"fake-{platform}{'-old' if old else ''}"
+    directory.mkdir(parents=True, exist_ok=True)
     driver, collectives = FAKE_NAMES[platform]
-    shutil.copy(fake_collectives(old), place / collectives)
+    shutil.copy(fake_collectives(old), directory / collectives)
     if old:
-        shutil.copy(fakes(platform) / driver, place / driver)
-        return place
+        shutil.copy(fakes(platform) / driver, directory / driver)
+        return directory
     source = {"cuda": "fake/fake_driver.cpp", "rocm": "fake/hip/fake_driver_hip.cpp"}[platform]
     flags = [*build.FLAGS, "-O1", "-Werror", *(f"-I{NATIVE / part}" for part in ("include", "src", "fake"))]
     vendor = ["-isystem", str(include), *(build.ROCM_DEFINES if platform == "rocm" else ())]
-    # As the vendors' own: the functions are visible.
+    # Export all functions, as the real drivers do.
     make(
-        place / driver,
+        directory / driver,
         [*flags, "-fvisibility=default", *vendor, str(NATIVE / source), "-shared", f"-Wl,-soname,{driver}"],
     )
-    return place
+    return directory
 
 
 def fake_environ(platform: str, **settings: object) -> dict[str, str]:
-    """The surroundings in which `platform` has fake devices."""
-    found = {"SLURM_FT_NATIVE_LIB": str(library(platform).parent), "LD_LIBRARY_PATH": str(fakes(platform))}
-    return found | {name: str(value) for name, value in settings.items()}
+    """Returns the environment variables that give `platform` fake devices."""
+    environ = {"SLURM_FT_NATIVE_LIB": str(library(platform).parent), "LD_LIBRARY_PATH": str(fakes(platform))}
+    return environ | {name: str(value) for name, value in settings.items()}
 
 
 def program(module: str, *arguments: object, environ: Mapping[str, str] | None = None, **more: Any) -> Any:
-    """A module of the tests as a program in a process of its own, with a time limit."""
+    """Runs a module of tests/native in a subprocess with a timeout."""
     return subprocess.run(
         [sys.executable, "-m", f"tests.native.{module}", *map(str, arguments)],
         cwd=ROOT,
@@ -174,7 +174,7 @@ def program(module: str, *arguments: object, environ: Mapping[str, str] | None =
     )
 
 
-def said(done: Any) -> str:
-    """What a program printed; the test fails when it did not end well."""
-    assert done.returncode == 0, f"{done.returncode}\n{done.stdout}\n{done.stderr}"
-    return str(done.stdout).strip()
+def stdout_of(completed: Any) -> str:
+    """Asserts that a subprocess exited with code 0 and returns its output."""
+    assert completed.returncode == 0, f"{completed.returncode}\n{completed.stdout}\n{completed.stderr}"
+    return str(completed.stdout).strip()

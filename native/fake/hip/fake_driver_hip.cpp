@@ -1,14 +1,14 @@
 // Made by scripts/hipify from native/fake/fake_driver.cpp. Edit that, then run it again.
-// A driver for tests only: the calls of native/src/gpu.cpp over memfd and mprotect. Built as libcuda.so.1, and its
-// hipified twin as libamdhip64.so.7. Compiled against the vendor's headers, so that every signature is the real one.
+// A fake driver for tests: the calls of native/src/gpu.cpp on memfd and mprotect. Built as libcuda.so.1, and its
+// HIP version as libamdhip64.so.7. Compiled against the vendor's headers, so that every signature is the real one.
 //
-// Set by the environment, read at each call:
-//   FAKE_GPUS=n          devices (2)
-//   FAKE_VERSION=n       of the driver or the HIP runtime
+// Environment variables, read on every call:
+//   FAKE_GPUS=n          the number of devices (default 2)
+//   FAKE_VERSION=n       the version of the driver or the HIP runtime
 //   FAKE_VMM=0           devices without virtual memory management
 //   FAKE_FAIL=memMap:2   the second memMap of the process fails; names are those of the table in gpu.cpp
-//   FAKE_BUGS=a,b        known faults of ROCm releases:
-//       export_once      a second export gives the number of the first descriptor, open or not
+//   FAKE_BUGS=a,b        known bugs of ROCm releases:
+//       export_once      a second export returns the number of the first descriptor, open or not
 //       access_needs_fd  access cannot be set once the imported descriptor is closed
 #include <cstdint>
 #include <cstdio>
@@ -36,8 +36,8 @@ constexpr size_t DEVICE_BYTES = size_t{1} << 34;
 
 struct Allocation {
     int memory;         // a memfd
-    int exported = -1;  // the number that the first export gave
-    int imported = -1;  // the number that the import was given
+    int exported = -1;  // the descriptor returned by the first export
+    int imported = -1;  // the descriptor passed to the import
 };
 
 struct Range {
@@ -46,7 +46,7 @@ struct Range {
 };
 
 std::mutex mutex;
-std::map<Allocation*, int> allocations;  // and their references: the handle, and the mapping
+std::map<Allocation*, int> allocations;  // reference counts: one for the handle, one for the mapping
 std::map<uintptr_t, Range> ranges;
 std::map<std::string, int> calls;
 thread_local hipError_t sticky = hipSuccess;
@@ -60,9 +60,9 @@ const char* setting(const char* name) {
     return value != nullptr ? value : "";
 }
 
-int number(const char* name, int otherwise) {
+int number(const char* name, int fallback) {
     const char* value = setting(name);
-    return *value != '\0' ? std::atoi(value) : otherwise;
+    return *value != '\0' ? std::atoi(value) : fallback;
 }
 
 bool bug(const char* name) { return std::strstr(setting("FAKE_BUGS"), name) != nullptr; }
@@ -88,7 +88,7 @@ hipError_t enter(const char* name) {
 
 bool has_device(int device) { return device >= 0 && device < number("FAKE_GPUS", 2); }
 
-hipError_t need_context() {
+hipError_t require_context() {
 #ifdef USE_ROCM
     return hipSuccess;
 #else
@@ -106,8 +106,8 @@ void drop(Allocation* allocation) {
 
 uintptr_t at(hipDeviceptr_t address) { return (uintptr_t)address; }
 
-// The range in which an address lies.
-std::map<uintptr_t, Range>::iterator around(uintptr_t address) {
+// Returns the range that contains an address.
+std::map<uintptr_t, Range>::iterator find_range(uintptr_t address) {
     auto next = ranges.upper_bound(address);
     if (next == ranges.begin()) return ranges.end();
     --next;
@@ -129,7 +129,7 @@ using Word = unsigned int;
 
 extern "C" {
 
-// For the tests: what is still allocated, reserved and mapped.
+// Reports the numbers of live allocations, reservations and mappings, and resets the call counts.
 __attribute__((visibility("default"))) void fake_gpu_live(int* found) {
     std::lock_guard<std::mutex> lock(mutex);
     found[0] = static_cast<int>(allocations.size());
@@ -199,7 +199,7 @@ hipError_t hipDrvGetErrorString(hipError_t error, const char** text) {
 
 hipError_t hipMemGetInfo(size_t* free_bytes, size_t* bytes) {
     FAKE(memInfo);
-    if (need_context() != hipSuccess) return need_context();
+    if (require_context() != hipSuccess) return require_context();
     *bytes = DEVICE_BYTES;
     *free_bytes = DEVICE_BYTES / 2;
     return hipSuccess;
@@ -223,10 +223,10 @@ hipError_t hipMemCreate(hipMemGenericAllocationHandle_t* handle, size_t bytes, c
     if (bytes > DEVICE_BYTES) return leave(hipErrorMemoryAllocation);
     int memory = static_cast<int>(syscall(SYS_memfd_create, "fake-gpu", MFD_CLOEXEC));
     if (memory < 0 || ftruncate(memory, static_cast<off_t>(bytes)) != 0) return leave(hipErrorMemoryAllocation);
-    auto* made = new Allocation{memory};
+    auto* created = new Allocation{memory};
     std::lock_guard<std::mutex> lock(mutex);
-    allocations[made] = 1;
-    *handle = reinterpret_cast<hipMemGenericAllocationHandle_t>(made);
+    allocations[created] = 1;
+    *handle = reinterpret_cast<hipMemGenericAllocationHandle_t>(created);
     return hipSuccess;
 }
 
@@ -257,15 +257,15 @@ hipError_t hipMemImportFromShareableHandle(hipMemGenericAllocationHandle_t* hand
 #else
     bool by_value = true;
 #endif
-    // As the real one: the wrong form is a pointer that is none.
+    // As in the real driver, passing a value where a pointer is expected crashes.
     int fd = by_value ? static_cast<int>(reinterpret_cast<uintptr_t>(descriptor)) : *static_cast<int*>(descriptor);
     int memory = fcntl(fd, F_DUPFD_CLOEXEC, 0);
     if (memory < 0) return leave(hipErrorInvalidValue);
-    auto* made = new Allocation{memory};
-    made->imported = fd;
+    auto* created = new Allocation{memory};
+    created->imported = fd;
     std::lock_guard<std::mutex> lock(mutex);
-    allocations[made] = 1;
-    *handle = reinterpret_cast<hipMemGenericAllocationHandle_t>(made);
+    allocations[created] = 1;
+    *handle = reinterpret_cast<hipMemGenericAllocationHandle_t>(created);
     return hipSuccess;
 }
 
@@ -295,9 +295,9 @@ hipError_t hipMemMap(hipDeviceptr_t address, size_t bytes, size_t, hipMemGeneric
     std::lock_guard<std::mutex> lock(mutex);
     auto* allocation = reinterpret_cast<Allocation*>(handle);
     auto found = ranges.find(at(address));
-    struct stat facts{};
-    if (found == ranges.end() || allocations.count(allocation) == 0 || fstat(allocation->memory, &facts) != 0 ||
-        static_cast<size_t>(facts.st_size) < bytes)
+    struct stat stats{};
+    if (found == ranges.end() || allocations.count(allocation) == 0 || fstat(allocation->memory, &stats) != 0 ||
+        static_cast<size_t>(stats.st_size) < bytes)
         return leave(hipErrorInvalidValue);
     void* start =
         mmap(reinterpret_cast<void*>(at(address)), bytes, PROT_NONE, MAP_SHARED | MAP_FIXED, allocation->memory, 0);
@@ -334,7 +334,7 @@ hipError_t hipMemSetAccess(hipDeviceptr_t address, size_t bytes, const hipMemAcc
 hipError_t hipMemGetAddressRange(hipDeviceptr_t* base, size_t* bytes, hipDeviceptr_t address) {
     FAKE(memRange);
     std::lock_guard<std::mutex> lock(mutex);
-    auto found = around(at(address));
+    auto found = find_range(at(address));
     if (found == ranges.end() || found->second.mapped == nullptr) return leave(hipErrorInvalidValue);
     *base = (hipDeviceptr_t)found->first;
     *bytes = found->second.bytes;  // like HIP: no check for null
@@ -345,7 +345,7 @@ hipError_t cuMemGetHandleForAddressRange(void* result, hipDeviceptr_t address, s
                                        unsigned long long) {
     FAKE(rangeHandle);
     std::lock_guard<std::mutex> lock(mutex);
-    auto found = around(at(address));
+    auto found = find_range(at(address));
     if (found == ranges.end() || found->second.mapped == nullptr || type != CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD)
         return leave(hipErrorInvalidValue);
     *static_cast<int*>(result) = dup(found->second.mapped->memory);
@@ -354,35 +354,35 @@ hipError_t cuMemGetHandleForAddressRange(void* result, hipDeviceptr_t address, s
 
 hipError_t hipMemcpyHtoD(hipDeviceptr_t target, const void* source, size_t bytes) {
     FAKE(copyIn);
-    if (need_context() != hipSuccess) return need_context();
+    if (require_context() != hipSuccess) return require_context();
     std::memcpy(reinterpret_cast<void*>(at(target)), source, bytes);
     return hipSuccess;
 }
 
 hipError_t hipMemcpyDtoH(void* target, hipDeviceptr_t source, size_t bytes) {
     FAKE(copyOut);
-    if (need_context() != hipSuccess) return need_context();
+    if (require_context() != hipSuccess) return require_context();
     std::memcpy(target, reinterpret_cast<void*>(at(source)), bytes);
     return hipSuccess;
 }
 
 hipError_t FAKE_SET_WORDS(hipDeviceptr_t target, Word value, size_t count, hipStream_t) {
     FAKE(setWords);
-    if (need_context() != hipSuccess) return need_context();
+    if (require_context() != hipSuccess) return require_context();
     for (size_t i = 0; i < count; ++i) reinterpret_cast<Word*>(at(target))[i] = value;
     return hipSuccess;
 }
 
 hipError_t FAKE_STREAM_CREATE(hipStream_t* stream, unsigned int) {
     FAKE(streamCreate);
-    if (need_context() != hipSuccess) return need_context();
+    if (require_context() != hipSuccess) return require_context();
     *stream = reinterpret_cast<hipStream_t>(new FakeStream);
     return hipSuccess;
 }
 
 hipError_t hipStreamDestroy(hipStream_t stream) {
     FAKE(streamDestroy);
-    reinterpret_cast<FakeStream*>(stream)->magic = 0;  // not deleted: what ends on it may come late
+    reinterpret_cast<FakeStream*>(stream)->magic = 0;  // leaked: operations may still complete on it
     return hipSuccess;
 }
 

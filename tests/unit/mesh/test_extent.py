@@ -1,4 +1,4 @@
-"""Extents, points and regions: arithmetic that agrees with walking through all places one by one."""
+"""Compares the index arithmetic of extents, points and regions with brute-force enumeration."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ extents = st.lists(st.integers(1, 5), max_size=4).map(lambda sizes: Extent(tuple
 
 @st.composite
 def selections(draw: st.DrawFn, extent: Extent) -> dict[str, int | slice]:
-    """Some dimensions of an extent with a coordinate or a slice that picks something."""
+    """Draws a coordinate or a non-empty slice for some dimensions of an extent."""
     chosen: dict[str, int | slice] = {}
     for label, size in zip(extent.labels, extent.sizes, strict=True):
         kind = draw(st.sampled_from(["leave", "number", "slice"]))
@@ -29,34 +29,36 @@ def selections(draw: st.DrawFn, extent: Extent) -> dict[str, int | slice]:
     return chosen
 
 
-Walk = dict[tuple[int, ...], int]
+IndexMap = dict[tuple[int, ...], int]
 
 
-def walked(extent: Extent) -> Walk:
-    """Every coordinate tuple of an extent with its number, by counting."""
-    places = itertools.product(*(range(size) for size in extent.sizes))
-    return {coordinates: number for number, coordinates in enumerate(places)}
+def enumerate_points(extent: Extent) -> IndexMap:
+    """Maps every coordinate tuple of an extent to its index."""
+    points = itertools.product(*(range(size) for size in extent.sizes))
+    return {coordinates: number for number, coordinates in enumerate(points)}
 
 
-def picked(whole: Walk, labels: tuple[str, ...], sizes: tuple[int, ...], chosen: dict[str, int | slice]) -> Walk:
-    """The part of a walk that a selection picks, by looking every place up: the slow way."""
+def select(
+    whole: IndexMap, labels: tuple[str, ...], sizes: tuple[int, ...], chosen: dict[str, int | slice]
+) -> IndexMap:
+    """Applies a selection by brute force."""
     keep = [chosen.get(label, slice(None)) for label in labels]
     steps = [
         [part] if isinstance(part, int) else list(range(size))[part] for part, size in zip(keep, sizes, strict=True)
     ]
-    found: Walk = {}
+    selected: IndexMap = {}
     for positions in itertools.product(*(range(len(axis)) for axis in steps)):
-        place = tuple(axis[position] for axis, position in zip(steps, positions, strict=True))
+        original = tuple(axis[position] for axis, position in zip(steps, positions, strict=True))
         left = tuple(at for at, part in zip(positions, keep, strict=True) if not isinstance(part, int))
-        found[left] = whole[place]
-    return found
+        selected[left] = whole[original]
+    return selected
 
 
 @given(extents)
 def test_index_and_point_are_one_to_one_in_row_major_order(extent: Extent) -> None:
     points = list(extent)
     assert len(points) == len(extent) == extent.size
-    assert [tuple(point.coordinates.values()) for point in points] == list(walked(extent))
+    assert [tuple(point.coordinates.values()) for point in points] == list(enumerate_points(extent))
     for index, point in enumerate(points):
         assert point == extent.point(index)
         assert extent.index(**point.coordinates) == point.index == index
@@ -64,21 +66,21 @@ def test_index_and_point_are_one_to_one_in_row_major_order(extent: Extent) -> No
 
 
 @given(st.data(), extents)
-def test_a_slice_of_a_slice_is_the_same_as_looking_up_every_place(data: st.DataObject, extent: Extent) -> None:
+def test_nested_slices_match_brute_force(data: st.DataObject, extent: Extent) -> None:
     first = data.draw(selections(extent))
     once = extent.slice(**first)
-    walk = picked(walked(extent), extent.labels, extent.sizes, first)
-    assert list(once) == list(walk.values())
+    expected = select(enumerate_points(extent), extent.labels, extent.sizes, first)
+    assert list(once) == list(expected.values())
     second = data.draw(selections(once.extent))
     twice = once.slice(**second)
-    walk = picked(walk, once.labels, once.sizes, second)
-    assert list(twice) == list(walk.values())
+    expected = select(expected, once.labels, once.sizes, second)
+    assert list(twice) == list(expected.values())
     assert [twice.index(**point.coordinates) for point in twice.extent] == list(twice)
     assert len(twice) == twice.size == twice.extent.size
 
 
 @given(st.data(), extents)
-def test_a_region_is_flattened_to_the_same_numbers_or_refused(data: st.DataObject, extent: Extent) -> None:
+def test_flatten_keeps_indices_or_raises(data: st.DataObject, extent: Extent) -> None:
     region = extent.slice(**data.draw(selections(extent)))
     numbers = list(region)
     steps = {after - before for before, after in itertools.pairwise(numbers)}
@@ -103,17 +105,17 @@ def test_a_whole_extent_is_flattened_in_row_major_order() -> None:
     assert list(MESH.flatten("rank")) == list(range(32))
 
 
-def test_an_extent_without_dimensions_has_one_place() -> None:
+def test_extent_without_dimensions_has_one_point() -> None:
     assert Extent((), ()).size == 1
     assert list(MESH.slice(replica=1, host=0, gpu=3)) == [11]
 
 
-def test_extents_and_points_print_as_monarchs_do() -> None:
+def test_str_matches_monarch() -> None:
     assert str(MESH) == "{replica: 4, host: 1, gpu: 8}"
     assert str(MESH.point(11)) == "{replica: 1/4, host: 0/1, gpu: 3/8}"
 
 
-def test_misuse_raises_what_pythons_containers_raise() -> None:
+def test_misuse_raises_builtin_errors() -> None:
     with pytest.raises(TypeError, match="no dimension 'rack'"):
         MESH.slice(rack=1)
     with pytest.raises(TypeError, match="no dimension"):
@@ -128,7 +130,7 @@ def test_misuse_raises_what_pythons_containers_raise() -> None:
     for outside in (-1, 4):
         with pytest.raises(IndexError, match="outside 0 to 3"):
             MESH.slice(replica=outside)
-    with pytest.raises(IndexError, match="picks nothing"):
+    with pytest.raises(IndexError, match="selects nothing"):
         MESH.slice(replica=slice(2, 2))
 
 
@@ -136,7 +138,7 @@ def test_misuse_raises_what_pythons_containers_raise() -> None:
     ("labels", "sizes", "what"),
     [(("a",), (1, 2), "1 labels"), (("a", "a"), (1, 2), "twice"), (("a", "b"), (1, 0), "1 or more")],
 )
-def test_an_extent_that_cannot_be_is_refused(labels: tuple[str, ...], sizes: tuple[int, ...], what: str) -> None:
+def test_invalid_extent_is_rejected(labels: tuple[str, ...], sizes: tuple[int, ...], what: str) -> None:
     with pytest.raises(ValueError, match=what):
         Extent(labels, sizes)
 
@@ -150,7 +152,7 @@ def test_a_point_is_a_mapping_of_its_coordinates() -> None:
 
 
 @given(st.data(), extents)
-def test_splitting_and_renaming_keep_every_place_in_order(data: st.DataObject, extent: Extent) -> None:
+def test_split_and_rename_keep_the_order(data: st.DataObject, extent: Extent) -> None:
     if not extent.labels:
         return
     label = data.draw(st.sampled_from(extent.labels))
@@ -162,7 +164,7 @@ def test_splitting_and_renaming_keep_every_place_in_order(data: st.DataObject, e
     assert list(extent.region.rename(**{label: "new"})) == list(extent.region)
 
 
-def test_a_split_of_a_slice_is_a_part_of_the_whole() -> None:
+def test_split_of_a_slice_keeps_original_indices() -> None:
     part = MESH.slice(replica=slice(1, 3), host=0, gpu=slice(0, 8, 2)).split(gpu=("dp", "tp"), tp=2)
     assert part.extent == Extent(("replica", "dp", "tp"), (2, 2, 2))
     assert list(part.slice(tp=1)) == [10, 14, 18, 22]
@@ -180,11 +182,11 @@ def test_a_split_of_a_slice_is_a_part_of_the_whole() -> None:
         ({"node": ("dp", "tp"), "tp": 2}, TypeError),
     ],
 )
-def test_a_split_that_does_not_fit_is_refused(parts: dict[str, int | tuple[str, ...]], error: type[Exception]) -> None:
+def test_invalid_split_is_rejected(parts: dict[str, int | tuple[str, ...]], error: type[Exception]) -> None:
     with pytest.raises(error):
         MESH.region.split(**parts)
 
 
-def test_a_name_that_is_taken_is_refused() -> None:
+def test_duplicate_name_is_rejected() -> None:
     with pytest.raises(ValueError, match="twice"):
         MESH.region.rename(gpu="host")

@@ -1,4 +1,4 @@
-"""Slots of worker loops over pretended steps. Monarch itself is not needed for them."""
+"""Slot supervision with fake job steps. Does not need Monarch."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.waiting import wait_until
 
 
 class Step:
-    """A step that ends when it is told to."""
+    """A fake job step that exits when the test calls `end`."""
 
     def __init__(self) -> None:
         self.ended: concurrent.futures.Future[Ended] = concurrent.futures.Future()
@@ -47,9 +47,9 @@ class Steps:
         return self.started[-1]
 
 
-def test_a_replacement_that_is_lost_again_is_not_handed_out_but_the_next_one(tmp_path: Path) -> None:
+def test_replacement_skips_a_slot_that_failed_again(tmp_path: Path) -> None:
     steps: Any = Steps()
-    slots = Slots(RunPaths(tmp_path / "run"), lambda: steps, ["h0"], 1, "127.0.0.1", silence=60.0)
+    slots = Slots(RunPaths(tmp_path / "run"), lambda: steps, ["h0"], 1, "127.0.0.1", heartbeat_timeout=60.0)
 
     def up(incarnation: int) -> Slot:
         wait_until(lambda: len(steps.started) > incarnation)
@@ -67,7 +67,7 @@ def test_a_replacement_that_is_lost_again_is_not_handed_out_but_the_next_one(tmp
         lose(first)
         lose(up(1))
         with ThreadPoolExecutor() as pool:
-            asked = pool.submit(slots.replacement, first, 20.0)  # the third is begun a moment later
+            asked = pool.submit(slots.replacement, first, 20.0)  # the third incarnation starts after a backoff
             third = up(2)
             assert asked.result(20) is third
         lose(third)
@@ -78,17 +78,15 @@ def test_a_replacement_that_is_lost_again_is_not_handed_out_but_the_next_one(tmp
     assert len(steps.started) == 3, "a step was started although the job is closed"
 
 
-def test_a_loop_that_ends_again_and_again_is_started_on_its_host_then_on_a_spare_and_then_given_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_crash_loop_restarts_then_uses_a_spare_then_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monarch_slots, "POLICY", Policy(step=Budget(1, 600.0), backoff=0.0))
     steps: Any = Steps()
-    slots = Slots(RunPaths(tmp_path / "run"), lambda: steps, ["h0", "h1"], 1, "127.0.0.1", silence=60.0)
+    slots = Slots(RunPaths(tmp_path / "run"), lambda: steps, ["h0", "h1"], 1, "127.0.0.1", heartbeat_timeout=60.0)
     try:
         for incarnation in range(4):
             wait_until(lambda: len(steps.started) > incarnation)  # noqa: B023
             steps.started[incarnation].end()
-        with pytest.raises(LaunchError, match=r"slots \[0\] failed again and again"):
+        with pytest.raises(LaunchError, match=r"slots \[0\] exhausted their restart budget"):
             slots.current(20.0)
         assert steps.hosts == ["h0", "h0", "h1", "h1"]
     finally:
@@ -97,22 +95,22 @@ def test_a_loop_that_ends_again_and_again_is_started_on_its_host_then_on_a_spare
         slots._loop.close()
 
 
-class Ordered(Step):
-    """A step that somebody else kills, some time after the order, as Slurm does."""
+class SlowToKill(Step):
+    """A fake job step that dies some time after the kill request, as in Slurm."""
 
     async def kill(self) -> None:
-        self.order = asyncio.ensure_future(self._carry_out())
+        self.kill_task = asyncio.ensure_future(self._exit_later())
 
-    async def _carry_out(self) -> None:
+    async def _exit_later(self) -> None:
         for _ in range(100):  # turns of the loop
             await asyncio.sleep(0)
         self.end()
 
 
-def test_a_job_that_is_closed_waits_until_its_steps_were_ordered_to_die(tmp_path: Path) -> None:
+def test_close_waits_for_kill_requests(tmp_path: Path) -> None:
     steps: Any = Steps()
-    steps.launch = lambda request: steps.started.append(Ordered()) or steps.started[-1]
-    slots = Slots(RunPaths(tmp_path / "run"), lambda: steps, ["h0"], 1, "127.0.0.1", silence=60.0)
+    steps.launch = lambda request: steps.started.append(SlowToKill()) or steps.started[-1]
+    slots = Slots(RunPaths(tmp_path / "run"), lambda: steps, ["h0"], 1, "127.0.0.1", heartbeat_timeout=60.0)
     wait_until(lambda: steps.started)
     slots.close()
     wait_until(lambda: not slots._loop.is_running())

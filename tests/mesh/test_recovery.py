@@ -1,4 +1,4 @@
-"""Losses: processes, hosts and clients killed for real. A call always returns, and nothing is left behind."""
+"""Kills real workers, host processes and clients. Calls must always return, and nothing may be left behind."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from tests.mesh.conftest import MakeMesh
 from tests.processes import parent
 from tests.waiting import wait_until
 
-SOON = 30.0
+TIMEOUT = 30.0
 NO_RESTARTS = Policy(in_place=Budget(0, 600.0), step=Budget(0, 600.0))
 
 
 class Holder(Actor):
-    def __init__(self, kept: list[int]) -> None:
-        self.kept = kept
+    def __init__(self, items: list[int]) -> None:
+        self.items = items
 
     @endpoint
     def keep(self, value: int) -> list[int]:
-        self.kept.append(value)
-        return self.kept
+        self.items.append(value)
+        return self.items
 
     @endpoint
     async def show(self) -> list[int]:
-        return self.kept
+        return self.items
 
 
 def wait_for(file: str) -> int:
@@ -44,7 +44,7 @@ def wait_for(file: str) -> int:
 
 
 def pids(mesh: ProcessMesh) -> list[int]:
-    return list(mesh.call(os.getpid).get(SOON).values())
+    return list(mesh.call(os.getpid).get(TIMEOUT).values())
 
 
 def kill(pid: int) -> None:
@@ -60,13 +60,13 @@ def failed(values: ValueMesh[object]) -> list[int]:
     return [point.rank for point, _ in values.failed()]
 
 
-def test_a_call_that_loses_a_process_gives_its_error_and_the_others_values(make_mesh: MakeMesh, tmp_path: Path) -> None:
+def test_killed_process_fails_only_its_rank(make_mesh: MakeMesh, tmp_path: Path) -> None:
     mesh = make_mesh(2, 2)
     victim = pids(mesh)[1]
     future = mesh.call(wait_for, str(tmp_path / "go"))
     kill(victim)
     (tmp_path / "go").touch()
-    values = future.get(SOON)
+    values = future.get(TIMEOUT)
     assert [value for _, value in values.ok()] == [0, 2, 3]
     ((point, error),) = values.failed()
     assert point.rank == 1 and isinstance(error, SupervisionError)
@@ -75,66 +75,66 @@ def test_a_call_that_loses_a_process_gives_its_error_and_the_others_values(make_
     assert "killed by SIGKILL" in str(error)
 
 
-def test_a_process_that_was_killed_is_back_with_its_actors_and_its_coordinates(make_mesh: MakeMesh) -> None:
+def test_restarted_process_has_its_actors_and_coordinates(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(1, 3)
     holder = mesh.spawn("holder", Holder, [7])
-    holder.keep.call(8).get(SOON).check()
+    holder.keep.call(8).get(TIMEOUT).check()
     before = pids(mesh)
     kill(before[2])
     wait_until(lambda: mesh.generation == 1 and mesh.states().flatten("rank").item(rank=2) == "up")
-    assert list(holder.show.call().get(SOON).values()) == [[7, 8], [7, 8], [7]]
+    assert list(holder.show.call().get(TIMEOUT).values()) == [[7, 8], [7, 8], [7]]
     after = pids(mesh)
     assert after[:2] == before[:2] and after[2] != before[2]
-    assert mesh.slice(replica=0, host=0, gpu=2).call_one(lambda: context().incarnation).get(SOON) == 1
+    assert mesh.slice(replica=0, host=0, gpu=2).call_one(lambda: context().incarnation).get(TIMEOUT) == 1
 
 
-def test_a_call_during_a_repair_waits_for_it_or_fails_at_once_as_asked(make_mesh: MakeMesh) -> None:
+def test_call_during_recovery_honors_wait_and_timeout(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(1, 2)
     asked, decide = threading.Event(), threading.Event()
 
     @mesh.on_failure
     def slow(failure: MeshFailure) -> Action:
         asked.set()
-        decide.wait(SOON)
+        decide.wait(TIMEOUT)
         return Action.RESTART
 
     kill(pids(mesh)[0])
-    assert asked.wait(SOON)
+    assert asked.wait(TIMEOUT)
     waiting = mesh.call(lambda: context().incarnation)
-    at_once = mesh.options(wait=False).call(os.getpid).get(SOON)
+    at_once = mesh.options(wait=False).call(os.getpid).get(TIMEOUT)
     assert failed(at_once) == [0] and isinstance(at_once.failed()[0][1], SupervisionError)
-    bounded = mesh.options(timeout=2).call(os.getpid).get(SOON)
+    bounded = mesh.options(timeout=2).call(os.getpid).get(TIMEOUT)
     assert failed(bounded) == [0] and isinstance(bounded.failed()[0][1], TimeoutError)
     cancelled = mesh.call(os.getpid)
     assert not waiting.done() and cancelled.cancel()
     decide.set()
-    assert list(waiting.get(SOON).values()) == [1, 0]
+    assert list(waiting.get(TIMEOUT).values()) == [1, 0]
 
 
-def test_every_process_killed_in_the_middle_of_calls_and_not_one_call_hangs(make_mesh: MakeMesh) -> None:
+def test_no_call_hangs_while_processes_are_killed(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(2, 2, policy=Policy(backoff=0.05, backoff_max=0.05, in_place=Budget(50, 600.0)))
     answered = 0
     for victim in (0, 1, 2, 3) * 2:
-        before = mesh.call(os.getpid).get(SOON)
+        before = mesh.call(os.getpid).get(TIMEOUT)
         calls = [mesh.call(time.sleep, 0.002) for _ in range(10)]
         for point, pid in before.ok():
             if point.rank == victim:
                 kill(pid)
-        for values in [call.get(SOON) for call in calls]:
+        for values in [call.get(TIMEOUT) for call in calls]:
             assert set(failed(values)) <= {victim}
             answered += len(values.ok())
     assert answered >= 8 * 10 * 3
-    assert mesh.call(os.getpid).get(SOON).check()
+    assert mesh.call(os.getpid).get(TIMEOUT).check()
 
 
-def test_a_function_that_leaves_python_tells_with_which_code(make_mesh: MakeMesh) -> None:
+def test_sys_exit_reports_the_exit_code(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(1, 1)
-    ((_, error),) = mesh.call(sys.exit, 5).get(SOON).failed()
+    ((_, error),) = mesh.call(sys.exit, 5).get(TIMEOUT).failed()
     assert isinstance(error, SupervisionError) and error.failure.code == 5
     assert pids(mesh)
 
 
-def test_a_truthy_answer_means_handled_the_others_go_on_and_restart_brings_it_back(make_mesh: MakeMesh) -> None:
+def test_handled_failure_leaves_the_process_down_until_restart(make_mesh: MakeMesh) -> None:
     seen: list[MeshFailure] = []
 
     class Owner:
@@ -146,14 +146,14 @@ def test_a_truthy_answer_means_handled_the_others_go_on_and_restart_brings_it_ba
     kill(pids(mesh)[1])
     wait_until(lambda: mesh.states().item(gpu=1) == "lost, handled")
     assert [failure.point.rank for failure in seen] == [1] and "killed by SIGKILL" in seen[0].report()
-    values = mesh.call(os.getpid).get(SOON)
+    values = mesh.call(os.getpid).get(TIMEOUT)
     assert failed(values) == [1] and len(values.ok()) == 1
-    assert {mesh.choose(os.getpid).get(SOON) for _ in range(8)} == {values.item(gpu=0)}
-    mesh.slice(gpu=1).restart().get(SOON).check()
+    assert {mesh.choose(os.getpid).get(TIMEOUT) for _ in range(8)} == {values.item(gpu=0)}
+    mesh.slice(gpu=1).restart().get(TIMEOUT).check()
     assert len(pids(mesh)) == 2
 
 
-def test_a_call_right_after_a_restart_was_asked_for_waits_for_the_new_processes(make_mesh: MakeMesh) -> None:
+def test_call_after_restart_waits_for_the_new_processes(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(1, 2)
     holder = mesh.spawn("holder", Holder, [])
     before = pids(mesh)
@@ -161,124 +161,120 @@ def test_a_call_right_after_a_restart_was_asked_for_waits_for_the_new_processes(
         restarted = mesh.restart()
         after = pids(mesh)
         assert set(after).isdisjoint(before)
-        assert list(holder.keep.call(1).get(SOON).values()) == [[1], [1]]
-        restarted.get(SOON).check()
+        assert list(holder.keep.call(1).get(TIMEOUT).values()) == [[1], [1]]
+        restarted.get(TIMEOUT).check()
         before = after
 
 
-def test_who_does_not_wait_hears_at_once_that_a_process_is_being_restarted(make_mesh: MakeMesh) -> None:
+def test_call_without_wait_fails_during_restart(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(1, 1)
     pids(mesh)
     mesh.restart()
     with pytest.raises(SupervisionError, match="restarted on request"):
-        mesh.options(wait=False).call_one(os.getpid).get(SOON)
+        mesh.options(wait=False).call_one(os.getpid).get(TIMEOUT)
 
 
-def test_a_propagated_failure_is_raised_on_next_use_and_slices_without_it_work(make_mesh: MakeMesh) -> None:
-    heard: list[MeshFailure] = []
-    mesh = make_mesh(2, 1, fault_hook=heard.append)
+def test_propagated_failure_raises_only_in_affected_slices(make_mesh: MakeMesh) -> None:
+    notified: list[MeshFailure] = []
+    mesh = make_mesh(2, 1, fault_hook=notified.append)
     holder = mesh.spawn("holder", Holder, [1])
     mesh.on_failure(lambda failure: Action.PROPAGATE)
     kill(pids(mesh)[1])
-    wait_until(lambda: heard)
+    wait_until(lambda: notified)
     with pytest.raises(MeshFailure, match="killed by SIGKILL"):
         mesh.call(os.getpid)
     with pytest.raises(MeshFailure):
         holder.show.call()
     with pytest.raises(MeshFailure):
         mesh.spawn("more", Holder, [2])
-    assert holder.slice(host=0).show.call().get(SOON).item() == [1]
+    assert holder.slice(host=0).show.call().get(TIMEOUT).item() == [1]
     assert len(pids(mesh.slice(host=slice(0, 1)))) == 1
-    mesh.slice(host=1).restart().get(SOON).check()
-    assert list(holder.show.call().get(SOON).values()) == [[1], [1]]
+    mesh.slice(host=1).restart().get(TIMEOUT).check()
+    assert list(holder.show.call().get(TIMEOUT).values()) == [[1], [1]]
 
 
 @pytest.mark.parametrize("lost", [2, 3])
-def test_shrinking_goes_on_without_the_replica(make_mesh: MakeMesh, lost: int) -> None:
+def test_shrink_removes_the_replica(make_mesh: MakeMesh, lost: int) -> None:
     mesh = make_mesh(3, 2, replicas=3)
     mesh.on_failure(lambda failure: Action.SHRINK)
     kill(pids(mesh)[lost])
     wait_until(lambda: list(mesh.slice(replica=1).states().values()) == ["taken out"] * 2)
-    values = mesh.call(lambda: context().rank["replica"]).get(SOON).check()
+    values = mesh.call(lambda: context().rank["replica"]).get(TIMEOUT).check()
     assert list(values.values()) == [0, 0, 2, 2]
     assert [point["replica"] for point, _ in values.items()] == [0, 0, 2, 2]
     with pytest.raises(KeyError):
         values.item(replica=1, gpu=0)
     assert len(list(mesh.stream(os.getpid))) == 4
-    mesh.slice(replica=1).restart().get(SOON).check()
+    mesh.slice(replica=1).restart().get(TIMEOUT).check()
     assert len(pids(mesh)) == 6
 
 
-def test_a_killed_host_is_started_again_and_its_neighbours_answer_meanwhile(
-    make_mesh: MakeMesh, tmp_path: Path
-) -> None:
+def test_killed_node_restarts_while_others_respond(make_mesh: MakeMesh, tmp_path: Path) -> None:
     mesh = make_mesh(2, 2)
     holder = mesh.spawn("holder", Holder, [5])
     before = pids(mesh)
     future = mesh.call(wait_for, str(tmp_path / "go"))
     kill(host_process(before[0]))
     (tmp_path / "go").touch()
-    values = future.get(SOON)
+    values = future.get(TIMEOUT)
     assert failed(values) == [0, 1] and [value for _, value in values.ok()] == [2, 3]
-    assert all("the host local0" in str(error) for _, error in values.failed())
+    assert all("node local0" in str(error) for _, error in values.failed())
     after = pids(mesh)
     assert after[2:] == before[2:] and not set(after[:2]) & set(before)
-    assert list(holder.show.call().get(SOON).values()) == [[5]] * 4
+    assert list(holder.show.call().get(TIMEOUT).values()) == [[5]] * 4
 
 
-def test_a_spare_takes_the_place_of_a_host_that_cannot_be_kept(make_mesh: MakeMesh) -> None:
+def test_spare_replaces_a_node_without_restart_budget(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(3, 1, spares=1, policy=NO_RESTARTS)
     assert mesh.hosts() == ["local0", "local1"] and mesh.size == 2
     kill(pids(mesh)[1])
     wait_until(lambda: mesh.generation)
-    assert list(mesh.call(lambda: context().host).get(SOON).values()) == ["local0", "local2"]
+    assert list(mesh.call(lambda: context().host).get(TIMEOUT).values()) == ["local0", "local2"]
     assert mesh.hosts() == ["local0", "local2"]
-    heard = threading.Event()
-    mesh.on_failure(lambda failure: heard.set())  # a falsy answer: the ladder goes on
+    notified = threading.Event()
+    mesh.on_failure(lambda failure: notified.set())  # returns None, so the restart policy decides
     kill(pids(mesh)[0])
-    assert heard.wait(SOON)
+    assert notified.wait(TIMEOUT)
     wait_until(lambda: mesh.states().item(host=0) == "failed")
     with pytest.raises(MeshFailure, match="no spare"):
         mesh.call(os.getpid)
 
 
-def test_a_silent_host_is_a_lost_one(make_mesh: MakeMesh) -> None:
+def test_heartbeat_timeout_fails_the_node(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(2, 1, spares=1, policy=Policy(agent_timeout=3.0))
     stopped = host_process(pids(mesh)[0])
     os.kill(stopped, signal.SIGSTOP)
-    values = mesh.call(os.getpid).get(SOON)
-    assert isinstance(values.failed()[0][1], SupervisionError) and "nothing was heard" in str(values.failed()[0][1])
-    assert mesh.call(lambda: context().host).get(SOON).item() == "local1"
+    values = mesh.call(os.getpid).get(TIMEOUT)
+    assert isinstance(values.failed()[0][1], SupervisionError) and "no heartbeat" in str(values.failed()[0][1])
+    assert mesh.call(lambda: context().host).get(TIMEOUT).item() == "local1"
 
 
-def test_a_handler_that_fails_itself_leaves_the_failure_to_the_ladder(
-    make_mesh: MakeMesh, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_restart_policy_applies_if_a_handler_raises(make_mesh: MakeMesh, caplog: pytest.LogCaptureFixture) -> None:
     mesh = make_mesh(1, 1)
     mesh.on_failure(lambda failure: 1 / 0)
     kill(pids(mesh)[0])
     wait_until(lambda: mesh.generation == 1)
     assert pids(mesh)
-    assert "a handler of failures failed itself" in caplog.text
+    assert "a failure handler raised an exception" in caplog.text
 
 
-def test_processes_that_never_come_up_are_a_failure_that_says_why(make_mesh: MakeMesh) -> None:
+def test_startup_failure_reports_its_cause(make_mesh: MakeMesh) -> None:
     environment = {"PYTHONHOME": "/nowhere"}
     mesh = make_mesh(1, 1, environment=environment, policy=Policy(step=Budget(1, 600.0)))
-    values = mesh.call(os.getpid).get(SOON)
+    values = mesh.call(os.getpid).get(TIMEOUT)
     assert isinstance(values.failed()[0][1], SupervisionError)
-    with pytest.raises(MeshFailure, match="the zygote is gone"):
+    with pytest.raises(MeshFailure, match="the zygote exited unexpectedly"):
         mesh.call(os.getpid)
-    assert len(mesh.initialized.get(SOON).failed()) == 1
+    assert len(mesh.initialized.get(TIMEOUT).failed()) == 1
 
 
-def test_calls_that_are_under_way_when_the_mesh_is_stopped_end_with_it(make_mesh: MakeMesh, tmp_path: Path) -> None:
+def test_stop_fails_pending_calls(make_mesh: MakeMesh, tmp_path: Path) -> None:
     mesh = make_mesh(1, 2)
     pids(mesh)
     calls = [mesh.call(wait_for, str(tmp_path / "never")) for _ in range(3)]
     mesh.stop(grace=0.1)
     for call in calls:
-        assert all("was stopped" in str(error) or "killed" in str(error) for _, error in call.get(SOON).failed())
+        assert all("was stopped" in str(error) or "killed" in str(error) for _, error in call.get(TIMEOUT).failed())
 
 
 CLIENT = """
@@ -293,7 +289,7 @@ print(mesh.folder, flush=True)
 
 
 @pytest.mark.parametrize("end", ["time.sleep(600)", "raise SystemExit(3)"])
-def test_nothing_is_left_of_a_client_that_is_killed_or_just_ends(end: str) -> None:
+def test_client_exit_leaves_nothing_behind(end: str) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", CLIENT + end], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
     ) as client:
@@ -303,12 +299,12 @@ def test_nothing_is_left_of_a_client_that_is_killed_or_just_ends(end: str) -> No
         if "sleep" in end:
             assert len(members(f"{folder}#")) >= 8
             client.kill()
-        client.wait(SOON)
-    wait_until(lambda: not members(f"{folder}#"), SOON)
-    wait_until(lambda: not Path(folder).exists(), SOON)
+        client.wait(TIMEOUT)
+    wait_until(lambda: not members(f"{folder}#"), TIMEOUT)
+    wait_until(lambda: not Path(folder).exists(), TIMEOUT)
 
 
-FORGETFUL = """
+CLIENT_DROPPING_ITS_MESH = """
 import gc, sys
 from slurm_ft import Allocation
 mesh = Allocation.local(hosts=1).processes(folder=sys.argv[1])
@@ -319,17 +315,21 @@ gc.collect()
 """
 
 
-def test_a_mesh_that_nobody_holds_any_more_is_stopped_with_its_client(tmp_path: Path) -> None:
+def test_unreferenced_mesh_is_stopped_at_exit(tmp_path: Path) -> None:
     out = subprocess.run(
-        [sys.executable, "-c", FORGETFUL, str(tmp_path)], stdout=subprocess.PIPE, text=True, timeout=60, check=True
+        [sys.executable, "-c", CLIENT_DROPPING_ITS_MESH, str(tmp_path)],
+        stdout=subprocess.PIPE,
+        text=True,
+        timeout=60,
+        check=True,
     ).stdout
     (folder,) = tmp_path.iterdir()
     assert out == f"{folder}\n"
     assert not (folder / "secret").exists() and members(f"{folder}#") == []
 
 
-def test_a_client_that_was_only_stopped_has_its_mesh_again(tmp_path: Path) -> None:
-    """Its hosts took it for dead and have left. Calls that were on their way to them fail; the next ones wait."""
+def test_suspended_client_recovers_its_mesh(tmp_path: Path) -> None:
+    """The host processes time out and exit. Calls in flight fail, and later calls wait for the restart."""
     then = """
 sys.stdin.readline()
 while (values := mesh.call(os.getpid).get(60)).failed():
@@ -347,19 +347,19 @@ print(values.size, flush=True)
         folder = client.stdout.readline().strip()
         client.send_signal(signal.SIGSTOP)
         try:
-            wait_until(lambda: not members(f"{folder}#"), 2 * SOON)
+            wait_until(lambda: not members(f"{folder}#"), 2 * TIMEOUT)
             assert Path(folder).exists()
         finally:
             client.send_signal(signal.SIGCONT)
         client.stdin.write("\n")
         client.stdin.flush()
         assert client.stdout.readline() == "4\n"
-        client.wait(SOON)
-    wait_until(lambda: not members(f"{folder}#"), SOON)
-    wait_until(lambda: not Path(folder).exists(), SOON)
+        client.wait(TIMEOUT)
+    wait_until(lambda: not members(f"{folder}#"), TIMEOUT)
+    wait_until(lambda: not Path(folder).exists(), TIMEOUT)
 
 
-def test_the_keys_are_the_owners_alone_and_nobody_gets_in_without_them(make_mesh: MakeMesh, tmp_path: Path) -> None:
+def test_keys_are_private_and_required(make_mesh: MakeMesh, tmp_path: Path) -> None:
     import zmq
 
     mesh = make_mesh(1, 1)
@@ -397,37 +397,37 @@ def test_the_keys_are_the_owners_alone_and_nobody_gets_in_without_them(make_mesh
     assert pids(mesh) and not marker.exists()
 
 
-def test_two_hosts_lost_at_once_and_one_spare_is_one_repair_and_one_failure(make_mesh: MakeMesh) -> None:
+def test_one_spare_recovers_one_of_two_failed_nodes(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(3, 2, spares=1, policy=NO_RESTARTS)
     before = pids(mesh)
     for victim in {host_process(pid) for pid in before}:
         kill(victim)
-    wait_until(lambda: mesh.generation and "failed" in list(mesh.states().values()), SOON)
-    wait_until(lambda: sorted(set(mesh.states().values())) == ["failed", "up"], SOON)
+    wait_until(lambda: mesh.generation and "failed" in list(mesh.states().values()), TIMEOUT)
+    wait_until(lambda: sorted(set(mesh.states().values())) == ["failed", "up"], TIMEOUT)
     states = [mesh.slice(host=host).states() for host in (0, 1)]
     good = next(host for host, state in enumerate(states) if set(state.values()) == {"up"})
-    assert list(mesh.slice(host=good).call(lambda: context().host).get(SOON).values()) == ["local2"] * 2
+    assert list(mesh.slice(host=good).call(lambda: context().host).get(TIMEOUT).values()) == ["local2"] * 2
     with pytest.raises(MeshFailure):
         mesh.call(os.getpid)
 
 
-def test_a_restart_that_was_asked_for_uses_up_no_budget(make_mesh: MakeMesh) -> None:
+def test_manual_restart_uses_no_budget(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(1, 2, policy=Policy(in_place=Budget(1, 600.0), step=Budget(0, 600.0)))
     pids(mesh)
     for _ in range(3):
-        mesh.slice(gpu=0).restart().get(SOON).check()
+        mesh.slice(gpu=0).restart().get(TIMEOUT).check()
     before = pids(mesh)
     kill(before[0])
-    wait_until(lambda: mesh.states().flatten("rank").item(rank=0) == "up" and mesh.generation == 4, SOON)
+    wait_until(lambda: mesh.states().flatten("rank").item(rank=0) == "up" and mesh.generation == 4, TIMEOUT)
     assert pids(mesh)[1] == before[1]
 
 
-def test_a_slice_restarted_again_and_again_while_it_comes_up_is_up_in_the_end(make_mesh: MakeMesh) -> None:
+def test_overlapping_restarts_complete(make_mesh: MakeMesh) -> None:
     mesh = make_mesh(1, 3)
     before = pids(mesh)
     futures = [mesh.slice(gpu=slice(0, 2)).restart() for _ in range(3)]
     for future in futures:
-        future.get(SOON).check()
+        future.get(TIMEOUT).check()
     after = pids(mesh)
     assert after[2] == before[2] and not set(after[:2]) & set(before)
-    assert mesh.call(os.getpid).get(SOON).check()
+    assert mesh.call(os.getpid).get(TIMEOUT).check()

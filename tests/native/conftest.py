@@ -5,10 +5,10 @@ import os
 import pytest
 
 from slurm_ft.native import Library, load
-from tests.native import workshop
+from tests.native import toolchain
 
 
 @pytest.fixture(scope="session")
 def host() -> Library:
-    path = workshop.library("host")
+    path = toolchain.library("host")
     return load("host", {**os.environ, "SLURM_FT_NATIVE_LIB": str(path.parent)})

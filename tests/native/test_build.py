@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.native import workshop
+from tests.native import toolchain
 
-build = workshop.build
+build = toolchain.build
 
 
 def put(path: Path, text: str = "") -> Path:
@@ -118,16 +118,16 @@ def tree(tmp_path: Path) -> Path:
     directory = tmp_path / "tree"
     ignore = shutil.ignore_patterns("__pycache__", "lib", "*.so")
     for name in ("slurm_ft", "native"):
-        shutil.copytree(workshop.ROOT / name, directory / name, ignore=ignore)
+        shutil.copytree(toolchain.ROOT / name, directory / name, ignore=ignore)
     for name in ("setup.py", "setup.cfg", "pyproject.toml", "README.md", "LICENSE", "MANIFEST.in"):
-        shutil.copy(workshop.ROOT / name, directory / name)
+        shutil.copy(toolchain.ROOT / name, directory / name)
     return directory
 
 
 def wheel(tree: Path, **environ: str) -> zipfile.ZipFile:
     command = [sys.executable, "setup.py", "-q", "bdist_wheel", "-d", "made"]
     completed = subprocess.run(
-        command, cwd=tree, env={**os.environ, **environ}, capture_output=True, text=True, timeout=workshop.LIMIT
+        command, cwd=tree, env={**os.environ, **environ}, capture_output=True, text=True, timeout=toolchain.LIMIT
     )
     assert completed.returncode == 0, completed.stderr
     (path,) = (tree / "made").iterdir()
@@ -136,7 +136,7 @@ def wheel(tree: Path, **environ: str) -> zipfile.ZipFile:
 
 @pytest.mark.filterwarnings("ignore")
 def test_wheel_contains_python_independent_libraries(tree: Path) -> None:
-    quick = put(tree / "cxx", f'#!/bin/sh\nexec {workshop.compiler()} "$@" -O0\n')
+    quick = put(tree / "cxx", f'#!/bin/sh\nexec {toolchain.compiler()} "$@" -O0\n')
     quick.chmod(0o755)
     with wheel(tree, GPU_PLATFORM="host", SLURM_FT_NATIVE="required", CXX=str(quick)) as archive:
         assert "-py3-none-linux_" in str(archive.filename)
@@ -160,8 +160,8 @@ def test_sources_are_clang_formatted(platform: str) -> None:
     program = shutil.which("clang-format") or shutil.which("clang-format", path=Path(sys.executable).parent)
     if program is None:
         pytest.skip("clang-format is not installed")
-    sources = [workshop.NATIVE / source for source in build.SOURCES[platform] if not source.startswith("hip/")]
-    sources += sorted((workshop.NATIVE / "src").glob("*.h")) + sorted((workshop.NATIVE / "tests").glob("*.cpp"))
-    sources += sorted((workshop.NATIVE / "fake").glob("*.*"))
+    sources = [toolchain.NATIVE / source for source in build.SOURCES[platform] if not source.startswith("hip/")]
+    sources += sorted((toolchain.NATIVE / "src").glob("*.h")) + sorted((toolchain.NATIVE / "tests").glob("*.cpp"))
+    sources += sorted((toolchain.NATIVE / "fake").glob("*.*"))
     completed = subprocess.run([program, "--dry-run", "-Werror", *sources], capture_output=True, text=True, timeout=60)
     assert completed.returncode == 0, completed.stderr[-2000:]

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.native import workshop
+from tests.native import toolchain
 
 needs_libfabric = pytest.mark.skipif(ctypes.util.find_library("fabric") is None, reason="libfabric is not installed")
 
 
 def run(program: str, provider: str, **environ: str) -> str:
-    variables = {"SLURM_FT_NATIVE_LIB": str(workshop.library("fabric").parent), **environ}
-    return workshop.stdout_of(workshop.program("fabric_programs", program, provider, environ=variables))
+    variables = {"SLURM_FT_NATIVE_LIB": str(toolchain.library("fabric").parent), **environ}
+    return toolchain.stdout_of(toolchain.program("fabric_programs", program, provider, environ=variables))
 
 
 @needs_libfabric
@@ -38,8 +38,17 @@ def test_missing_libfabric_is_reported(tmp_path: Path) -> None:
 def test_abi_declarations_match_libfabric_headers() -> None:
     if not Path("/usr/include/rdma/fabric.h").is_file():
         pytest.skip("no headers of libfabric here")
-    folders = [f"-I{workshop.NATIVE / part}" for part in ("include", "src")]
-    source = workshop.NATIVE / "tests" / "fabric_check.cpp"
-    command = [workshop.compiler(), "-std=c++17", "-Wall", "-Wextra", "-Werror", *folders, "-fsyntax-only", str(source)]
+    folders = [f"-I{toolchain.NATIVE / part}" for part in ("include", "src")]
+    source = toolchain.NATIVE / "tests" / "fabric_check.cpp"
+    command = [
+        toolchain.compiler(),
+        "-std=c++17",
+        "-Wall",
+        "-Wextra",
+        "-Werror",
+        *folders,
+        "-fsyntax-only",
+        str(source),
+    ]
     completed = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert completed.returncode == 0, completed.stderr

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.native import workshop
+from tests.native import toolchain
 
-SCRIPT = workshop.ROOT / "scripts" / "gpu_check"
+SCRIPT = toolchain.ROOT / "scripts" / "gpu_check"
 NEEDS_MORE = {
     "memory is given back": "the driver does not count it",
     "memory has a holder in the probes": "the probes see no process",
@@ -25,7 +25,7 @@ def gpu_check(folder: Path, environ: dict[str, str], *arguments: str) -> "subpro
         cwd=folder,
         capture_output=True,
         text=True,
-        timeout=4 * workshop.LIMIT,  # up to 13 parts, several of which import torch
+        timeout=4 * toolchain.LIMIT,  # up to 13 parts, several of which import torch
     )
 
 
@@ -36,8 +36,8 @@ def rows(text: str) -> dict[str, tuple[str, str]]:
 
 @pytest.mark.parametrize(("platform", "only", "count"), [("rocm", "^(?!titan)", 13), ("cuda", "memory", 4)])
 def test_every_check_runs_and_is_reported(platform: str, only: str, count: int, tmp_path: Path) -> None:
-    workshop.library("host")  # for the keeper
-    completed = gpu_check(tmp_path, workshop.fake_environ(platform, GPU_PLATFORM=f"{platform},host"), "--only", only)
+    toolchain.library("host")  # for the keeper
+    completed = gpu_check(tmp_path, toolchain.fake_environ(platform, GPU_PLATFORM=f"{platform},host"), "--only", only)
     table = rows(completed.stdout)
     assert completed.returncode == 0, completed.stdout + completed.stderr
     assert (tmp_path / "gpu_check.md").read_text() == completed.stdout
@@ -55,7 +55,7 @@ def test_every_check_runs_and_is_reported(platform: str, only: str, count: int, 
 
 
 def test_failed_check_does_not_stop_the_others(tmp_path: Path) -> None:
-    environ = workshop.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_FAIL="memImport:1")
+    environ = toolchain.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_FAIL="memImport:1")
     completed = gpu_check(tmp_path, environ, "--only", "memory")
     assert completed.returncode == 1
     table = rows(completed.stdout)
@@ -65,13 +65,13 @@ def test_failed_check_does_not_stop_the_others(tmp_path: Path) -> None:
 
 
 def test_nccl_init_failure_is_reported(tmp_path: Path) -> None:
-    environ = workshop.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_NCCL_FAIL="InitRankConfig")
+    environ = toolchain.fake_environ("rocm", GPU_PLATFORM="rocm", FAKE_NCCL_FAIL="InitRankConfig")
     completed = gpu_check(tmp_path, environ, "--only", "split")
     assert completed.returncode == 1 and rows(completed.stdout)["split"][0] == "failed"
 
 
 def test_checks_need_hardware_without_a_gpu(tmp_path: Path) -> None:
-    environ = {"SLURM_FT_NATIVE_LIB": str(workshop.library("host").parent), "GPU_PLATFORM": "host"}
+    environ = {"SLURM_FT_NATIVE_LIB": str(toolchain.library("host").parent), "GPU_PLATFORM": "host"}
     completed = gpu_check(tmp_path, environ, "--only", "memory")
     assert completed.returncode == 2, completed.stdout
     assert {result for result, _ in rows(completed.stdout).values()} == {"needs hardware"}

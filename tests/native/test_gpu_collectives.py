@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 
 from tests.native import ranks as body
-from tests.native import workshop
+from tests.native import toolchain
 from tests.native.groups import Ranks
 
 platforms = pytest.mark.parametrize("platform", ["cuda", "rocm"])
 
 
 def make_id(platform: str, environ: dict[str, str]) -> bytes:
-    completed = workshop.program("collective_programs", platform, "print_id", environ=environ)
-    return bytes.fromhex(workshop.stdout_of(completed))
+    completed = toolchain.program("collective_programs", platform, "print_id", environ=environ)
+    return bytes.fromhex(toolchain.stdout_of(completed))
 
 
 def start(
@@ -30,7 +30,7 @@ def start(
     **settings: object,
 ) -> Ranks:
     """Starts ranks on fake devices. The dynamic loader's variables must be set before they start."""
-    environ = workshop.fake_environ(platform, **settings)
+    environ = toolchain.fake_environ(platform, **settings)
     group = make_id(platform, environ)
     with monkeypatch.context() as patch:
         for name, value in environ.items():
@@ -90,42 +90,43 @@ PROGRAMS = ["stuck_operation", "stuck_set_up", "wrong_calls", "several_streams"]
 @platforms
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_one_rank(platform: str, program: str) -> None:
-    environ = workshop.fake_environ(platform)
-    assert workshop.stdout_of(workshop.program("collective_programs", platform, program, environ=environ)) == "fine"
+    environ = toolchain.fake_environ(platform)
+    assert toolchain.stdout_of(toolchain.program("collective_programs", platform, program, environ=environ)) == "fine"
 
 
 @platforms
 def test_hanging_abort_times_out(platform: str) -> None:
-    environ = workshop.fake_environ(platform, FAKE_NCCL_ABORT_HANGS=1)
+    environ = toolchain.fake_environ(platform, FAKE_NCCL_ABORT_HANGS=1)
     begin = time.monotonic()
-    completed = workshop.program("collective_programs", platform, "abort_hangs", environ=environ)
-    assert workshop.stdout_of(completed) == "fine"
-    assert time.monotonic() - begin < workshop.LIMIT / 2
+    completed = toolchain.program("collective_programs", platform, "abort_hangs", environ=environ)
+    assert toolchain.stdout_of(completed) == "fine"
+    assert time.monotonic() - begin < toolchain.LIMIT / 2
 
 
 @platforms
 @pytest.mark.parametrize("call", ["GetUniqueId", "InitRankConfig", "GetAsyncError", "AllReduce", "Finalize", "Destroy"])
 def test_each_call_may_fail(platform: str, call: str) -> None:
-    environ = workshop.fake_environ(platform, FAKE_NCCL_FAIL=call)
-    output = workshop.stdout_of(workshop.program("collective_programs", platform, "life_cycle", environ=environ))
+    environ = toolchain.fake_environ(platform, FAKE_NCCL_FAIL=call)
+    output = toolchain.stdout_of(toolchain.program("collective_programs", platform, "life_cycle", environ=environ))
     # Finalize fails: the communicator is aborted instead. Destroy fails: close raises.
     assert output == ("fine" if call == "Finalize" else "NativeError")
 
 
 @platforms
 def test_old_nccl_lacks_only_optional_features(platform: str) -> None:
-    environ = workshop.fake_environ(platform) | {"LD_LIBRARY_PATH": str(workshop.fakes(platform, old=True))}
+    environ = toolchain.fake_environ(platform) | {"LD_LIBRARY_PATH": str(toolchain.fakes(platform, old=True))}
     assert (
-        workshop.stdout_of(workshop.program("collective_programs", platform, "old_library", environ=environ)) == "fine"
+        toolchain.stdout_of(toolchain.program("collective_programs", platform, "old_library", environ=environ))
+        == "fine"
     )
 
 
 @platforms
 def test_memory_works_without_nccl(platform: str, tmp_path: Any) -> None:
-    driver = workshop.FAKE_NAMES[platform][0]
-    os.symlink(workshop.fakes(platform) / driver, tmp_path / driver)
-    environ = workshop.fake_environ(platform) | {"LD_LIBRARY_PATH": str(tmp_path)}
-    output = workshop.stdout_of(workshop.program("collective_programs", platform, "no_library", environ=environ))
+    driver = toolchain.FAKE_NAMES[platform][0]
+    os.symlink(toolchain.fakes(platform) / driver, tmp_path / driver)
+    environ = toolchain.fake_environ(platform) | {"LD_LIBRARY_PATH": str(tmp_path)}
+    output = toolchain.stdout_of(toolchain.program("collective_programs", platform, "no_library", environ=environ))
     if output == "there is one":
         pytest.skip("this machine has an NCCL or RCCL of its own")
     assert output == "fine"

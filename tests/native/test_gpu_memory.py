@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.native import Unavailable, load
-from tests.native import workshop
+from tests.native import toolchain
 
 HIP_7_0, HIP_7_2 = 70053211, 70253211
 KINDS = [("cuda", 13000), ("rocm", HIP_7_0), ("rocm", HIP_7_2)]
@@ -27,37 +27,37 @@ platforms = pytest.mark.parametrize("platform", ["cuda", "rocm"])
 
 @kinds
 def test_memory_life_cycle(platform: str, version: int) -> None:
-    environ = workshop.fake_environ(platform, FAKE_VERSION=version)
-    assert workshop.stdout_of(workshop.program("gpu_programs", platform, "life_cycle", environ=environ)) == "fine"
+    environ = toolchain.fake_environ(platform, FAKE_VERSION=version)
+    assert toolchain.stdout_of(toolchain.program("gpu_programs", platform, "life_cycle", environ=environ)) == "fine"
 
 
 @kinds
 def test_known_rocm_bugs_are_worked_around(platform: str, version: int) -> None:
-    environ = workshop.fake_environ(platform, FAKE_VERSION=version, FAKE_BUGS=FAULTS)
-    assert workshop.stdout_of(workshop.program("gpu_programs", platform, "life_cycle", environ=environ)) == "fine"
+    environ = toolchain.fake_environ(platform, FAKE_VERSION=version, FAKE_BUGS=FAULTS)
+    assert toolchain.stdout_of(toolchain.program("gpu_programs", platform, "life_cycle", environ=environ)) == "fine"
 
 
 @kinds
 def test_memory_outlives_a_process_that_is_killed(platform: str, version: int) -> None:
     """The test plays the keeper: it holds a descriptor and loads no GPU library."""
-    environ = workshop.fake_environ(platform, FAKE_VERSION=version, FAKE_BUGS=FAULTS)
+    environ = toolchain.fake_environ(platform, FAKE_VERSION=version, FAKE_BUGS=FAULTS)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         number = theirs.fileno()
-        completed = workshop.program(
+        completed = toolchain.program(
             "gpu_programs", platform, "make_and_die", number, environ=environ, pass_fds=[number]
         )
         assert completed.returncode == -signal.SIGKILL, completed.stderr
         ours.settimeout(10)
         _, fds, _, _ = socket.recv_fds(ours, 1, 1)
-    completed = workshop.program("gpu_programs", platform, "find_again", fds[0], environ=environ, pass_fds=fds)
+    completed = toolchain.program("gpu_programs", platform, "find_again", fds[0], environ=environ, pass_fds=fds)
     os.close(fds[0])
-    assert workshop.stdout_of(completed) == "fine"
+    assert toolchain.stdout_of(completed) == "fine"
 
 
 def driver_calls() -> set[str]:
     """The names in the tables of gpu.cpp."""
-    text = (workshop.NATIVE / "src" / "gpu.cpp").read_text(encoding="utf-8")
+    text = (toolchain.NATIVE / "src" / "gpu.cpp").read_text(encoding="utf-8")
     return set(re.findall(r"_\((\w+), (?:cu|hip)[A-Z]\w+\)", text))
 
 
@@ -76,9 +76,9 @@ def test_failed_driver_calls_leak_nothing(platform: str) -> None:
     expected = names - quiet - (ONLY_ROCM if platform == "cuda" else ONLY_CUDA)
     if platform == "rocm":
         expected.remove("useDevice")  # device 0 is already current
-    environ = workshop.fake_environ(platform)
-    failed = workshop.stdout_of(
-        workshop.program("gpu_programs", platform, "each_call_fails", *sorted(names), environ=environ)
+    environ = toolchain.fake_environ(platform)
+    failed = toolchain.stdout_of(
+        toolchain.program("gpu_programs", platform, "each_call_fails", *sorted(names), environ=environ)
     )
     assert set(failed.split()) == expected
 
@@ -114,14 +114,14 @@ MUTANTS = {
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_missing_workaround_is_noticed(name: str, tmp_path: Path) -> None:
     platform, old, new, settings = MUTANTS[name]
-    source = workshop.NATIVE / workshop.build.SOURCES[platform][1]
+    source = toolchain.NATIVE / toolchain.build.SOURCES[platform][1]
     text = source.read_text(encoding="utf-8")
     assert old in text
     (tmp_path / "mutant.cpp").write_text(text.replace(old, new), encoding="utf-8")
-    options = [*workshop.options(platform), "-O0", "-w", str(tmp_path / "mutant.cpp"), *workshop.common_objects()]
-    workshop.make(tmp_path / workshop.build.file_name(platform), [*options, "-shared", "-ldl"])
-    environ = workshop.fake_environ(platform, **settings) | {"SLURM_FT_NATIVE_LIB": str(tmp_path)}
-    completed = workshop.program("gpu_programs", platform, "life_cycle", environ=environ)
+    options = [*toolchain.options(platform), "-O0", "-w", str(tmp_path / "mutant.cpp"), *toolchain.common_objects()]
+    toolchain.make(tmp_path / toolchain.build.file_name(platform), [*options, "-shared", "-ldl"])
+    environ = toolchain.fake_environ(platform, **settings) | {"SLURM_FT_NATIVE_LIB": str(tmp_path)}
+    completed = toolchain.program("gpu_programs", platform, "life_cycle", environ=environ)
     assert completed.returncode != 0
 
 
@@ -139,19 +139,19 @@ except NativeError as error:
 """
     completed = subprocess.run(
         [sys.executable, "-c", text],
-        env={**os.environ, "PYTHONPATH": str(workshop.ROOT), **environ},
+        env={**os.environ, "PYTHONPATH": str(toolchain.ROOT), **environ},
         capture_output=True,
         text=True,
-        timeout=workshop.LIMIT,
+        timeout=toolchain.LIMIT,
     )
-    return workshop.stdout_of(completed)
+    return toolchain.stdout_of(completed)
 
 
 @platforms
 def test_library_paths_and_versions_are_reported(platform: str) -> None:
-    output = probe(platform, workshop.fake_environ(platform), load_what=platform)
+    output = probe(platform, toolchain.fake_environ(platform), load_what=platform)
     version = {"cuda": 13000, "rocm": HIP_7_2}[platform]
-    driver, collectives = (str(workshop.fakes(platform) / name) for name in workshop.FAKE_NAMES[platform])
+    driver, collectives = (str(toolchain.fakes(platform) / name) for name in toolchain.FAKE_NAMES[platform])
     assert output == f"{platform} 2 {version} 22707 driver: {driver}; collectives: {collectives}"
 
 
@@ -160,32 +160,32 @@ def test_already_loaded_driver_is_reused(platform: str, tmp_path: Path) -> None:
     """ROCm builds of torch bring the library without a version in its name."""
     stem = {"cuda": "libcuda.so", "rocm": "libamdhip64.so"}[platform]
     loaded = tmp_path / stem
-    shutil.copy(workshop.fakes(platform) / workshop.FAKE_NAMES[platform][0], loaded)
-    environ = workshop.fake_environ(platform)
+    shutil.copy(toolchain.fakes(platform) / toolchain.FAKE_NAMES[platform][0], loaded)
+    environ = toolchain.fake_environ(platform)
     output = probe(platform, environ, f"ctypes.CDLL({str(loaded)!r})", platform)
     assert f"driver: {loaded} (already loaded by the process)" in output
 
 
 def test_library_with_a_longer_name_is_not_matched(tmp_path: Path) -> None:
     """libcudart.so is not libcuda.so."""
-    workshop.need_headers("cuda")
+    toolchain.need_headers("cuda")
     (tmp_path / "empty.cpp").write_text("")
-    runtime = workshop.make(tmp_path / "libcudart.so", ["-shared", str(tmp_path / "empty.cpp")])
-    output = probe("cuda", workshop.fake_environ("cuda"), f"ctypes.CDLL({str(runtime)!r})", "cuda")
-    assert f"driver: {workshop.fakes('cuda') / 'libcuda.so.1'}" in output
+    runtime = toolchain.make(tmp_path / "libcudart.so", ["-shared", str(tmp_path / "empty.cpp")])
+    output = probe("cuda", toolchain.fake_environ("cuda"), f"ctypes.CDLL({str(runtime)!r})", "cuda")
+    assert f"driver: {toolchain.fakes('cuda') / 'libcuda.so.1'}" in output
 
 
 @pytest.mark.parametrize(("platform", "version"), [("cuda", 11060), ("rocm", 60443484)])
 def test_old_driver_is_rejected(platform: str, version: int) -> None:
-    output = probe(platform, workshop.fake_environ(platform, FAKE_VERSION=version), load_what=platform)
+    output = probe(platform, toolchain.fake_environ(platform, FAKE_VERSION=version), load_what=platform)
     assert output.startswith("Unsupported")
     assert f"has version {version}" in output
 
 
 @platforms
 def test_no_device_falls_back_to_host(platform: str) -> None:
-    environ = workshop.fake_environ(platform, FAKE_GPUS=0)
-    workshop.library("host")
+    environ = toolchain.fake_environ(platform, FAKE_GPUS=0)
+    toolchain.library("host")
     assert probe(platform, environ, load_what=platform).startswith("Unavailable")
     assert probe(platform, environ | {"GPU_PLATFORM": f"{platform},host"}).startswith("host 1")
     assert probe(platform, environ | {"GPU_PLATFORM": platform}).startswith("Unavailable")
@@ -193,10 +193,10 @@ def test_no_device_falls_back_to_host(platform: str) -> None:
 
 @platforms
 def test_missing_driver_symbol_is_named(platform: str, tmp_path: Path) -> None:
-    environ = workshop.fake_environ(platform)
+    environ = toolchain.fake_environ(platform)
     empty = tmp_path / "empty.cpp"
     empty.write_text("")
-    workshop.make(tmp_path / workshop.FAKE_NAMES[platform][0], ["-shared", str(empty)])
+    toolchain.make(tmp_path / toolchain.FAKE_NAMES[platform][0], ["-shared", str(empty)])
     output = probe(platform, environ | {"LD_LIBRARY_PATH": str(tmp_path)}, load_what=platform)
     assert re.match(r"Unavailable .* lacks (cu|hip)Init ", output)
 
@@ -204,7 +204,7 @@ def test_missing_driver_symbol_is_named(platform: str, tmp_path: Path) -> None:
 @platforms
 def test_open_can_be_retried(platform: str) -> None:
     """A driver that is found later, as when torch loads it, is used."""
-    environ = workshop.fake_environ(platform, FAKE_GPUS=0)
+    environ = toolchain.fake_environ(platform, FAKE_GPUS=0)
     before = f"""
 import os
 try:
@@ -225,7 +225,7 @@ try:
 except NativeError as error:
     print(error.message, end=": ")
 """
-    output = probe(platform, workshop.fake_environ(platform, FAKE_VMM=0), before, platform)
+    output = probe(platform, toolchain.fake_environ(platform, FAKE_VMM=0), before, platform)
     assert "device 0 has no virtual memory management" in output
 
 
@@ -233,15 +233,15 @@ except NativeError as error:
 def test_no_vendor_library_is_linked(platform: str) -> None:
     """The library depends only on libc, so it loads on nodes without GPU software."""
     completed = subprocess.run(
-        ["readelf", "-d", workshop.library(platform)], capture_output=True, text=True, check=True
+        ["readelf", "-d", toolchain.library(platform)], capture_output=True, text=True, check=True
     )
     needed = set(re.findall(r"\(NEEDED\).*\[(.*?)\]", completed.stdout))
     assert needed <= {"libc.so.6", "libm.so.6", "libdl.so.2", "libpthread.so.0", "ld-linux-x86-64.so.2"}, needed
 
 
 def test_missing_driver_is_reported(tmp_path: Path) -> None:
-    workshop.need_headers("rocm")
-    environ = {**os.environ, "SLURM_FT_NATIVE_LIB": str(workshop.library("rocm").parent), "GPU_PLATFORM": "rocm"}
+    toolchain.need_headers("rocm")
+    environ = {**os.environ, "SLURM_FT_NATIVE_LIB": str(toolchain.library("rocm").parent), "GPU_PLATFORM": "rocm"}
     try:
         ctypes.CDLL("libamdhip64.so.7")
     except OSError:

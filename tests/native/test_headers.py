@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.native import workshop
+from tests.native import toolchain
 
 FETCH = """
 set -e
@@ -30,19 +30,19 @@ for deb in *.deb; do dpkg-deb -x "$deb" ../root; done
 @functools.cache
 def debian_rocm() -> Path | str:
     """Returns the directory of the HIP and RCCL headers from Debian experimental, or why they are unavailable."""
-    directory = workshop.folder() / "debian-rocm"
+    directory = toolchain.folder() / "debian-rocm"
     directory.mkdir()
     try:
         completed = subprocess.run(["sh", "-c", FETCH], cwd=directory, capture_output=True, text=True, timeout=60)
     except subprocess.TimeoutExpired:
         return "the package archive did not answer within 60 s"
     include = directory / "root" / "usr" / "include"
-    version = workshop.build.hip_version(include)
+    version = toolchain.build.hip_version(include)
     if completed.returncode != 0 or version is None:
         return (
             f"the ROCm headers cannot be fetched: {completed.stderr.strip()[-200:] or completed.stdout.strip()[-200:]}"
         )
-    if version < workshop.build.OLDEST_HIP:
+    if version < toolchain.build.OLDEST_HIP:
         return f"the archive has ROCm {version[0]}.{version[1]}"
     return include
 
@@ -57,23 +57,23 @@ def need_debian_rocm() -> Path:
 @pytest.mark.parametrize("platform", ["cuda", "rocm"])
 def test_the_library_compiles_without_a_warning(platform: str) -> None:
     """The library's own test builds have -Wall -Wextra -Werror."""
-    assert workshop.library(platform).is_file()
+    assert toolchain.library(platform).is_file()
 
 
 @pytest.mark.parametrize("source", ["hip/gpu_hip.cpp", "fake/hip/fake_driver_hip.cpp"])
 def test_hip_sources_compile_against_debian_rocm(source: str) -> None:
     include = need_debian_rocm()
-    folders = [f"-I{workshop.NATIVE / part}" for part in ("include", "src", "fake")]
+    folders = [f"-I{toolchain.NATIVE / part}" for part in ("include", "src", "fake")]
     options = [
-        *workshop.build.FLAGS,
+        *toolchain.build.FLAGS,
         "-O0",
         "-Werror",
-        *workshop.build.ROCM_DEFINES,
+        *toolchain.build.ROCM_DEFINES,
         *folders,
         "-isystem",
         str(include),
     ]
-    workshop.make(workshop.folder() / "debian.o", [*options, "-c", str(workshop.NATIVE / source)])
+    toolchain.make(toolchain.folder() / "debian.o", [*options, "-c", str(toolchain.NATIVE / source)])
 
 
 # The HIP runtime needs newer libraries than Debian stable has, so it runs with its own dynamic loader.
@@ -105,9 +105,11 @@ def test_library_loads_the_real_hip_runtime() -> None:
     loaders = sorted((directory / "runtime" / "root").rglob("ld-linux-x86-64.so.2"))
     if completed.returncode != 0 or not loaders:
         pytest.skip(f"HIP's runtime cannot be fetched: {completed.stderr.strip()[-200:]}")
-    program = workshop.folder() / "meets-hip"
-    sources = [str(workshop.NATIVE / part) for part in ("hip/gpu_hip.cpp", "tests/fuzz.cpp")]
-    workshop.make(program, [*workshop.options("rocm"), *sources, *workshop.common_objects(), *workshop.build.LINK[1:]])
+    program = toolchain.folder() / "meets-hip"
+    sources = [str(toolchain.NATIVE / part) for part in ("hip/gpu_hip.cpp", "tests/fuzz.cpp")]
+    toolchain.make(
+        program, [*toolchain.options("rocm"), *sources, *toolchain.common_objects(), *toolchain.build.LINK[1:]]
+    )
     folders = directory / "runtime" / "root" / "usr" / "lib" / "x86_64-linux-gnu"
     command = [str(loaders[0]), "--library-path", str(folders), str(program), "1", "10"]
     completed = subprocess.run(command, capture_output=True, text=True, timeout=60)
@@ -122,22 +124,22 @@ def check_nccl(*options: str) -> None:
         "-Wall",
         "-Wextra",
         "-Werror",
-        *(f"-I{workshop.NATIVE / part}" for part in ("include", "src")),
+        *(f"-I{toolchain.NATIVE / part}" for part in ("include", "src")),
         *options,
     ]
-    source = str(workshop.NATIVE / "tests" / "nccl_check.cpp")
+    source = str(toolchain.NATIVE / "tests" / "nccl_check.cpp")
     completed = subprocess.run(
-        [workshop.compiler(), *flags, "-fsyntax-only", source], capture_output=True, text=True, timeout=60
+        [toolchain.compiler(), *flags, "-fsyntax-only", source], capture_output=True, text=True, timeout=60
     )
     assert completed.returncode == 0, completed.stderr
 
 
 def test_abi_declarations_match_the_rccl_header() -> None:
-    check_nccl(*workshop.build.ROCM_DEFINES, "-isystem", str(need_debian_rocm()))
+    check_nccl(*toolchain.build.ROCM_DEFINES, "-isystem", str(need_debian_rocm()))
 
 
 def test_abi_declarations_match_the_nccl_header() -> None:
-    cuda = workshop.need_headers("cuda")
+    cuda = toolchain.need_headers("cuda")
     candidates = [cuda, Path("/usr/include"), Path("/usr/local/include")]
     include = next((directory for directory in candidates if (directory / "nccl.h").is_file()), None)
     if include is None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.health.collectives import AllReduceResult, find_faulty_gpus, neighbor_rounds
-from tests.native import workshop
+from tests.native import toolchain
 
 GPUS = [f"0000:c{number}:00.0" for number in range(4)]
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
@@ -26,7 +26,9 @@ SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
     ids=["all healthy", "one computes wrongly", "one is slow", "one of two", "the library fails"],
 )
 def test_faulty_gpu_is_named(settings: dict[str, object], fault: str) -> None:
-    environ = workshop.fake_environ("rocm", **{"GPU_PLATFORM": "rocm", "FAKE_GPUS": 4, "FAKE_NCCL_ROOT": 1, **settings})
+    environ = toolchain.fake_environ(
+        "rocm", **{"GPU_PLATFORM": "rocm", "FAKE_GPUS": 4, "FAKE_NCCL_ROOT": 1, **settings}
+    )
     command = [SLURM_FT, "check", "--collectives", "--gpus", "4"]
     completed = subprocess.run(command, env={**os.environ, **environ}, capture_output=True, text=True, timeout=60)
     lines = [line for line in completed.stdout.splitlines() if line]
@@ -36,7 +38,7 @@ def test_faulty_gpu_is_named(settings: dict[str, object], fault: str) -> None:
 
 
 def test_node_without_gpus_is_healthy_unless_gpus_are_expected() -> None:
-    environ = {**os.environ, "SLURM_FT_NATIVE_LIB": str(workshop.library("host").parent), "GPU_PLATFORM": "host"}
+    environ = {**os.environ, "SLURM_FT_NATIVE_LIB": str(toolchain.library("host").parent), "GPU_PLATFORM": "host"}
     for gpus, message in (("0", ""), ("4", "ERROR: the GPUs cannot be tried: ")):
         command = [SLURM_FT, "check", "--collectives", "--gpus", gpus]
         output = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60).stdout

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from tests.native import workshop
+from tests.native import toolchain
 
-hipify: Any = workshop.load_file(workshop.ROOT / "scripts" / "hipify", "slurm_ft_hipify")
+hipify: Any = toolchain.load_file(toolchain.ROOT / "scripts" / "hipify", "slurm_ft_hipify")
 
 
 def test_hip_sources_are_current() -> None:
@@ -20,7 +20,7 @@ def test_hip_sources_are_current() -> None:
 @pytest.mark.parametrize("target", hipify.TWINS.values())
 def test_no_name_is_left_over(target: str) -> None:
     """hipify does not report the names that it skips. This check does not need torch."""
-    text = (workshop.NATIVE / target).read_text(encoding="utf-8")
+    text = (toolchain.NATIVE / target).read_text(encoding="utf-8")
     left = hipify.leftovers(text)
     assert left <= hipify.known() | hipify.CUDA_ONLY
 
@@ -29,7 +29,7 @@ def test_each_name_in_the_list_is_needed() -> None:
     """An unused entry could hide a later mistake."""
     left: set[str] = set()
     for target in hipify.TWINS.values():
-        left |= hipify.leftovers((workshop.NATIVE / target).read_text(encoding="utf-8"))
+        left |= hipify.leftovers((toolchain.NATIVE / target).read_text(encoding="utf-8"))
     assert hipify.known() <= left
 
 
@@ -42,6 +42,6 @@ def test_stale_hip_source_is_detected(tmp_path: Path) -> None:
     pytest.importorskip("torch.utils.hipify", reason="torch is not installed")
     for target in hipify.TWINS.values():
         (tmp_path / target).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / target).write_text((workshop.NATIVE / target).read_text(encoding="utf-8") + "cuNew();\n")
+        (tmp_path / target).write_text((toolchain.NATIVE / target).read_text(encoding="utf-8") + "cuNew();\n")
     problems = " ".join(hipify.problems(tmp_path))
     assert "is not what scripts/hipify makes" in problems and "still has cuNew" in problems

@@ -13,7 +13,7 @@ import pytest
 from slurm_ft.native import InvalidUse, Library, Memory, OutOfMemory, Unsupported, dma_buf
 from slurm_ft.native.errors import Status
 from slurm_ft.syscalls import memfd_create
-from tests.native import workshop
+from tests.native import toolchain
 
 MIB = 1 << 20
 
@@ -56,7 +56,7 @@ def test_memory_outlives_a_killed_process(host: Library) -> None:
     """The test acts as the keeper: it holds a descriptor after the allocating process is killed by SIGKILL."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
-        environ = {**os.environ, "PYTHONPATH": str(workshop.ROOT), "SLURM_FT_NATIVE_LIB": str(host.path.parent)}
+        environ = {**os.environ, "PYTHONPATH": str(toolchain.ROOT), "SLURM_FT_NATIVE_LIB": str(host.path.parent)}
         command = [sys.executable, "-c", MAKER, str(theirs.fileno())]
         with subprocess.Popen(command, env=environ, pass_fds=[theirs.fileno()]) as maker:
             ours.settimeout(60)

@@ -8,7 +8,7 @@ import pytest
 from slurm_ft.native import InvalidUse, Library, NativeError, Status, Unavailable, load
 from slurm_ft.native.errors import CLASSES, error_of
 from slurm_ft.native.library import SIGNATURES, allowed
-from tests.native import workshop
+from tests.native import toolchain
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_error_has_a_reason_for_each_platform(tmp_path: Path) -> None:
 
 def test_wrong_abi_or_invalid_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "other.cpp").write_text('extern "C" int sft_abi() { return 999; }\n')
-    other = workshop.make(tmp_path / "libslurm_ft_host.so", ["-shared", "-fPIC", str(tmp_path / "other.cpp")])
+    other = toolchain.make(tmp_path / "libslurm_ft_host.so", ["-shared", "-fPIC", str(tmp_path / "other.cpp")])
     with pytest.raises(Unavailable, match="ABI 999"):
         Library(other)
     (tmp_path / "text.so").write_text("no library")
@@ -45,7 +45,7 @@ def test_wrong_abi_or_invalid_file_is_rejected(tmp_path: Path) -> None:
 
 
 def test_bindings_match_the_header() -> None:
-    text = (workshop.NATIVE / "include" / "slurm_ft_native.h").read_text(encoding="utf-8")
+    text = (toolchain.NATIVE / "include" / "slurm_ft_native.h").read_text(encoding="utf-8")
     declared = set(re.findall(r"^SFT_API [a-z ]+\*? ?(sft_\w+)\(", text, re.MULTILINE))
     assert declared == {*SIGNATURES, "sft_abi", "sft_platform", "sft_last_error"}
     for status in Status:

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.native import report
-from tests.native import workshop
+from tests.native import toolchain
 
 
 def test_report_names_each_platform() -> None:
-    lib = str(workshop.library("host").parent)
+    lib = str(toolchain.library("host").parent)
     summary = report({"SLURM_FT_NATIVE_LIB": lib, "GPU_PLATFORM": "host"})
     assert summary.chosen == "host"
     assert [platform.name for platform in summary.platforms] == ["rocm", "cuda", "host"]
@@ -32,12 +32,12 @@ def test_report_on_fake_devices(platform: str) -> None:
     program = "from slurm_ft.native import report; print('\\n'.join(report().lines()))"
     environ = {
         **os.environ,
-        "PYTHONPATH": str(workshop.ROOT),
-        **workshop.fake_environ(platform),
+        "PYTHONPATH": str(toolchain.ROOT),
+        **toolchain.fake_environ(platform),
         "GPU_PLATFORM": platform,
     }
     completed = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=60)
-    lines = workshop.stdout_of(completed).splitlines()
+    lines = toolchain.stdout_of(completed).splitlines()
     assert lines[0] == f"native platform: {platform}"
     assert f"{platform} device 1 at 0000:c1:00.0: Fake GPU 1, 16.0 GiB, memory, dmabuf" in lines
 
@@ -49,6 +49,6 @@ def test_package_imports_without_libraries_or_torch(tmp_path: Path) -> None:
         "except n.Unavailable as error: print(error.message)\n"
         "assert 'torch' not in sys.modules\n"
     )
-    environ = {**os.environ, "PYTHONPATH": str(workshop.ROOT), "SLURM_FT_NATIVE_LIB": str(tmp_path)}
+    environ = {**os.environ, "PYTHONPATH": str(toolchain.ROOT), "SLURM_FT_NATIVE_LIB": str(tmp_path)}
     completed = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=60)
-    assert "host: the native library was not built" in workshop.stdout_of(completed)
+    assert "host: the native library was not built" in toolchain.stdout_of(completed)

@@ -8,7 +8,7 @@ import os
 
 import pytest
 
-from tests.native import workshop
+from tests.native import toolchain
 
 PROMISES = [
     "any_state_arrives",
@@ -84,4 +84,4 @@ def test_transport_in_a_run(in_fork, promise, tmp_path):
 @pytest.mark.skipif(ctypes.util.find_library("fabric") is None, reason="libfabric is not installed")
 @pytest.mark.parametrize("promise", BY_FABRIC)
 def test_transport_over_libfabric(in_fork, promise):
-    in_fork(_by_fabric, promise, str(workshop.library("fabric").parent))
+    in_fork(_by_fabric, promise, str(toolchain.library("fabric").parent))

@@ -1,7 +1,7 @@
 """The fixed seeds of the soak, and the search for new ones."""
 
 from slurm_ft.faults.planning import schedule_faults
-from tests.native.workshop import ROOT, load_file
+from tests.native.toolchain import ROOT, load_file
 
 soak_seeds = load_file(ROOT / "scripts" / "soak_seeds", "soak_seeds")
 

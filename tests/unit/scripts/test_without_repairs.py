@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.native.workshop import ROOT, load_file
+from tests.native.toolchain import ROOT, load_file
 
 script = load_file(ROOT / "scripts" / "experiments" / "without_repairs", "without_repairs")
 

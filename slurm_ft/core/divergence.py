@@ -22,8 +22,9 @@ from slurm_ft.errors import EXIT_PERMANENT
 TOLERANCE = 1e-6
 """The largest difference between matching fingerprints, relative to the weights' norm.
 
-Replicas apply identical updates whatever their dtype, so this only has to cover the
-rounding of our own float32 sums. One update is larger: 5e-5 for Adam at a learning rate of 1e-6 and weights of 0.02."""
+Replicas apply identical updates whatever their dtype, so this only has to cover the rounding of our float32 sums.
+One update is larger: 5e-5 for Adam at a learning rate of 1e-6 and weights of 0.02.
+"""
 WAIT = 10.0
 """Seconds to wait for the remaining fingerprints after the first one, in addition to one heartbeat interval."""
 

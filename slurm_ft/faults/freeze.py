@@ -48,4 +48,4 @@ def main(seconds: float, pids: list[int]) -> None:
 
 
 if __name__ == "__main__":
-    main(float(sys.argv[1]), [int(word) for word in sys.argv[2:]])
+    main(float(sys.argv[1]), [int(arg) for arg in sys.argv[2:]])

@@ -24,7 +24,7 @@ def test_a_frozen_agent_is_replaced_after_the_agent_timeout(seed):
     run = simulation(seed, "freeze")
     assert run.run() == 0
     (lost,) = run.logged(Kind.AGENT_LOST)
-    assert lost.replica == 0 and "silent" in lost.data["what"]
+    assert lost.replica == 0 and "no heartbeat" in lost.data["what"]
     assert lost.t - (START + FAULT_AT) == pytest.approx(run.policy.agent_timeout, abs=2.0)
     assert [event.replica for event in run.logged(Kind.PROGRESSED) if event.data["attempt"] > 1] == [0]
 

@@ -50,7 +50,7 @@ def test_outcome_of_a_failure_after_a_peer_has_finished(old_message, outcome):
     (ending,) = [event for event in events if event.kind is Kind.STEP_ENDING and event.replica == 1]
     assert ending.data["reason_code"] == "peers_finished"
     if old_message:
-        del ending.data["reason_code"]
-        ending.data["why"] = old_message
+        old_data = {"step": 1, "then": "STOPPED", "why": old_message}
+        events[events.index(ending)] = Event(ending.t, Kind.STEP_ENDING, 1, old_data)
     (incident,) = Ledger(events).incidents.all
     assert incident.outcome == outcome

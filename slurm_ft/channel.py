@@ -1,9 +1,10 @@
-"""The control channel between the controller and its agents: ZeroMQ under CURVE.
+"""The control channel between the controller and its agents: JSON messages (protocol.py) over ZeroMQ with CURVE.
 
-Agents dial, the controller listens. A run has two key pairs in its 0700 folder `secret/`: the controller's and the one
-that all agents share, without which a connection is refused before any message is read. Messages are JSON objects; one
-from another version of this protocol is dropped. What a controller says bears its `epoch` (slurm_ft/lease.py): an agent
-obeys the highest one that it knows of, and tells a lower one that it is deposed.
+The controller listens and the agents connect. A run has two key pairs in `secret/` (mode 0700): the controller's, and
+one that all agents share. A connection without the agents' key is refused before any message is read.
+
+Each command carries the controller's lease epoch (lease.py). An agent obeys only the highest epoch that it knows, and
+informs older controllers that they are deposed.
 """
 
 from __future__ import annotations
@@ -29,17 +30,17 @@ from slurm_ft.protocol import VERSION, AgentMessage, Command, Disconnected
 from slurm_ft.storage import retry
 
 HEARTBEAT = 1.0
-"""Seconds between two signs of life of an agent."""
-UNANSWERED_MS = 3000
-"""A connection is given up when the other host's kernel has confirmed nothing for so long. ZeroMQ's own pings would ask
-the controller itself, and with a thousand agents cost it a fifth of its work."""
+"""Seconds between an agent's heartbeats."""
+TCP_TIMEOUT_MS = 3000
+"""A connection is closed when TCP data stays unacknowledged for this long. ZeroMQ's own heartbeats are not used: with a
+thousand agents, they take a fifth of the controller's CPU time."""
 
 Incoming = TypeVar("Incoming", bound=Mapping[str, object])
 Outgoing = TypeVar("Outgoing", bound=Mapping[str, object])
 
 
 def make_keys(paths: RunPaths) -> None:
-    """Make the run's two key pairs in its secret folder, unless they are there."""
+    """Creates the run's two key pairs, unless they exist."""
     for name in ("controller", "agent"):
         if not retry((paths.secret / f"{name}.key_secret").exists):
             previous = os.umask(0o077)
@@ -49,18 +50,18 @@ def make_keys(paths: RunPaths) -> None:
                 os.umask(previous)
 
 
-def _load_key_pair(folder: Path, name: str) -> tuple[bytes, bytes]:
-    """A key pair (public, secret). Raises RunFolderError when it is not there or not readable."""
+def _load_key_pair(directory: Path, name: str) -> tuple[bytes, bytes]:
+    """Returns (public, secret). Raises RunFolderError if the file is missing or unreadable."""
     try:
-        public, secret = retry(zmq.auth.load_certificate, retry(_existing, folder / f"{name}.key_secret"))
+        public, secret = retry(zmq.auth.load_certificate, retry(_existing, directory / f"{name}.key_secret"))
     except (OSError, ValueError) as error:
-        raise RunFolderError(f"the run's keys cannot be read: {error}", "only the run's owner can reach it") from None
+        raise RunFolderError(f"the run's keys cannot be read: {error}", "only the run's owner can connect") from None
     assert secret is not None
     return public, secret
 
 
 def _existing(path: Path) -> Path:
-    path.stat()  # ZeroMQ takes every error for a missing file
+    path.stat()  # raises the real error; ZeroMQ reports every error as a missing file
     return path
 
 
@@ -69,20 +70,21 @@ def _encode(message: Mapping[str, object]) -> bytes:
 
 
 def _decode(data: bytes) -> Any:
+    """Returns the message, or None if it is malformed or of another protocol version."""
     try:
-        message = json.loads(data.decode())  # which else looks at the first bytes for UTF-16
+        message = json.loads(data.decode())  # json.loads would guess the encoding of bytes
     except ValueError:
         return None
     return message if isinstance(message, dict) and message.get("v") == VERSION and "type" in message else None
 
 
 def _endpoint(paths: RunPaths) -> str:
-    """Where the run's controller listens, or '' before there is one."""
+    """Returns the controller's endpoint, or '' if no controller has started yet."""
     return paths.endpoint.read_text() if paths.endpoint.exists() else ""
 
 
 class _AgentCredentials:
-    """ZAP's credentials provider: lets in the holders of the agents' key and nobody else."""
+    """A ZAP credentials provider that accepts only the agents' key."""
 
     def __init__(self, public: bytes) -> None:
         self._public = public
@@ -143,45 +145,47 @@ READABLE = int(zmq.POLLIN)
 
 
 def _is_readable(socket: zmq.Socket[Any]) -> bool:
-    """In a third of the time that `poll` takes."""
+    """Returns whether a message is waiting, three times faster than `poll`."""
     return bool(int(socket.get(zmq.EVENTS)) & READABLE)
 
 
 KEEPALIVE = {
     zmq.TCP_KEEPALIVE: 1, zmq.TCP_KEEPALIVE_IDLE: 1, zmq.TCP_KEEPALIVE_INTVL: 1, zmq.TCP_KEEPALIVE_CNT: 2,
-    zmq.TCP_MAXRT: UNANSWERED_MS,
+    zmq.TCP_MAXRT: TCP_TIMEOUT_MS,
 }  # fmt: skip
-AT_ONCE = 100
-"""Messages that are taken in before others have their turn."""
-LONGEST_MESSAGE = 16 << 20
-"""Bytes. The longest message of an agent is a traceback."""
+RECEIVE_BATCH = 100
+"""Messages to receive before yielding to the event loop."""
+MAX_MESSAGE_BYTES = 16 << 20
+"""The size limit. An agent's largest message is a traceback."""
 
 
 class Server(Generic[Incoming, Outgoing]):
-    """The controller's end. Peers are named by bytes that they choose (see `Client`)."""
+    """The controller's end of the channel. Each peer is addressed by the `identity` of its `Client`."""
 
     def __init__(self, paths: RunPaths, host: str, epoch: int = 0) -> None:
-        """Listen on `host`, on the port of the run's last controller if that is free; `epoch` goes with
-        every message. Raises LaunchError when nothing can be bound there."""
+        """Listens on `host`, reusing the previous controller's port if it is free.
+
+        `epoch` is added to every outgoing message. Raises LaunchError if no port can be bound.
+        """
         self._stamp = {"epoch": epoch} if epoch else {}
         keys = Keys.load(paths)
         self._context = zmq.Context()
-        self._news = asyncio.Event()
+        self._readable = asyncio.Event()
         self._last: Outgoing | None = None
         self._encoded = b""
-        self._gate = ThreadAuthenticator(self._context)  # a thousand handshakes at once hold nobody up
+        self._authenticator = ThreadAuthenticator(self._context)  # a thread, so that handshakes never block the loop
         self._socket = self._context.socket(zmq.ROUTER)
         self._socket.setsockopt(zmq.LINGER, 500)
-        # Who has no key is refused after the frame that says so has been read, however long that is.
-        self._socket.setsockopt(zmq.MAXMSGSIZE, LONGEST_MESSAGE)
+        # ZeroMQ reads a whole handshake frame before it rejects an unauthenticated peer, so limit the size.
+        self._socket.setsockopt(zmq.MAXMSGSIZE, MAX_MESSAGE_BYTES)
         self._socket.setsockopt(zmq.ROUTER_HANDOVER, 1)
         self._socket.setsockopt(zmq.SNDHWM, 0)
-        # The kernel closes the connection to a host that is gone, and asks no agent for that.
+        # TCP keepalive detects a dead node without involving its agent.
         for option, value in KEEPALIVE.items():
             self._socket.setsockopt(option, value)
-        keys.secure_server(self._socket, self._gate)
-        self._broken = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
-        self._names: dict[int, bytes] = {}  # whose connection each descriptor is
+        keys.secure_server(self._socket, self._authenticator)
+        self._disconnects = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
+        self._names: dict[int, bytes] = {}  # peer by file descriptor
         last = retry(_endpoint, paths)
         try:
             self.endpoint = bind(self._socket, host, "the controller", last)
@@ -192,21 +196,21 @@ class Server(Generic[Incoming, Outgoing]):
             retry(write_atomic, paths.endpoint, self.endpoint, 0o600)
 
     def send(self, peer: bytes, message: Outgoing) -> None:
-        """Send to one peer; a peer that is gone is not an error, its loss is seen elsewhere."""
-        if message is not self._last:  # one often goes to many
+        """Sends a message. One for a disconnected peer is dropped silently, because heartbeats detect that loss."""
+        if message is not self._last:  # encode a broadcast only once
             self._last, self._encoded = message, _encode({**self._stamp, **message})
         self._socket.send_multipart([peer, self._encoded], zmq.NOBLOCK)
-        self._news.set()  # the call may have taken in the word that there is something to read
+        self._readable.set()  # sending can consume the socket's edge-triggered read event
 
     async def messages(self) -> AsyncIterator[tuple[bytes, Incoming | Disconnected]]:
-        """What peers say; and of type DISCONNECTED, that a peer's connection has broken or was closed."""
+        """Yields (peer, message) pairs, including `Disconnected` when a peer's connection closes."""
         loop = asyncio.get_running_loop()
-        for socket in (self._socket, self._broken):
-            loop.add_reader(socket.FD, self._news.set)
+        for socket in (self._socket, self._disconnects):
+            loop.add_reader(socket.FD, self._readable.set)
         try:
             while True:
-                for _ in range(AT_ONCE):
-                    self._news.clear()
+                for _ in range(RECEIVE_BATCH):
+                    self._readable.clear()
                     try:
                         sender = self._socket.recv(zmq.NOBLOCK, copy=False)
                     except zmq.Again:
@@ -216,21 +220,21 @@ class Server(Generic[Incoming, Outgoing]):
                         if message := _decode(frame):
                             yield name, message
                 else:
-                    self._news.set()
-                while _is_readable(self._broken):
-                    gone = self._names.pop(recv_monitor_message(self._broken)["value"], None)
-                    if gone is not None and gone not in self._names.values():  # or it has dialled again already
-                        yield gone, Disconnected(type="disconnected")
-                await (asyncio.sleep(0) if self._news.is_set() else self._news.wait())
+                    self._readable.set()
+                while _is_readable(self._disconnects):
+                    peer = self._names.pop(recv_monitor_message(self._disconnects)["value"], None)
+                    if peer is not None and peer not in self._names.values():  # else it has reconnected
+                        yield peer, Disconnected(type="disconnected")
+                await (asyncio.sleep(0) if self._readable.is_set() else self._readable.wait())
         finally:
-            for socket in (self._socket, self._broken):
+            for socket in (self._socket, self._disconnects):
                 loop.remove_reader(socket.FD)
 
     def close(self) -> None:
         self._socket.disable_monitor()
-        self._broken.close(linger=0)
+        self._disconnects.close(linger=0)
         self._socket.close()
-        self._gate.stop()
+        self._authenticator.stop()
         self._context.term()
 
 
@@ -238,23 +242,23 @@ AgentServer = Server[AgentMessage, Command]
 
 
 def agent_socket(context: zmq.Context[Any], keys: Keys, identity: bytes, endpoint: str) -> Any:
-    """A socket of `context` that is connected to the controller as the agent of this name."""
-    made = context.socket(zmq.DEALER)
-    made.setsockopt(zmq.IDENTITY, identity)
-    made.setsockopt(zmq.LINGER, 500)
-    made.setsockopt(zmq.RECONNECT_IVL, 100)
-    made.setsockopt(zmq.RECONNECT_IVL_MAX, 2000)
-    # TCP waits longer and longer before it tries again: after a cut of a minute, up to another minute. So we dial again
-    # when a sign of life is not confirmed.
-    made.setsockopt(zmq.TCP_MAXRT, UNANSWERED_MS)
-    made.setsockopt(zmq.CONNECT_TIMEOUT, UNANSWERED_MS)
-    made.setsockopt(zmq.SNDHWM, 100_000)
-    keys.connect(made, endpoint)
-    return made
+    """Returns a socket that connects to the controller as the agent `identity`."""
+    socket = context.socket(zmq.DEALER)
+    socket.setsockopt(zmq.IDENTITY, identity)
+    socket.setsockopt(zmq.LINGER, 500)
+    socket.setsockopt(zmq.RECONNECT_IVL, 100)
+    socket.setsockopt(zmq.RECONNECT_IVL_MAX, 2000)
+    # Reconnect when a heartbeat is not acknowledged. After a one-minute partition, TCP's exponential backoff could
+    # otherwise take another minute.
+    socket.setsockopt(zmq.TCP_MAXRT, TCP_TIMEOUT_MS)
+    socket.setsockopt(zmq.CONNECT_TIMEOUT, TCP_TIMEOUT_MS)
+    socket.setsockopt(zmq.SNDHWM, 100_000)
+    keys.connect(socket, endpoint)
+    return socket
 
 
 class Client(Generic[Incoming, Outgoing]):
-    """An agent's end."""
+    """An agent's end of the channel."""
 
     def __init__(self, paths: RunPaths, identity: bytes) -> None:
         self._paths, self._identity = paths, identity
@@ -262,24 +266,24 @@ class Client(Generic[Incoming, Outgoing]):
         self._context = zmq.asyncio.Context()
         self._endpoint = ""
         self._socket: zmq.asyncio.Socket | None = None
-        self._welcomes: zmq.asyncio.Socket | None = None
+        self._handshakes: zmq.asyncio.Socket | None = None
         self._waiting: list[bytes] = []
         self.batching = False
-        """Does the controller understand messages that come as one? What is said at the same time does then."""
+        """Whether to send all messages of one loop iteration together. Older controllers do not support that."""
         retry(self.dial)
 
     def dial(self) -> None:
-        """Connect to where the run's controller is now; what was not sent yet to the last one is lost."""
+        """Reconnects if the endpoint file has changed. Messages still queued for the old endpoint are lost."""
         endpoint = _endpoint(self._paths)
         if not endpoint or (endpoint == self._endpoint and self._socket is not None):
             return
-        self._hang_up(linger=0)
+        self._disconnect(linger=0)
         self._socket = agent_socket(self._context, self._keys, self._identity, endpoint)
-        self._welcomes = self._socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
+        self._handshakes = self._socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
         self._endpoint = endpoint
 
     def send(self, message: Outgoing) -> None:
-        """Queue a message. It leaves as soon as the controller can be reached."""
+        """Queues a message, which is sent as soon as the controller is reachable."""
         self._waiting.append(_encode(message))
         if not self.batching:
             self._flush()
@@ -292,37 +296,37 @@ class Client(Generic[Incoming, Outgoing]):
             self._socket.send_multipart(waiting)
 
     async def wait_connected(self) -> None:
-        """Returns when a controller has let us in: after `dial`, or one that has taken the place of the last."""
-        while self._welcomes is None:
+        """Waits for the next handshake with a controller. Also returns when `dial` replaces the socket."""
+        while self._handshakes is None:
             await asyncio.sleep(HEARTBEAT)
         try:
-            await self._welcomes.recv_multipart()
-        except asyncio.CancelledError:  # `dial` has closed it, or somebody has cancelled us
+            await self._handshakes.recv_multipart()
+        except asyncio.CancelledError:  # `dial` closed the socket, or this task was cancelled
             if (task := asyncio.current_task()) is not None and task.cancelling():
                 raise
 
     async def receive(self) -> Incoming | None:
-        """The next message, or None for one that is not of this protocol."""
+        """Returns the next message, or None if it is malformed or of another protocol version."""
         while True:
-            here, task = self._socket, asyncio.current_task()
-            if here is None:
+            socket, task = self._socket, asyncio.current_task()
+            if socket is None:
                 raise ConnectionError("the run has no controller yet")
             try:
-                return cast("Incoming | None", _decode(await here.recv()))
+                return cast("Incoming | None", _decode(await socket.recv()))
             except asyncio.CancelledError:
-                # Closing a socket cancels who listens to it: after `dial` that means to listen to the new one.
-                if here is self._socket or (task is not None and task.cancelling()):
+                # Closing a socket cancels its pending receive. After `dial`, continue on the new socket.
+                if socket is self._socket or (task is not None and task.cancelling()):
                     raise
 
-    def _hang_up(self, linger: int | None = None) -> None:
+    def _disconnect(self, linger: int | None = None) -> None:
         self._flush()
-        if self._socket is not None and self._welcomes is not None:
+        if self._socket is not None and self._handshakes is not None:
             self._socket.disable_monitor()
-            self._welcomes.close(linger=0)
+            self._handshakes.close(linger=0)
             self._socket.close(linger)
 
     def close(self) -> None:
-        self._hang_up()
+        self._disconnect()
         self._context.term()
 
 

@@ -1,7 +1,7 @@
-"""One thread for calls that may block for as long as a shared file system is away.
+"""A thread for calls that can block for as long as a shared file system is unavailable.
 
-An event loop must not wait for a file system, and neither may the end of a process: the thread is a daemon and
-does its calls in order. Who awaits a call that hangs waits with it; the loop and all else go on.
+It runs calls in order, and is a daemon. A call that hangs blocks only later calls and the tasks that await them, never
+the event loop or the exit of the process.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class IOThread:
-    """A daemon thread named `name`. Nothing of it is awaited at exit unless `drain` is called."""
+    """A daemon thread with a queue of calls. Pending calls are dropped at exit unless `drain` is called."""
 
     def __init__(self, name: str) -> None:
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
@@ -31,22 +31,22 @@ class IOThread:
             self._began = time.monotonic()
             try:
                 call()
-            except Exception:  # the calls behind it are to be done all the same
+            except Exception:  # later calls must still run
                 traceback.print_exc()
             self._began = None
 
     @property
     def busy_for(self) -> float:
-        """Seconds for which the present call has been going on; 0 when there is none."""
+        """Seconds for which the current call has been running, or 0 if the thread is idle."""
         began = self._began
         return 0.0 if began is None else time.monotonic() - began
 
     async def do(self, call: Callable[[], T]) -> T:
-        """The result of the call, or its exception."""
+        """Runs `call` in the thread, and returns its result or raises its exception."""
         future: Future[T] = Future()
 
         def work() -> None:
-            awaited = future.set_running_or_notify_cancel()  # it is done in any case
+            awaited = future.set_running_or_notify_cancel()  # the call runs even if the caller was cancelled
             try:
                 result = call()
             except BaseException as error:
@@ -60,7 +60,7 @@ class IOThread:
         return await asyncio.wrap_future(future)
 
     def post(self, call: Callable[[], object], on_error: Callable[[OSError], object] = lambda error: None) -> None:
-        """Have the call done some time; an OSError of it goes to `on_error`, in the thread."""
+        """Queues `call` without waiting. If it raises OSError, the thread passes that to `on_error`."""
 
         def work() -> None:
             try:
@@ -71,11 +71,11 @@ class IOThread:
         self._calls.put(work)
 
     def drain(self, seconds: float) -> bool:
-        """Wait until all calls so far are done, so long at most; says whether they are."""
+        """Waits up to `seconds` for the queued calls, and returns whether they have finished."""
         done = threading.Event()
         self._calls.put(done.set)
         return done.wait(seconds)
 
     def close(self) -> None:
-        """There will be no more calls: the thread ends after those so far. This does not wait for it."""
+        """Makes the thread exit after the queued calls, without waiting for it."""
         self._calls.put(None)

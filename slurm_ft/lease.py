@@ -1,12 +1,12 @@
-"""Who looks after a run: a lease in the run folder, whose epoch fences off those who have lost it.
+"""The lease that determines which head supervises a run. Its epoch fences off earlier heads.
 
-`lease/<epoch>` is one term of office. It is claimed by making the file, which one process alone can do (O_EXCL), on NFS
-and Lustre as on a local disk, and never taken away. Its holder writes a counter into it every RENEW seconds. Whoever
-finds a higher epoch than its own has been deposed, and leaves. A lease has gone stale when it has not *changed* for a
-while by the observer's own clock: clocks of two hosts are never compared.
+A head claims an epoch by creating `lease/<epoch>` with O_EXCL, which is atomic on NFS and Lustre too. These files are
+never deleted. The holder increments a counter in its file every RENEW seconds, and is deposed as soon as a higher epoch
+exists. A lease is stale when it has not *changed* for a while by the observer's clock, so the clocks of different nodes
+are never compared.
 
-A term file is rewritten in place, at the same length each time, and closed: on NFS that is what the next `open` on
-another host sees, where a renamed file may hide behind a cached folder.
+The file is rewritten in place at a fixed length, then closed. NFS makes that visible to the next `open` on another
+node, whereas a cached directory can hide a rename.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from pathlib import Path
 from slurm_ft.errors import UsageError
 
 RENEW = 1.0
-"""Seconds between two renewals."""
+"""Seconds between renewals."""
 STALE = 5.0
-"""Seconds without a renewal after which a head that is started anew takes the lease of another machine."""
+"""Seconds without a renewal before a newly started head takes the lease from another machine."""
 SIZE = 1024
-"""Bytes of a term file: more than any claim needs, and less than a block."""
+"""Bytes in a lease file: enough for any claim, and less than a disk block."""
 
 
 @dataclass(frozen=True)
 class Claim:
-    """A term of office, as its file tells it.
+    """The contents of a lease file. The field names are stored.
 
-    `at` is when it was claimed (seconds since 1970, by the claimant's clock), `silence` for how many seconds
-    nobody had been heard then, `before` whose host was followed, `up` when its head was there. `ended` is the
-    run's exit code once the run is over.
+    `at` is the Unix time of the claim, and `up` the time at which its head was running, both by the claimant's clock.
+    `before` is the previous head's node, and `silence` the seconds for which that head had not responded. `beat` counts
+    renewals. `ended` is the run's exit code once it has ended.
     """
 
     epoch: int
@@ -58,7 +58,7 @@ class Claim:
 
 
 def machine() -> str:
-    """What a process number is unique in: this boot of this kernel, and the namespace of processes."""
+    """Returns an ID for the scope in which PIDs are unique: this kernel boot and PID namespace."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{boot}:{os.stat('/proc/self/ns/pid').st_ino}"
@@ -67,13 +67,13 @@ def machine() -> str:
 
 
 def newest(folder: Path) -> Claim | None:
-    """The claim that counts, or None where there is none yet. Raises OSError when the folder cannot be read."""
+    """Returns the claim with the highest epoch, or None. Raises OSError if the directory cannot be read."""
     epoch = newest_epoch(folder)
     return read(folder, epoch) if epoch else None
 
 
 def newest_epoch(folder: Path) -> int:
-    """The highest epoch that was claimed; 0 before the first. Raises OSError."""
+    """Returns the highest claimed epoch, or 0. Raises OSError."""
     try:
         return max((int(name) for name in os.listdir(folder) if name.isdigit()), default=0)
     except FileNotFoundError:
@@ -81,17 +81,17 @@ def newest_epoch(folder: Path) -> int:
 
 
 def read(folder: Path, epoch: int) -> Claim:
-    """The claim of an epoch; one of nobody where its maker died before it had written it. Raises OSError."""
-    known = {field.name for field in dataclasses.fields(Claim)}
+    """Returns an epoch's claim, which is empty if the claimant died before writing it. Raises OSError."""
+    field_names = {field.name for field in dataclasses.fields(Claim)}
     try:
         value = json.loads((folder / str(epoch)).read_bytes())
-        return Claim(**{name: item for name, item in value.items() if name in known})
+        return Claim(**{name: item for name, item in value.items() if name in field_names})
     except (ValueError, TypeError, AttributeError):
         return Claim(epoch)
 
 
 def take(folder: Path, claim: Claim) -> bool:
-    """Claim an epoch; False when somebody else was faster. Raises OSError when nothing can be written."""
+    """Claims an epoch. Returns False if another process was first. Raises OSError if the file cannot be written."""
     folder.mkdir(exist_ok=True)
     try:
         descriptor = os.open(folder / str(claim.epoch), os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
@@ -104,45 +104,45 @@ def take(folder: Path, claim: Claim) -> bool:
     return True
 
 
-FAR = 1_000_000
-"""Between the beats of a head and those of its controller: neither is ever taken for one of the other's."""
+CONTROLLER_BEAT_OFFSET = 1_000_000
+"""Added to the controller's renewal counter, so that the head can distinguish it from its own."""
 
 
 class Held(UsageError):
-    """Somebody looks after the run."""
+    """Another head holds the lease."""
 
 
 class Deposed(Exception):
-    """Another head has begun a higher epoch."""
+    """Another head has claimed a higher epoch."""
 
 
 class LeaseWatch:
-    """For how long a lease has not changed, by the observer's clock."""
+    """Measures how long a lease has stayed unchanged, by the observer's clock."""
 
     def __init__(self) -> None:
         self._seen: object = None
         self._since = 0.0
 
     def unchanged(self, now: float, seen: object) -> float:
-        """Seconds since what is seen differed from what was seen before; 0 at the first look and whenever
-        nothing can be seen (None)."""
+        """Returns the seconds since `seen` last changed. Returns 0 on the first call, and for None (an unreadable
+        lease)."""
         if seen is None or seen != self._seen:
             self._seen, self._since = seen, now
         return now - self._since
 
 
 class Lease:
-    """The holder's end of a term. Its writes reach no other term's file, also when it has lost the lease."""
+    """The holder's handle on one epoch. It writes only that epoch's file, so it is harmless after a failover."""
 
     def __init__(self, folder: Path, claim: Claim) -> None:
         self.folder, self.claim = folder, claim
         self._path = folder / str(claim.epoch)
-        # Held open for as long as we live: that tells which process is the head (see `held_by_process`).
+        # The open descriptor identifies this process as the holder (see `held_by_process`).
         self._descriptor = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
 
     @staticmethod
     def resume(folder: Path, epoch: int) -> Lease:
-        """The term that another process has claimed for us: this process is its holder from now on."""
+        """Makes this process the holder of an epoch that an agent has claimed for it."""
         claim = dataclasses.replace(read(folder, epoch), pid=os.getpid(), machine=machine(), up=time.time())
         lease = Lease(folder, claim)
         lease.renew()
@@ -150,26 +150,25 @@ class Lease:
 
     @staticmethod
     def share(folder: Path, epoch: int) -> Lease:
-        """The term that our head holds, for its controller: it renews it for the head. The head does so itself until it
-        sees that we do. Raises OSError."""
+        """Opens the head's lease for its controller, which then takes over the renewals. Raises OSError."""
         claim = read(folder, epoch)
-        return Lease(folder, dataclasses.replace(claim, beat=claim.beat + FAR))
+        return Lease(folder, dataclasses.replace(claim, beat=claim.beat + CONTROLLER_BEAT_OFFSET))
 
     @property
     def epoch(self) -> int:
         return self.claim.epoch
 
     def deposed_by(self) -> int:
-        """The epoch that has ended this one, or 0. Raises OSError when that cannot be told."""
+        """Returns the higher epoch that has replaced this one, or 0. Raises OSError."""
         epoch = newest_epoch(self.folder)
         return epoch if epoch > self.epoch else 0
 
     def renew(self) -> None:
-        """Show that we are here. Raises OSError."""
+        """Increments the renewal counter. Raises OSError."""
         self._write(dataclasses.replace(self.claim, beat=self.claim.beat + 1))
 
     def release(self, code: int) -> None:
-        """The run is over, with this exit code: nobody need take over. Raises OSError."""
+        """Records the run's exit code, so that no agent starts a failover. Raises OSError."""
         self._write(dataclasses.replace(self.claim, beat=self.claim.beat + 1, ended=code))
 
     def _write(self, claim: Claim) -> None:
@@ -191,88 +190,89 @@ def acquire(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> Lease:
-    """Become the head of a run that nobody looks after.
+    """Claims the next epoch, if no head is supervising the run.
 
-    Another machine's lease that its holder did not give back is watched for STALE seconds first. Raises
-    Held when somebody looks after the run, OSError when nothing can be written.
+    An unreleased lease from another machine must first stay unchanged for STALE seconds. Raises Held if its holder is
+    alive, and OSError if the claim cannot be written.
     """
     seen, since = None, 0.0
     while True:
-        there = newest(folder) or Claim(0)
-        if not _is_free(folder, there):
-            if there.machine == machine() or seen not in (None, (there.epoch, there.beat)):
+        current = newest(folder) or Claim(0)
+        if not _is_free(folder, current):
+            if current.machine == machine() or seen not in (None, (current.epoch, current.beat)):
                 raise Held(
-                    f"the run is looked after already, by process {there.pid} on {there.host} (job {there.job_id})",
-                    "see it with `slurm-ft status`, end it with `slurm-ft stop`",
+                    f"the run is already supervised by process {current.pid} on {current.host} (job {current.job_id})",
+                    "inspect it with `slurm-ft status`, or end it with `slurm-ft stop`",
                 )
             if seen is None:
-                seen, since = (there.epoch, there.beat), clock()
+                seen, since = (current.epoch, current.beat), clock()
             if clock() - since < STALE:
                 sleep(RENEW / 4)
                 continue
         now = time.time()
-        claim = Claim(there.epoch + 1, host, machine(), os.getpid(), job_id, at=now, before=there.host, up=now)
+        claim = Claim(current.epoch + 1, host, machine(), os.getpid(), job_id, at=now, before=current.host, up=now)
         if take(folder, claim):
             return Lease(folder, claim)
 
 
 def _is_free(folder: Path, claim: Claim) -> bool:
-    """Can we know at once that nobody holds this claim?"""
+    """Returns whether the claim is known to have no holder, without waiting for it to become stale."""
     return claim.ended is not None or not claim.pid or (claim.machine == machine() and not held_here(folder, claim))
 
 
 def held_by_process(folder: Path, claim: Claim, proc: Path = Path("/proc")) -> bool:
-    """Does the process of this claim, on this machine, hold it? It must have the term's file open: a number
-    alone may belong to somebody else by now."""
+    """Returns whether the claim's process on this machine has the lease file open. The PID alone may have been
+    reused."""
     try:
-        term = os.stat(folder / str(claim.epoch))
+        lease_file = os.stat(folder / str(claim.epoch))
         descriptors = list((proc / str(claim.pid) / "fd").iterdir())
     except OSError:
         return False
     for descriptor in descriptors:
         with contextlib.suppress(OSError):
-            if os.path.samestat(os.stat(descriptor), term):
+            if os.path.samestat(os.stat(descriptor), lease_file):
                 return True
     return False
 
 
 def held_here(folder: Path, claim: Claim) -> bool:
-    """Does any process of this machine hold this claim? A controller whose head was killed ends its run in order,
-    and until then the run is looked after."""
+    """Returns whether any process on this machine has the lease file open.
+
+    A controller whose head was killed still holds the lease while it stops the run.
+    """
     pids = (int(name) for name in os.listdir("/proc") if name.isdigit())
     return any(held_by_process(folder, dataclasses.replace(claim, pid=pid)) for pid in pids)
 
 
-# --- the controller's hold on the run ------------------------------------------------------------------------------
-
-
-LOOK_AFTER = 3.0
+RECHECK_AFTER = 3.0
+"""`may_act` reads the lease again if the last check is older than this many seconds."""
 log = logging.getLogger("slurm_ft.controller")
 
 
 def _clock() -> float:
-    """Seconds that go on while the machine sleeps."""
+    """Returns monotonic seconds that include time spent in system suspend."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class LeaseHolder:
-    """One term of office: renews the lease while its controller can do its job, and stops when it has lost it.
+    """Renews the lease for a controller, and detects when it is deposed.
 
-    A process may be stopped, or its host cut off, and be replaced meanwhile without knowing. So whatever cannot be
-    undone (a step that is started or ended, a line in the log) is asked for here first. What remains is a stop between
-    that look and the act: readers drop a line that is written then, agents do not obey, and a new step is turned away.
+    A suspended or partitioned controller can be replaced without noticing. It therefore calls `may_act` before anything
+    irreversible, such as launching a job step or writing an event. If it is suspended between the check and the action,
+    the epoch still protects the run: readers drop the event, agents ignore the command, and the new job step is
+    rejected.
 
-    `lease` is None where nobody can take over (in tests).
+    `lease` is None in tests that need no failover.
     """
 
     def __init__(self, lease: Lease | None = None, clock: Callable[[], float] = _clock) -> None:
         self._lease, self._clock = lease, clock
-        self._looked = self._asked = clock()
-        self._looking = False
+        self._checked_at = self._called_at = clock()
+        self._renewing = False
         self.renewed_at = float("-inf")
         """When the last successful renewal began, by time.monotonic()."""
         self.deposed_by = 0
-        """The epoch that has deposed us, or 0."""
+        """The epoch that has replaced this one, or 0."""
 
     @property
     def epoch(self) -> int:
@@ -283,46 +283,47 @@ class LeaseHolder:
         return self._lease.claim if self._lease else Claim(0)
 
     def may_act(self) -> bool:
-        """Do we still hold the lease, as far as can be known?
+        """Returns whether this controller still holds the lease, as far as it can know.
 
-        While `keep` hangs on a file system that is away, this does not hang beside it: nobody can claim
-        anything there meanwhile. Unless this process itself was stopped: then it looks in any case.
+        It skips the file check while `keep_renewed` is blocked on a stalled file system, where no other head can claim
+        an epoch either. It always checks after this process was suspended.
         """
-        now, before = self._clock(), self._asked
-        self._asked = now
-        if now - self._looked > LOOK_AFTER and (now - before > LOOK_AFTER or not self._looking):
-            self._look()
+        now, before = self._clock(), self._called_at
+        self._called_at = now
+        if now - self._checked_at > RECHECK_AFTER and (now - before > RECHECK_AFTER or not self._renewing):
+            self._check()
         return not self.deposed_by
 
     def observe_epoch(self, epoch: int) -> None:
-        """Somebody knows of a head of this epoch."""
+        """Marks this controller as deposed if `epoch` is higher than its own."""
         if self._lease is not None and epoch > self.epoch:
             self.deposed_by = max(self.deposed_by, epoch)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         if self._lease is None:
             return
         try:
             self.observe_epoch(self._lease.deposed_by())
-            self._looked = self._clock()
+            self._checked_at = self._clock()
         except OSError as error:
-            # Nobody else can claim anything in a folder that is away; agents go by whom they hear.
-            log.warning("the lease cannot be looked at: %s", error)
+            # No other head can claim an epoch in an unavailable directory, and agents check the epoch themselves.
+            log.warning("cannot read the lease: %s", error)
 
-    async def keep_renewed(self, able: Callable[[], bool], deposed: Callable[[], None]) -> None:
-        """Renew the lease for as long as we hold it and are `able` to do our job; then call `deposed`."""
-        import asyncio  # here, for commands that only look who holds the lease begin sooner without it
+    async def keep_renewed(self, healthy: Callable[[], bool], deposed: Callable[[], None]) -> None:
+        """Renews the lease periodically, except while `healthy` returns False. Calls `deposed` once the lease is
+        lost."""
+        import asyncio  # lazily, to keep commands that only read the lease fast
 
         while not self.deposed_by:
-            self._looking, began, looked = True, time.monotonic(), self._looked
-            await asyncio.to_thread(self._look)
-            if self._lease is not None and not self.deposed_by and able():
+            self._renewing, began, checked_at = True, time.monotonic(), self._checked_at
+            await asyncio.to_thread(self._check)
+            if self._lease is not None and not self.deposed_by and healthy():
                 try:
                     await asyncio.to_thread(self._lease.renew)
-                    if self._looked != looked:  # or a higher epoch may have gone unseen
+                    if self._checked_at != checked_at:  # otherwise the check failed, and may have missed a higher epoch
                         self.renewed_at = began
                 except OSError as error:
-                    log.warning("the lease cannot be renewed: %s", error)
-            self._looking = False
+                    log.warning("cannot renew the lease: %s", error)
+            self._renewing = False
             await asyncio.sleep(RENEW)
         deposed()

@@ -1,1 +1,1 @@
-"""The controller's side of a run: what keeps replicas alive."""
+"""The processes on the head node that supervise a run: the head, the controller and the Lighthouse."""

@@ -18,20 +18,21 @@ class StallTimer:
     """Times the pauses of a progress counter."""
 
     def __init__(self, count: int, now: float) -> None:
-        self.pace, self._count, self._longest = StepTimes(now), count, 0.0
+        self.step_times, self._count, self._longest = StepTimes(now), count, 0.0
 
     def advance(self, count: int, now: float) -> bool:
         """Returns whether the counter has changed."""
         if count == self._count:
             return False
-        self._count, self._longest = count, max(self._longest, now - self.pace.moved_at)
-        self.pace.moved(now)
+        self._count, self._longest = count, max(self._longest, now - self.step_times.moved_at)
+        self.step_times.moved(now)
         return True
 
     def limit(self, hang_after: float, paused: bool) -> float:
-        """Returns the length of a pause that is a stall. Earlier pauses, as for checkpoints, raise it."""
+        """Returns the seconds without progress that count as a stall. Earlier pauses, such as for checkpoints, raise
+        the limit."""
         usual = math.inf if paused else 2 * self._longest
-        return max(hang_timeout(self.pace, (), hang_after), min(usual, GRACE_FACTOR * hang_after))
+        return max(hang_timeout(self.step_times, (), hang_after), min(usual, GRACE_FACTOR * hang_after))
 
 
 class Alerts:
@@ -45,17 +46,19 @@ class Alerts:
         self._loss_noted = -math.inf
 
     def reset(self, now: float) -> None:
-        """Restart all timers, because the controller itself was paused."""
+        """Restarts all timers after the controller itself was paused."""
         for timer in self._timers.values():
-            timer.pace.moved_at = now
+            timer.step_times.moved_at = now
 
     def check(self, state: RunState, training: RunProgress, now: float) -> None:
         if state.stop or state.ended is not None:
             return
         self._check_loss(training, now)
-        counts = {number: _count(known) for number, known in training.replicas.items()}
+        counts = {number: _count(progress) for number, progress in training.replicas.items()}
         finishing = state.collective and state.first_done is not None
-        if not finishing and any(known.reports or known.optimizer_steps for known in training.replicas.values()):
+        if not finishing and any(
+            progress.reports or progress.optimizer_steps for progress in training.replicas.values()
+        ):
             paused = any(_paused(state, replica) for replica in state.replicas)
             self._check_stall(None, sum(counts.values()), paused, training, now)
         if state.collective or None not in self._timers:
@@ -70,30 +73,32 @@ class Alerts:
     def _check_stall(self, replica: int | None, count: int, paused: bool, training: RunProgress, now: float) -> None:
         if replica not in self._timers:
             self._timers[replica] = StallTimer(count, now)
-        timer, who = self._timers[replica], "the run" if replica is None else f"replica {replica}"
+        timer, subject = self._timers[replica], "the run" if replica is None else f"replica {replica}"
         if timer.advance(count, now) and replica in training.stalls:
-            self._note(replica, text=f"{who} makes progress again", still=False)
-        seconds = now - timer.pace.moved_at
+            self._note(replica, text=f"{subject} makes progress again", still=False)
+        seconds = now - timer.step_times.moved_at
         if (
             replica in training.stalls
             or seconds <= self._hang_after
             or seconds <= timer.limit(self._hang_after, paused)
         ):
             return
-        if replica is None or now - self._timers[None].pace.moved_at < seconds / 2:  # else the run's alert covers it
-            self._note(replica, text=f"{who} stands still: no progress for {seconds:.0f} s", still=True, age=seconds)
+        if (
+            replica is None or now - self._timers[None].step_times.moved_at < seconds / 2
+        ):  # else the run's alert covers it
+            self._note(replica, text=f"{subject} is stalled: no progress for {seconds:.0f} s", still=True, age=seconds)
 
     def _check_loss(self, training: RunProgress, now: float) -> None:
-        bad = next((n for n, known in training.replicas.items() if not math.isfinite(known.loss or 0.0)), None)
-        if bad is None or self._bad_loss is None:  # what the first check finds, an earlier controller has reported
+        bad = next((n for n, progress in training.replicas.items() if not math.isfinite(progress.loss or 0.0)), None)
+        if bad is None or self._bad_loss is None:  # on the first check, an earlier controller has reported it
             self._bad_loss = bad is not None
         elif not self._bad_loss and now - self._loss_noted >= LOSS_INTERVAL:
-            self._bad_loss, self._loss_noted, known = True, now, training.of(bad)
-            self._note(bad, text=f"the loss of replica {bad} is {known.loss} at step {known.step}", bad_loss=True)
+            self._bad_loss, self._loss_noted, progress = True, now, training.of(bad)
+            self._note(bad, text=f"the loss of replica {bad} is {progress.loss} at step {progress.step}", bad_loss=True)
 
 
-def _count(known: ReplicaProgress) -> int:
-    return (known.step or 0) + len(known.committed) + known.optimizer_moves
+def _count(progress: ReplicaProgress) -> int:
+    return (progress.step or 0) + len(progress.committed) + progress.optimizer_moves
 
 
 def _paused(state: RunState, replica: Replica) -> bool:

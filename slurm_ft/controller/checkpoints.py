@@ -1,7 +1,7 @@
-"""Collects the hosts' reports of checkpoints, and requests the periodic ones.
+"""Collects the agents' checkpoint reports, and requests periodic checkpoints.
 
-Only a replica that writes appears in the event log. A periodic request is not recorded and has no deadline: it is
-repeated while a checkpoint is overdue and nobody is writing one.
+Only a replica that writes a checkpoint appears in the event log. A periodic request is not recorded and has no
+deadline: it is repeated while a checkpoint is overdue and no write is in progress.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from slurm_ft.controller.loop import Record
 from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, UNREPORTED, Index, owner_of
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.interval import Interval, parse_interval
@@ -25,7 +26,7 @@ from slurm_ft.protocol import (
     PeriodicSave,
 )
 
-RETRY = 10.0
+RETRY_INTERVAL = 10.0
 """Seconds between requests while a checkpoint is overdue. It doubles with each failed write, up to the interval."""
 
 
@@ -38,13 +39,13 @@ class _Write:
 
 
 class Collector:
-    """Turns the reports of a replica's hosts (agent/checkpoints.py) into events. `take` records one."""
+    """Combines the checkpoint reports from a replica's nodes into events."""
 
-    def __init__(self, state: Callable[[], RunState], take: Callable[..., None]) -> None:
-        self._state, self._take = state, take
+    def __init__(self, state: Callable[[], RunState], record: Record) -> None:
+        self._state, self._record = state, record
         self._writes: dict[int, dict[tuple[int, str], _Write]] = {}
         self._recorded: set[tuple[Kind, int | None, Any, Any]] = set()
-        self._unable: dict[tuple[int, int], int] = {}  # hosts on which no rank takes requests, with the attempt
+        self._unable: dict[tuple[int, int], int] = {}  # attempt, by node whose ranks accept no save requests
         self._previous: dict[int | None, float] = {}
         self.defaults: Mapping[str, Any] = {}
         """The program's own values for `every` and `keep`; empty until a rank can save."""
@@ -75,22 +76,22 @@ class Collector:
             write.hosts[host] = message["results"]
             self._end_finished(replica)
         elif (Kind.CHECKPOINT_STARTED, replica, *key) not in self._recorded:
-            self._record(Kind.CHECKPOINT_STARTED, replica, write, {"files": message["files"]})
+            self._record_write(Kind.CHECKPOINT_STARTED, replica, write, {"files": message["files"]})
 
     def _end_finished(self, replica: int) -> None:
         writes = self._writes.get(replica, {})
         for key, write in list(writes.items()):
-            about = self._state().replicas[replica]
+            replica_state = self._state().replicas[replica]
             missing = [
-                {"rank": host * about.ranks_per_host, "error": UNREPORTED}
-                for host in range(len(about.hosts))
+                {"rank": host * replica_state.ranks_per_host, "error": UNREPORTED}
+                for host in range(len(replica_state.hosts))
                 if host not in write.hosts and (write.first["all_ranks"] or self._unable.get((replica, host)) != key[0])
             ]
             if write.hosts and not missing:
                 self._end(replica, writes.pop(key), [])
             elif len(writes) > MAX_OPEN:
                 del writes[key]
-                if key[0] == about.attempt:
+                if key[0] == replica_state.attempt:
                     self._end(replica, write, missing)
 
     def _end(self, replica: int, write: _Write, missing: list[Packet]) -> None:
@@ -102,13 +103,13 @@ class Collector:
         expected = data["final"] and not state.writes.final_writer and not state.writes.final_error
         if data["complete"] or data["error"] or announced or expected:
             requested = state.save is not None and state.save.id == first["id"]
-            more = {"since": round(write.since, 3), "requested": requested}
-            self._record(Kind.CHECKPOINT_ENDED, replica, write, data | more)
+            extra = {"since": round(write.since, 3), "requested": requested}
+            self._record_write(Kind.CHECKPOINT_ENDED, replica, write, data | extra)
 
-    def _record(self, kind: Kind, replica: int, write: _Write, data: Mapping[str, Any]) -> None:
-        about = {"id": write.first["id"], "attempt": write.first["attempt"], "step": write.first["step"]}
+    def _record_write(self, kind: Kind, replica: int, write: _Write, data: Mapping[str, Any]) -> None:
+        identity = {"id": write.first["id"], "attempt": write.first["attempt"], "step": write.first["step"]}
         optional = {"final": write.first["final"], "shared": write.shared, **data}
-        self._take(kind, replica, **(about | {name: value for name, value in optional.items() if value}))
+        self._record(kind, replica, **(identity | {name: value for name, value in optional.items() if value}))
 
 
 def _combine(results: Sequence[Packet]) -> dict[str, Any]:
@@ -124,12 +125,12 @@ def _combine(results: Sequence[Packet]) -> dict[str, Any]:
 
 
 class Schedule:
-    """Decides when to request a periodic checkpoint. `tell` sends a message to the agents of a replica."""
+    """Decides when to request a periodic checkpoint. `send` sends a command to the agents of a replica."""
 
     def __init__(
-        self, spec: RunSpec, index: Index, tell: Callable[[Replica, Command], object], note: Callable[[str], None]
+        self, spec: RunSpec, index: Index, send: Callable[[Replica, Command], object], note: Callable[[str], None]
     ) -> None:
-        self._spec, self._index, self._tell, self._note = spec, index, tell, note
+        self._spec, self._index, self._send, self._note = spec, index, send, note
         self._tried: dict[int, float] = {}
         self._failures: dict[int, int] = {}
         self._unfinished: set[int] = set()
@@ -148,7 +149,7 @@ class Schedule:
             self._tried[owner] = event.t
 
     def tick(self, state: RunState, defaults: Mapping[str, Any], now: float) -> None:
-        """`defaults` are the Collector's."""
+        """Requests any checkpoint that is due. `defaults` is `Collector.defaults`."""
         interval = parse_interval(self._spec.policy.save_every or defaults.get("every", "")) or Interval()
         if not any(interval) or state.stop or (state.collective and state.first_done is not None):
             return
@@ -165,16 +166,19 @@ class Schedule:
     def _is_due(self, owner: int, state: RunState, interval: Interval, now: float) -> bool:
         newest = self._index.newest(owner)
         overdue = now - max(state.started, newest.t if newest else 0.0) >= (interval.seconds or math.inf)
-        pause = min(RETRY * 2.0 ** min(self._failures.get(owner, 0), 10), interval.seconds or math.inf)
-        return (overdue or owner in self._unfinished) and now - self._tried.get(owner, -math.inf) >= pause
+        backoff = min(RETRY_INTERVAL * 2.0 ** min(self._failures.get(owner, 0), 10), interval.seconds or math.inf)
+        return (overdue or owner in self._unfinished) and now - self._tried.get(owner, -math.inf) >= backoff
 
     def _without_saver(self, state: RunState, interval: Interval, now: float) -> None:
         if interval.seconds and self._spec.replica.periodic_signal:
             if now - max(state.started, self._tried.get(SHARED, 0.0)) >= interval.seconds:
                 self._request(SHARED, [state.replicas[number] for number in state.running], now, signal=True)
             return
-        patience = {State.TRAINING: min(RETRY, max(2.0, interval.seconds)), State.RUNNING: ASSUME_PROGRESS_AFTER}
-        if not self._warned and any(now - r.since > patience.get(r.state, math.inf) for r in state.replicas):
+        timeouts = {
+            State.TRAINING: min(RETRY_INTERVAL, max(2.0, interval.seconds)),
+            State.RUNNING: ASSUME_PROGRESS_AFTER,
+        }
+        if not self._warned and any(now - r.since > timeouts.get(r.state, math.inf) for r in state.replicas):
             self._warned = True
             self._note(
                 "--save-every has no effect so far: the program has not called slurm_ft.train.on_save "
@@ -185,4 +189,4 @@ class Schedule:
         self._tried[owner] = now
         message: PeriodicSave = {"type": "periodic_save", "id": secrets.token_hex(6), "signal": signal}
         for replica in replicas:
-            self._tell(replica, message)
+            self._send(replica, message)

@@ -14,31 +14,29 @@ from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.launch.process import WatchedProcess
 from slurm_ft.processes import die_with_parent
 
-MOST_CRASHES = 5
+MAX_CRASHES = 5
 CRASH_WINDOW = 300.0
-LONGEST_PAUSE = 4.0
-"""Seconds before a controller that crashes again and again is started once more, at most: in a longer pause another
-host would take the run over, which after `head_timeout` it does in any case."""
+MAX_BACKOFF = 4.0
+"""Maximum seconds before a crash-looping controller is restarted. A longer backoff would trigger a failover."""
 
 
 @contextlib.contextmanager
 def _blocked(signals: Iterable[int]) -> Iterator[None]:
-    """A child that starts meanwhile gets these signals only once it unblocks them, when it has its handlers;
-    one that comes too early waits instead of killing it."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+    """Blocks `signals`. A child inherits the mask, so an early signal waits for its handlers instead of killing it."""
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
 class Child:
-    """A process of the head's that must run. Its command line is asked for at each start."""
+    """A process that the head restarts. `argv` is called at each start."""
 
     def __init__(self, argv: Callable[[], Sequence[str]], log: Path) -> None:
         self._argv, self._log = argv, log
         self._crashes: list[float] = []
-        self._handed_on: tuple[int, ...] = ()
+        self._pass_fds: tuple[int, ...] = ()
         self.started = 0.0
         self.watched: WatchedProcess | None = None
 
@@ -50,7 +48,7 @@ class Child:
                 stdout=log,
                 stderr=log,
                 process_group=0,
-                pass_fds=self._handed_on,
+                pass_fds=self._pass_fds,
                 preexec_fn=die_with_parent(os.getpid(), signal.SIGTERM),
             )
         self.started = time.monotonic()
@@ -66,42 +64,46 @@ class Child:
     def ended(self) -> bool:
         return self.watched is not None and self.watched.over
 
-    def signal(self, number: int) -> None:
+    def signal(self, signum: int) -> None:
         if self.watched is not None:
-            self.watched.signal(number)
+            self.watched.signal(signum)
 
-    def may_start_again(self) -> bool:
+    def may_restart(self) -> bool:
+        """Counts a crash, and returns False after more than MAX_CRASHES within CRASH_WINDOW seconds."""
         now = time.monotonic()
         self._crashes = [*(t for t in self._crashes if now - t < CRASH_WINDOW), now]
-        return len(self._crashes) <= MOST_CRASHES
+        return len(self._crashes) <= MAX_CRASHES
 
     @property
-    def pause(self) -> float:
-        """Seconds before it is started again: none after the first crash, since ranks wait for it, then more."""
-        return min(LONGEST_PAUSE, 2.0 ** (len(self._crashes) - 2)) if len(self._crashes) > 1 else 0.0
+    def backoff(self) -> float:
+        """Seconds to wait before the restart. The first restart is immediate, because ranks are waiting."""
+        return min(MAX_BACKOFF, 2.0 ** (len(self._crashes) - 2)) if len(self._crashes) > 1 else 0.0
 
 
 class ControllerChild(Child):
-    """The controller. It tells the end of the run through a pipe, which needs no file system. Its exit code alone does
-    not tell it: Python ends with 1 or 2 when it cannot read a module, as runs do."""
+    """The controller process, which reports the run's exit code through a pipe. `argv` gets the pipe's descriptor.
+
+    The process's own exit code is ambiguous: Python also exits with 1 or 2 if it cannot read a module. The pipe works
+    even while the file system is down.
+    """
 
     def __init__(self, argv: Callable[[int], Sequence[str]], log: Path) -> None:
-        super().__init__(lambda: argv(*self._handed_on), log)
-        self._last_word = -1
+        super().__init__(lambda: argv(*self._pass_fds), log)
+        self._result_pipe = -1
 
     def start(self) -> None:
-        if self._last_word >= 0:
-            os.close(self._last_word)
-        self._last_word, end = os.pipe()
-        os.set_blocking(self._last_word, False)
-        self._handed_on = (end,)
+        if self._result_pipe >= 0:
+            os.close(self._result_pipe)
+        self._result_pipe, write_end = os.pipe()
+        os.set_blocking(self._result_pipe, False)
+        self._pass_fds = (write_end,)
         try:
             super().start()
         finally:
-            os.close(end)
+            os.close(write_end)
 
     def run_ended(self) -> int | None:
-        """The exit code of the run, if the controller has said that it is over."""
+        """Returns the run's exit code, or None if the controller has not reported one."""
         with contextlib.suppress(BlockingIOError, ValueError):
-            return int(os.read(self._last_word, 16))
+            return int(os.read(self._result_pipe, 16))
         return None

@@ -41,7 +41,7 @@ class Confirmations:
             self.advance(now)
 
     def advance(self, now: float) -> None:
-        """Finish the current round if possible, and start the next."""
+        """Finishes the current round if possible, and starts the next."""
         while self._current or self._queued:
             if not self._current:
                 self._current, self._queued, self._replied = self._queued, {}, set()

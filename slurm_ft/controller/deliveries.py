@@ -9,24 +9,23 @@ from slurm_ft.core.events import Event, Kind
 
 
 class Verdict(Enum):
-    """What a number says of its message."""
+    """Whether a report is the next in sequence, is a duplicate, or follows a lost one."""
 
     NEXT = "next"
-    KNOWN = "known"
+    DUPLICATE = "duplicate"
     GAP = "gap"
 
 
 class Deliveries:
-    """The number of the last news (agent/outbox.py) of each agent. What counts is what the log holds: a controller that
-    takes over learns from it which it has."""
+    """The sequence number of the last report from each agent. A new controller rebuilds it from the event log."""
 
     def __init__(self, ranks_per_host: int) -> None:
         self._ranks_per_host = ranks_per_host
         self._last: dict[AgentKey, int] = {}
-        self._steps: dict[int, int] = {}  # of each replica, as far as it was replayed
+        self._steps: dict[int, int] = {}  # each replica's job step, during replay
 
     def replay(self, event: Event) -> None:
-        """Take in what an earlier controller has written."""
+        """Applies an event that an earlier controller wrote."""
         replica, data = event.replica, event.data
         if replica is None:
             return
@@ -34,20 +33,20 @@ class Deliveries:
             self._steps[replica] = int(data["step"])
         elif "n" in data:
             index = int(data["index"]) if "index" in data else int(data["rank"]) // self._ranks_per_host
-            who = (replica, self._steps.get(replica, 0), index)
-            self._last[who] = max(self.last(who), int(data["n"]))
+            agent = (replica, self._steps.get(replica, 0), index)
+            self._last[agent] = max(self.last(agent), int(data["n"]))
 
-    def skip_to(self, who: AgentKey, first: int) -> None:
-        """The agent can tell again what it has told from number `first` on; what came before counts as told."""
-        self._last[who] = max(self.last(who), first - 1)
+    def skip_to(self, agent: AgentKey, first: int) -> None:
+        """Treats the reports before number `first` as delivered, because the agent can no longer resend them."""
+        self._last[agent] = max(self.last(agent), first - 1)
 
-    def last(self, who: AgentKey) -> int:
-        return self._last.get(who, 0)
+    def last(self, agent: AgentKey) -> int:
+        return self._last.get(agent, 0)
 
-    def accept(self, who: AgentKey, n: int) -> Verdict:
-        """A message with this number has come. The next one is taken as written down."""
-        last = self.last(who)
+    def accept(self, agent: AgentKey, n: int) -> Verdict:
+        """Classifies report number `n`, and counts it as delivered if it is the next one."""
+        last = self.last(agent)
         if n != last + 1:
-            return Verdict.KNOWN if n <= last else Verdict.GAP
-        self._last[who] = n
+            return Verdict.DUPLICATE if n <= last else Verdict.GAP
+        self._last[agent] = n
         return Verdict.NEXT

@@ -1,11 +1,11 @@
-"""The event log, written by a thread of its own: the controller's loop never waits for the run folder.
+"""Writes the event log from a thread, so that the controller's loop does not wait for the file system.
 
-While the file system is full, or does not answer, events wait in memory, without a bound: a night's worth of them is
-smaller than one rank's buffers, and each may be what the state of the run hangs on.
+While the file system is full or stalled, events are buffered in memory. The buffer is unbounded: a night's events are
+small, and the run's state may depend on any of them.
 
-A record still comes before its effect where it must. A step's launch waits (`settle`, bounded) until all that was
-recorded before is on disk, so that a controller started after a crash knows of every step but the last, and of that one
-it knows that it may be there. While the file system stalls no step is launched: its agents would read the run folder.
+Launching a job step first waits briefly for `flush`. After a crash, the log therefore contains every job step but the
+last, and shows that the last may exist. No job step is launched during a stall, because its agents would have to read
+the run folder.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from slurm_ft.core.events import Event
 from slurm_ft.event_log import EventLog
 
 STALLED_AFTER = 1.0
-"""Seconds that a write may take before the file system is said to stall."""
+"""The file system counts as stalled once a write has taken this many seconds."""
 FLUSH_TIMEOUT = 0.5
-"""Seconds that who needs earlier events to be on disk waits for that; only once, then the file system has stalled."""
-RETRY = 0.25
-CLOSE_WITHIN = 5.0
-NOT_RESPONDING = "the run folder's file system does not answer"
+"""Seconds to wait for earlier events to reach the disk. There is no wait once the file system has stalled."""
+RETRY_INTERVAL = 0.25
+CLOSE_TIMEOUT = 5.0
+NOT_RESPONDING = "the run folder's file system is not responding"
 
 
 @dataclass(frozen=True)
 class Backlog:
-    """Why events wait: since when (monotonic seconds), how many, and in words."""
+    """Events that could not be written: since when (monotonic seconds), how many, and why."""
 
     since: float
     waiting: int
@@ -37,7 +37,7 @@ class Backlog:
 
 
 class EventWriter:
-    """The one writer of a run's events. `log` does the writing, in this object's thread only."""
+    """The only writer of a run's events. It uses `log` only from its own thread."""
 
     def __init__(self, log: EventLog, clock: Callable[[], float] = time.monotonic) -> None:
         self._log, self._clock = log, clock
@@ -52,19 +52,19 @@ class EventWriter:
         self._thread = threading.Thread(target=self._run, name="events", daemon=True)
         self._thread.start()
 
-    def set_write_hook(self, obstacle: Callable[[], None]) -> None:
-        """A fault on purpose: called before each write from now on, it may hang or raise an OSError."""
-        self._log.before_write = obstacle
+    def set_write_hook(self, hook: Callable[[], None]) -> None:
+        """Calls `hook` before each write. It can inject a fault by blocking or by raising OSError."""
+        self._log.before_write = hook
 
     def append(self, event: Event) -> None:
-        line = event.to_line()  # here, so that an event that cannot be written fails where it was made
+        line = event.to_line()  # in the caller's thread, so that serialization errors are raised there
         with self._changed:
             self._waiting.append(line)
             self._changed.notify_all()
 
     @property
     def backlog(self) -> Backlog | None:
-        """Why events wait, or None when they do not wait longer than a write takes."""
+        """The current backlog, or None if writes are succeeding."""
         with self._changed:
             count = len(self._waiting) + self._writing
             if self._since is not None:
@@ -72,33 +72,34 @@ class EventWriter:
             return Backlog(self._began, count, NOT_RESPONDING) if self._began is not None and self.stalled else None
 
     def pop_cleared_backlog(self) -> Backlog | None:
-        """A trouble that is over, told once; `waiting` is how many events were written late."""
+        """Returns, once, the last backlog that has since been written."""
         with self._changed:
             ended, self._ended = self._ended, None
             return ended
 
     @property
     def stalled(self) -> bool:
-        """Does a write hang now?"""
+        """Whether the current write has taken longer than STALLED_AFTER."""
         began = self._began
         return began is not None and self._clock() - began > STALLED_AFTER
 
     def flush(self, seconds: float) -> bool:
-        """Wait until all is on disk; says whether it is. Returns at once when there is trouble already."""
-        until = time.monotonic() + seconds
+        """Waits up to `seconds` and returns whether all events are written. Does not wait if there is a backlog."""
+        deadline = time.monotonic() + seconds
         with self._changed:
             while self._waiting or self._writing:
-                left = until - time.monotonic()
-                if left <= 0 or self._since is not None or self.stalled:
+                remaining = deadline - time.monotonic()
+                if remaining <= 0 or self._since is not None or self.stalled:
                     return False
-                self._changed.wait(min(left, RETRY))
+                self._changed.wait(min(remaining, RETRY_INTERVAL))
         return True
 
-    def close(self, seconds: float = CLOSE_WITHIN) -> bool:
-        """Write what waits, for so long at most; says whether all was written. A full disk is tried until then."""
-        until = time.monotonic() + seconds
+    def close(self, seconds: float = CLOSE_TIMEOUT) -> bool:
+        """Retries pending writes for up to `seconds`, then stops the thread. Returns whether all events were
+        written."""
+        deadline = time.monotonic() + seconds
         with self._changed:
-            while (self._waiting or self._writing) and time.monotonic() < until:
+            while (self._waiting or self._writing) and time.monotonic() < deadline:
                 self._changed.wait(0.05)
             done = not self._waiting and not self._writing
             self._closed = True
@@ -108,12 +109,12 @@ class EventWriter:
         return done
 
     def _run(self) -> None:
-        while self._write_some():
+        while self._write_batch():
             pass
         self._log.close()
 
-    def _write_some(self) -> bool:
-        """One round of the thread; False when the log is closed and nothing waits."""
+    def _write_batch(self) -> bool:
+        """Writes the next batch. Returns False when the thread should exit."""
         with self._changed:
             while not self._waiting and self._log.flushed:
                 if self._closed:
@@ -137,5 +138,5 @@ class EventWriter:
             self._changed.notify_all()
             if self._closed:
                 return False
-            self._changed.wait(RETRY)
+            self._changed.wait(RETRY_INTERVAL)
             return True

@@ -14,8 +14,8 @@ from slurm_ft.slurm.hostlist import compress
 
 
 def bad_hosts(paths: RunPaths) -> frozenset[str]:
-    """Returns none if the event log cannot be read: the run goes on in any case."""
-    # Not at the top: it imports zmq and asyncio, which commands such as `status` must not pay for.
+    """Returns the nodes that the run found faulty, or an empty set if the event log cannot be read."""
+    # Imported lazily: it loads zmq and asyncio, which would slow down commands such as `status`.
     from slurm_ft.controller.history import History
 
     with contextlib.suppress(OSError, KeyError):
@@ -24,12 +24,14 @@ def bad_hosts(paths: RunPaths) -> frozenset[str]:
 
 
 def exclude(hosts: Collection[str], jobs: Iterable[str], client: SlurmClient) -> None:
-    """Adds the hosts to the excluded nodes of pending jobs. A job that gets one anyway uses it as its last spare."""
+    """Adds `hosts` to the excluded nodes of pending jobs. A job that gets one anyway uses it as its last spare node."""
     names = compress(sorted(hosts))
     for job in jobs if hosts else ():
         try:
-            answer = client.exclude(job, hosts)
+            response = client.exclude(job, hosts)
         except SlurmFTError as error:
-            answer = Unreachable(error.message)
-        result = f"cannot exclude {names}: {answer.reason}" if isinstance(answer, Unreachable) else f"excludes {names}"
+            response = Unreachable(error.message)
+        result = (
+            f"cannot exclude {names}: {response.reason}" if isinstance(response, Unreachable) else f"excludes {names}"
+        )
         print(f"slurm-ft: job {job} {result}", file=sys.stderr, flush=True)

@@ -7,13 +7,14 @@ import signal
 from slurm_ft.errors import EXIT_TRY_AGAIN
 
 EXIT_CRASHED = 70
-"""This process failed, not the training (EX_SOFTWARE of sysexits.h): the head starts it again."""
+"""The controller itself has failed, and the head restarts it. This is EX_SOFTWARE from sysexits.h."""
 EXIT_DEPOSED = 76
-"""Another head looks after the run now."""
+"""Another head has taken over the run."""
 SIGNALS = {
-    signal.SIGTERM: ("it got SIGTERM", 128 + signal.SIGTERM),
-    signal.SIGINT: ("it was interrupted", 128 + signal.SIGINT),
-    signal.SIGHUP: ("it lost its terminal (SIGHUP)", 128 + signal.SIGHUP),
+    signal.SIGTERM: ("the run received SIGTERM", 128 + signal.SIGTERM),
+    signal.SIGINT: ("the run was interrupted", 128 + signal.SIGINT),
+    signal.SIGHUP: ("the run lost its terminal (SIGHUP)", 128 + signal.SIGHUP),
     signal.SIGUSR1: ("the time limit or a preemption is near", EXIT_TRY_AGAIN),
     signal.SIGUSR2: ("the time limit or a preemption is near", EXIT_TRY_AGAIN),
 }
+"""For each signal that stops the run: the description for the user, and the run's exit code."""

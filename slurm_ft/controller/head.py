@@ -1,9 +1,8 @@
-"""The head: a small loop that keeps the Lighthouse and the controller alive, and nothing else.
+"""The head process, which keeps the Lighthouse and the controller running.
 
-Both get TERM when the head dies, so a killed head ends its run in order. When its host dies with all of this, an agent
-starts a head on its own host (agent/failover.py, submit/takeover.py). A head that finds itself deposed, because it was
-only stopped or cut off, ends its children, which leave the steps alone. It does not leave by itself: it is the job's
-batch script, whose end is the end of the job. It waits for the end of the run and leaves with the run's exit code.
+Both children get SIGTERM if the head dies, so the run still stops cleanly. If the whole node fails, an agent starts a
+new head on its own node (agent/failover.py, submit/takeover.py). A head that was only suspended or partitioned then
+finds itself deposed, and terminates its children without touching the job steps.
 """
 
 from __future__ import annotations
@@ -34,24 +33,25 @@ from slurm_ft.lease import RENEW, Deposed, Lease
 from slurm_ft.paths import RunPaths
 from slurm_ft.storage import retry
 
-LIGHTHOUSE_WITHIN = 30.0
-LIGHTHOUSE_PAUSE = 30.0
-"""Seconds before a Lighthouse that dies again and again is started once more."""
-LEAVES_WITHIN = 5.0
-"""Seconds that a deposed head gives its controller to find out by itself."""
-COMES_WITHIN = 30.0
-"""Seconds that a controller has to start and to renew the lease itself; until then the head does."""
-ASK_AGAIN = 30.0
-"""Seconds until Slurm is asked once more how much time the job has."""
-WARNED_EARLY = 90.0
-"""Slurm may send its warning a minute early, and looks at limits every 30 s."""
+LIGHTHOUSE_START_TIMEOUT = 30.0
+LIGHTHOUSE_BACKOFF = 30.0
+"""Seconds before a crash-looping Lighthouse is restarted."""
+DEPOSED_GRACE = 5.0
+"""Seconds that a deposed head waits for its controller to exit before killing it."""
+CONTROLLER_START_TIMEOUT = 30.0
+"""Seconds for which the head renews the lease on behalf of a controller that is starting."""
+SLURM_RETRY_INTERVAL = 30.0
+"""Seconds between attempts to get the job's remaining time from Slurm."""
+WARNING_TOLERANCE = 90.0
+"""Seconds by which Slurm's time limit warning may be early: up to 60, plus its 30 s polling interval."""
 WarnIn = Callable[[], float | None]
-"""Gives seconds; None for never. Raises TryAgain when Slurm does not answer."""
+"""Returns the seconds until the time limit warning is due, or None for never. Raises TryAgain if Slurm is
+unreachable."""
 
 
 @dataclass(frozen=True)
 class HeadLocation:
-    """Where a run happens: the job, its hosts, this host's name, and the address it is reached by."""
+    """The job and its nodes, and the name and address of the node that the head runs on."""
 
     job_id: str
     hosts: tuple[str, ...]
@@ -60,42 +60,51 @@ class HeadLocation:
 
 
 class Head:
-    """Keeps the children of one run alive. `warn_in` asks for the seconds until the warning before the time limit,
-    which Slurm's own may not bring here; `named` is the signal by which Slurm gives it."""
+    """Runs and restarts the Lighthouse and the controller.
+
+    `warning_signal` is the signal that Slurm sends before the time limit. It may not reach this process, so the head
+    also sets its own timer from `warn_in`.
+    """
 
     def __init__(
-        self, paths: RunPaths, spec: RunSpec, place: HeadLocation, lease: Lease, warn_in: WarnIn, named: int = 0
+        self,
+        paths: RunPaths,
+        spec: RunSpec,
+        location: HeadLocation,
+        lease: Lease,
+        warn_in: WarnIn,
+        warning_signal: int = 0,
     ) -> None:
-        self._paths, self._lease, self._warn_in, self._named = paths, lease, warn_in, named
+        self._paths, self._lease, self._warn_in, self._warning_signal = paths, lease, warn_in, warning_signal
         self._warned_at = float("inf")
         self._controller = ControllerChild(
-            lambda pipe: _controller_argv(paths, place, lease.epoch, pipe), paths.controller_log
+            lambda pipe: _controller_argv(paths, location, lease.epoch, pipe), paths.controller_log
         )
         self._handed_over = False
-        """Is the lease renewed by our controller, as long as there is one?"""
-        self._lighthouse = Child(lambda: _lighthouse_argv(paths, spec, place, self._last_port), paths.head_log)
+        """Whether the controller has taken over renewing the lease."""
+        self._lighthouse = Child(lambda: _lighthouse_argv(paths, spec, location, self._last_port), paths.head_log)
         self._with_lighthouse = lighthouse.extension_path() is not None
         self._lighthouse_address = ""
         self._last_port = 0
         self._tasks: list[asyncio.Task[None]] = []
-        self._asked = 0
+        self._stop_signal = 0
 
     async def run(self) -> int:
-        """Look after the run; gives its exit code. Raises Deposed."""
+        """Returns the run's exit code when it ends. Raises Deposed if another head takes over."""
         loop = asyncio.get_running_loop()
-        for number in SIGNALS:
-            loop.add_signal_handler(number, self._on_signal, number)
-        if self._named and self._named not in SIGNALS:
-            loop.add_signal_handler(self._named, self._pass_on, signal.SIGUSR2)
+        for signum in SIGNALS:
+            loop.add_signal_handler(signum, self._on_signal, signum)
+        if self._warning_signal and self._warning_signal not in SIGNALS:
+            loop.add_signal_handler(self._warning_signal, self._forward, signal.SIGUSR2)
         try:
-            self._tasks += [asyncio.ensure_future(work) for work in (self._keep_office(), self._set_alarm())]
+            self._tasks += [asyncio.ensure_future(coroutine) for coroutine in (self._watch_lease(), self._set_alarm())]
             if self._with_lighthouse:
                 retry(self._start_lighthouse)
-                await self._address()
-                self._tasks.append(asyncio.ensure_future(self._keep_lighthouse()))
+                await self._require_address()
+                self._tasks.append(asyncio.ensure_future(self._supervise_lighthouse()))
             else:
                 self._paths.lighthouse.unlink(missing_ok=True)
-            return await self._keep_controller()
+            return await self._supervise_controller()
         finally:
             for task in self._tasks:
                 task.cancel()
@@ -104,12 +113,13 @@ class Head:
                 await self._lighthouse.wait()
 
     async def _set_alarm(self) -> None:
-        """Warn the run in time. Slurm is asked once more then, since a limit may have been put off."""
+        """Warns the controller before the time limit. Queries Slurm again first, as the limit may have been
+        extended."""
         while True:
             try:
                 seconds = await asyncio.to_thread(self._warn_in)
             except TryAgain:
-                await asyncio.sleep(ASK_AGAIN)
+                await asyncio.sleep(SLURM_RETRY_INTERVAL)
                 continue
             if seconds is None:
                 return
@@ -117,46 +127,47 @@ class Head:
             if seconds <= 1.0:
                 break
             await asyncio.sleep(seconds)
-        if not self._asked:
-            self._pass_on(signal.SIGUSR2)
+        if not self._stop_signal:
+            self._forward(signal.SIGUSR2)
 
-    def _on_signal(self, number: int) -> None:
-        """A job may be warned by a signal that else asks it to stop: the time tells which is meant."""
-        near = time.monotonic() > self._warned_at - WARNED_EARLY
-        self._pass_on(signal.SIGUSR2 if number == self._named and near else number)
+    def _on_signal(self, signum: int) -> None:
+        """Forwards a signal. If the warning signal also means "stop", it counts as a warning only near the time
+        limit."""
+        near = time.monotonic() > self._warned_at - WARNING_TOLERANCE
+        self._forward(signal.SIGUSR2 if signum == self._warning_signal and near else signum)
 
-    def _pass_on(self, number: int) -> None:
-        self._asked = number
-        self._controller.signal(number)
+    def _forward(self, signum: int) -> None:
+        self._stop_signal = signum
+        self._controller.signal(signum)
 
     def _check_lease(self) -> None:
-        """Raises Deposed when somebody else looks after the run."""
+        """Raises Deposed if another head has taken over."""
         with contextlib.suppress(OSError):
             if self._lease.deposed_by():
                 raise Deposed
 
     def _start_lighthouse(self) -> None:
-        """Nobody finds a Lighthouse until this one says where it is: not the last one's address, which may be
-        somebody else's by now, and not that of a head whose end has come."""
+        """Clears the address file, then starts the Lighthouse. The old address may belong to another process or a
+        deposed head."""
         self._check_lease()
         self._last_port = urlsplit(self._lighthouse_address).port or 0
         self._lighthouse_address = ""
         write_atomic(self._paths.lighthouse, "", 0o600)
         self._lighthouse.start()
 
-    async def _keep_office(self) -> None:
-        """Renew the lease until the controller does so itself; end the controller when we are deposed and it does not
-        find out; put our addresses right if a deposed head has written its own."""
+    async def _watch_lease(self) -> None:
+        """Polls the lease until this head is deposed, then terminates the children."""
         deposed = False
         while not deposed:
             with contextlib.suppress(OSError):
-                deposed = await asyncio.to_thread(self._office)
-            await asyncio.sleep(LEAVES_WITHIN if deposed else RENEW)
+                deposed = await asyncio.to_thread(self._poll_lease)
+            await asyncio.sleep(DEPOSED_GRACE if deposed else RENEW)
         self._lighthouse.signal(signal.SIGTERM)
         self._controller.signal(signal.SIGKILL)
 
-    def _office(self) -> bool:
-        """Look once; are we deposed?"""
+    def _poll_lease(self) -> bool:
+        """Returns True if deposed. Otherwise renews the lease until the controller does, and restores the Lighthouse
+        address if a deposed head has overwritten it."""
         if self._lease.deposed_by():
             return True
         self._handed_over = self._handed_over or self._controller_renews()
@@ -168,108 +179,110 @@ class Head:
         return False
 
     def _controller_renews(self) -> bool:
-        """Has our controller renewed the lease? Raises OSError."""
+        """Returns whether the controller has renewed the lease. Raises OSError."""
         return leases.read(self._lease.folder, self._lease.epoch).beat > self._lease.claim.beat
 
     def _controller_is_late(self) -> bool:
-        """Did our controller have its time to come? Then another host may do better."""
+        """Returns whether the controller has exceeded its startup timeout, so that another node should take over."""
         child = self._controller
-        return child.watched is not None and time.monotonic() - child.started > COMES_WITHIN
+        return child.watched is not None and time.monotonic() - child.started > CONTROLLER_START_TIMEOUT
 
-    async def _address(self) -> None:
+    async def _require_address(self) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LIGHTHOUSE_WITHIN):
-                await self._learn_address()
+            async with asyncio.timeout(LIGHTHOUSE_START_TIMEOUT):
+                await self._wait_for_address()
         if not self._lighthouse_address:
             raise LaunchError("torchft's Lighthouse did not start", f"see {self._paths.head_log}")
 
-    async def _learn_address(self) -> None:
-        """Wait until our Lighthouse says where it is, or has ended. It may be elsewhere each time."""
+    async def _wait_for_address(self) -> None:
+        """Waits until the Lighthouse has published its address, which can change with each start, or has exited."""
         while not self._lighthouse.ended and not self._lighthouse_address:
             with contextlib.suppress(OSError):
                 self._lighthouse_address = self._paths.lighthouse.read_text()
             await asyncio.sleep(0.02)
 
-    async def _keep_lighthouse(self) -> None:
-        """Start it again when it dies: at once if it had served, else after a pause if that goes on."""
+    async def _supervise_lighthouse(self) -> None:
+        """Restarts the Lighthouse whenever it exits, with a backoff if it keeps failing during startup."""
         while True:
             await self._lighthouse.wait()
             served = self._lighthouse_address != ""
-            if not served and not self._lighthouse.may_start_again():
-                print_status("the Lighthouse dies again and again")
-                await asyncio.sleep(LIGHTHOUSE_PAUSE)
+            if not served and not self._lighthouse.may_restart():
+                print_status("the Lighthouse is in a crash loop")
+                await asyncio.sleep(LIGHTHOUSE_BACKOFF)
             try:
                 self._start_lighthouse()
             except Deposed:
                 return
-            except OSError as error:  # the run folder is away
+            except OSError as error:  # the run folder is unavailable
                 print_status(f"the Lighthouse cannot be started yet: {error}")
                 await asyncio.sleep(RENEW)
                 continue
-            await self._learn_address()
+            await self._wait_for_address()
 
-    async def _keep_controller(self) -> int:
-        """Start it, again and again until the run has ended. One that cannot even begin a run ends it, since ranks do
-        not train yet; one that we cannot start in the place of another, or that leaves before the end, has crashed."""
-        begun = self._lease.claim.silence > 0  # by a head whose host was lost
+    async def _supervise_controller(self) -> int:
+        """Restarts the controller until the run ends, and returns the run's exit code.
+
+        A controller that exits with an error before the run has started ends it, because no training is at stake yet.
+        Later, every exit before the end of the run counts as a crash.
+        """
+        begun = self._lease.claim.silence > 0  # this is a failover
         while True:
             await self._start_controller(begun)
-            if self._asked:  # before there was a controller, or of one that has died since
-                self._controller.signal(self._asked)
+            if self._stop_signal:  # received before this controller started
+                self._controller.signal(self._stop_signal)
             code = await self._controller.wait()
             ended = self._controller.run_ended()
             if ended is not None:
                 return ended
             if code == EXIT_DEPOSED:
                 raise Deposed
-            begun = begun or code < 0 or code == EXIT_CRASHED or await asyncio.to_thread(self._was_in_office)
+            begun = begun or code < 0 or code == EXIT_CRASHED or await asyncio.to_thread(self._controller_held_lease)
             if not begun:
                 return code
-            self._handed_over = True  # a host on which none comes into office loses the run to another
-            if not self._controller.may_start_again():
-                raise RunFailed("the controller crashed again and again", f"see {self._paths.controller_log}")
-            await asyncio.sleep(self._controller.pause)
+            self._handed_over = True  # stop renewing, so that the run fails over if no controller starts here
+            if not self._controller.may_restart():
+                raise RunFailed("the controller is in a crash loop", f"see {self._paths.controller_log}")
+            await asyncio.sleep(self._controller.backoff)
 
-    async def _start_controller(self, again: bool) -> None:
-        """Start it. In the place of another it must come, however long the run folder is away."""
+    async def _start_controller(self, is_restart: bool) -> None:
+        """Starts the controller. A restart is retried for as long as the run folder is unavailable."""
         while True:
             try:
                 self._check_lease()
                 self._controller.start()
                 return
             except OSError as error:
-                if not again or self._asked not in (0, signal.SIGUSR2):
+                if not is_restart or self._stop_signal not in (0, signal.SIGUSR2):
                     raise LaunchError(f"the controller could not be started: {error}", "see `slurm-ft check`") from None
                 print_status(f"the controller cannot be started yet: {error}")
             await asyncio.sleep(RENEW)
 
-    def _was_in_office(self) -> bool:
-        """Did our controller, which has ended, look after the run? Where that cannot be told, it may have."""
+    def _controller_held_lease(self) -> bool:
+        """Returns whether the exited controller ever renewed the lease. Assumes so if the lease is unreadable."""
         try:
             return self._handed_over or self._controller_renews()
         except OSError:
             return True
 
 
-def print_status(words: str) -> None:
-    print(f"slurm-ft: {words}", file=sys.stderr, flush=True)
+def print_status(message: str) -> None:
+    print(f"slurm-ft: {message}", file=sys.stderr, flush=True)
 
 
-def _controller_argv(paths: RunPaths, place: HeadLocation, epoch: int, last_word: int) -> list[str]:
-    run = [f"--run-dir={paths.root}", f"--epoch={epoch}", f"--last-word={last_word}"]
-    return [
-        sys.executable, "-m", "slurm_ft.controller.main", *run, f"--host={place.host}", f"--address={place.address}"
-    ]  # fmt: skip
+def _controller_argv(paths: RunPaths, location: HeadLocation, epoch: int, result_fd: int) -> list[str]:
+    run = [f"--run-dir={paths.root}", f"--epoch={epoch}", f"--last-word={result_fd}"]
+    node = [f"--host={location.host}", f"--address={location.address}"]
+    return [sys.executable, "-m", "slurm_ft.controller.main", *run, *node]
 
 
-def _lighthouse_argv(paths: RunPaths, spec: RunSpec, place: HeadLocation, last_port: int) -> list[str]:
+def _lighthouse_argv(paths: RunPaths, spec: RunSpec, location: HeadLocation, last_port: int) -> list[str]:
     options = spec.policy.lighthouse
-    most = round(1000 * timeouts.MAX_JOIN_FRACTION * timeouts.torchft_defaults(spec.policy)["quorum_timeout"])
-    address = f"[{place.address}]" if ":" in place.address else place.address
+    max_timeout_ms = round(1000 * timeouts.MAX_JOIN_FRACTION * timeouts.torchft_defaults(spec.policy)["quorum_timeout"])
+    address = f"[{location.address}]" if ":" in location.address else location.address
     return [
         sys.executable, "-m", "slurm_ft.controller.lighthouse", f"--host={address}", f"--port={last_port}",
         f"--address-file={paths.lighthouse}", f"--events={paths.events}", f"--min-replicas={spec.policy.min_replicas}",
-        f"--join-timeout-ms={options.join_timeout_ms}", f"--most-join-timeout-ms={most}",
+        f"--join-timeout-ms={options.join_timeout_ms}", f"--most-join-timeout-ms={max_timeout_ms}",
         f"--quorum-tick-ms={options.quorum_tick_ms}", f"--heartbeat-timeout-ms={options.heartbeat_timeout_ms}",
         *(["--between"] if trains_between(spec.replica.command) else []),
     ]  # fmt: skip

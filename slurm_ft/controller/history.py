@@ -16,10 +16,13 @@ from slurm_ft.event_log import Follower
 
 @dataclass
 class History:
-    """What the log tells, read in one pass beside the event loop: a log of days has millions of lines, and a controller
-    that reads for a minute must renew its lease meanwhile. `epoch` is the highest that is in the log, `saves` are the
-    checkpoint events of the run; the rest is of the last session, which `started` began. `still`: the last that was
-    heard of the training is that it stands still."""
+    """The result of replaying the event log.
+
+    `epoch` is the highest epoch in the log, and `saves` has the checkpoint events of all sessions. `started` is the
+    RUN_STARTED event of the last session, which `state`, `training`, `keepers` and `deliveries` describe.
+
+    Replay it in a thread: a log of millions of lines can take a minute, and the lease must be renewed meanwhile.
+    """
 
     epoch: int = 0
     saves: list[Event] = field(default_factory=list)
@@ -35,10 +38,10 @@ class History:
     @property
     def step_reached(self) -> int:
         """The training step of the last session that reported one, or 0."""
-        return max((known.step or 0 for known in self.training.replicas.values()), default=0) or self.earlier_step
+        return max((progress.step or 0 for progress in self.training.replicas.values()), default=0) or self.earlier_step
 
     def catch_up(self, log: Follower) -> None:
-        """Take in what the log has more by now."""
+        """Applies the events that were appended since the last call."""
         for event in join_records(log.stream()):
             self.observe(event)
 

@@ -4,54 +4,53 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
-from typing import Any
 
 from slurm_ft.agent.network import PORTS
+from slurm_ft.controller.tasks import Spawn
 
-ANSWERS_WITHIN = 1.2
-"""Seconds in which a lost packet is sent once more."""
-NO_PORT = PORTS[-1]
-"""On which next to never anybody listens, of those that the hosts of a run must be able to reach."""
+PROBE_TIMEOUT = 1.2
+"""Seconds for one probe: enough for TCP to retransmit a lost SYN once."""
+CLOSED_PORT = PORTS[-1]
+"""A port that is almost always closed, from the range that must be reachable between the nodes of a run."""
 
 
 class HostProber:
-    """Tells a host that is gone from an agent that is late.
+    """Probes nodes by connecting to a closed port.
 
-    The kernel of a host that is there answers at once, however busy the host is: it refuses a connection to a port on
-    which nobody listens. One that has answered before and does not any more is gone, or cut off. Where a firewall
-    answers for nobody, silence alone tells.
+    The kernel of a live node refuses the connection at once, however busy the node is. A node counts as unreachable
+    only if it has responded before. Behind a firewall that drops the probes, only the heartbeat timeout applies.
     """
 
-    def __init__(self, do: Callable[[Coroutine[Any, Any, None]], None]) -> None:
-        """`do` runs what takes time."""
-        self._do = do
-        self._answers = dict[str, bool]()
-        self._asked = set[str]()
+    def __init__(self, spawn: Spawn) -> None:
+        self._spawn = spawn
+        self._reachable = dict[str, bool]()
+        self._probing = set[str]()
 
     def is_unreachable(self, address: str) -> bool:
-        return self._answers.get(address) is False
+        return self._reachable.get(address) is False
 
     def probe(self, address: str) -> None:
-        """Look whether the host at this address is there, unless that is done already."""
-        if address and address not in self._asked:
-            self._asked.add(address)
-            self._do(self._probe(address))
+        """Starts a probe in the background, unless one is already running for this address."""
+        if address and address not in self._probing:
+            self._probing.add(address)
+            self._spawn(self._probe(address))
 
     async def _probe(self, address: str) -> None:
         began = time.monotonic()
-        there = await _answers(address)
-        self._asked.discard(address)
-        if there:
-            self._answers[address] = True
-        elif address in self._answers and time.monotonic() - began < 2 * ANSWERS_WITHIN:  # or it was we who were late
-            self._answers[address] = False
+        reachable = await _responds(address)
+        self._probing.discard(address)
+        if reachable:
+            self._reachable[address] = True
+        elif (
+            address in self._reachable and time.monotonic() - began < 2 * PROBE_TIMEOUT
+        ):  # else this process was paused
+            self._reachable[address] = False
 
 
-async def _answers(address: str) -> bool:
+async def _responds(address: str) -> bool:
     try:
-        async with asyncio.timeout(ANSWERS_WITHIN):
-            _, writer = await asyncio.open_connection(address, NO_PORT)
+        async with asyncio.timeout(PROBE_TIMEOUT):
+            _, writer = await asyncio.open_connection(address, CLOSED_PORT)
         writer.close()
     except ConnectionRefusedError:
         return True

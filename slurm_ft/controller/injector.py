@@ -13,6 +13,7 @@ from pathlib import Path
 
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
+from slurm_ft.controller.loop import Record
 from slurm_ft.controller.requests import InjectRequest
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
@@ -24,21 +25,21 @@ from slurm_ft.protocol import FaultRequest
 LIGHTHOUSE = b"slurm_ft.controller.lighthouse"
 
 
-def obstacle(kind: str, seconds: float) -> Callable[[], None]:
-    """What meets a write of events for so many seconds from now: an error (`disk-full`), or a wait (`slow-fs`)."""
-    until = time.monotonic() + seconds
+def _write_fault(kind: str, seconds: float) -> Callable[[], None]:
+    """Returns a hook that makes event log writes fail (`disk-full`) or block (`slow-fs`) for the next `seconds`."""
+    deadline = time.monotonic() + seconds
 
-    def hinder() -> None:
-        left = until - time.monotonic()
-        if left > 0 and kind == "disk-full":
+    def hook() -> None:
+        remaining = deadline - time.monotonic()
+        if remaining > 0 and kind == "disk-full":
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        time.sleep(max(0.0, left))
+        time.sleep(max(0.0, remaining))
 
-    return hinder
+    return hook
 
 
 def kill(pid: int) -> str:
-    """SIGKILL; gives what stands against it, or ''."""
+    """Sends SIGKILL. Returns an error message, or ''."""
     try:
         os.kill(pid, signal.SIGKILL)
     except OSError as error:
@@ -47,19 +48,19 @@ def kill(pid: int) -> str:
 
 
 def kill_lighthouse(run: Path) -> str:
-    """SIGKILL to the Lighthouse that our head keeps; gives what stands against it, or ''."""
+    """Sends SIGKILL to this run's Lighthouse, a child of the head. Returns an error message, or ''."""
     for task in Path(f"/proc/{os.getppid()}/task").glob("*/children"):
         for child in task.read_text().split():
             with contextlib.suppress(OSError):
-                words = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
-                if LIGHTHOUSE in words and any(os.fsencode(run) in word for word in words):
+                argv = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
+                if LIGHTHOUSE in argv and any(os.fsencode(run) in argument for argument in argv):
                     return kill(int(child))
     return "this run has no Lighthouse"
 
 
 class Injector:
-    """Carries out the faults of the controller itself, the Lighthouse, the event log and srun clients, and hands those
-    of ranks and hosts to their agent. `state` gives the run's state; `take` records an event."""
+    """Injects faults into the controller, the Lighthouse, the event log and srun. Forwards rank and node faults to
+    agents."""
 
     def __init__(
         self,
@@ -68,28 +69,28 @@ class Injector:
         events: EventWriter,
         peers: Peers,
         state: Callable[[], RunState],
-        take: Callable[..., object],
+        record: Record,
     ) -> None:
         self._paths, self._spec, self._log, self._peers = paths, spec, events, peers
-        self._state, self._take = state, take
+        self._state, self._record = state, record
 
     def inject(self, request: InjectRequest) -> None:
-        order = FaultRequest(id=request.id, rank=request.rank, kind=request.kind, seconds=request.seconds)
-        answer = partial(self._take, Kind.INJECTED, request.replica, **order)
+        fault = FaultRequest(id=request.id, rank=request.rank, kind=request.kind, seconds=request.seconds)
+        respond = partial(self._record, Kind.INJECTED, request.replica, **fault)
         replica, replicas = request.replica, self._state().replicas
         if replica is None:
             if request.kind == "controller":
-                answer(error="")  # afterwards nobody would
+                respond(error="")  # before this process is killed
                 self._log.flush(FLUSH_TIMEOUT)
-            answer(error=self._inject_run(request))
+            respond(error=self._inject_run(request))
         elif not 0 <= replica < len(replicas):
-            answer(error=f"there is no replica {replica}")
+            respond(error=f"there is no replica {replica}")
         elif request.kind == "srun":
-            answer(error=self._kill_client(replicas[replica]))
+            respond(error=self._kill_client(replicas[replica]))
         else:
             index = request.rank // self._spec.replica.ranks_per_host
-            if not self._peers.send_to_host(replica, index, {"type": "inject", **order}):
-                answer(error=f"rank {request.rank} of replica {replica} is not running")
+            if not self._peers.send_to_host(replica, index, {"type": "inject", **fault}):
+                respond(error=f"rank {request.rank} of replica {replica} is not running")
 
     def _inject_run(self, request: InjectRequest) -> str:
         if request.kind == "controller":
@@ -97,12 +98,14 @@ class Injector:
         if request.kind == "lighthouse":
             return kill_lighthouse(self._paths.root)
         if request.kind in ("disk-full", "slow-fs"):
-            lasts = FAULTS[request.kind].lasts or 0.0
-            self._log.set_write_hook(obstacle(request.kind, lasts if request.seconds is None else request.seconds))
+            duration = FAULTS[request.kind].lasts or 0.0
+            self._log.set_write_hook(
+                _write_fault(request.kind, duration if request.seconds is None else request.seconds)
+            )
             return ""
         return f"the kind `{request.kind}` is unknown"
 
     def _kill_client(self, replica: Replica) -> str:
         if self._spec.cluster != "slurm":
             return f"a {self._spec.cluster} run has no srun; use `agent`"
-        return "its step is not running" if replica.pid is None else kill(replica.pid)
+        return "the replica's job step is not running" if replica.pid is None else kill(replica.pid)

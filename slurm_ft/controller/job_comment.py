@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Callable
 
-from slurm_ft.controller.notify import LAST_WITHIN
+from slurm_ft.controller.notify import FINAL_TIMEOUT
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RunState
 from slurm_ft.errors import UsageError
@@ -16,68 +16,74 @@ from slurm_ft.io_thread import IOThread
 from slurm_ft.launch.base import Allocation
 from slurm_ft.slurm.client import SlurmClient, Unreachable
 
-MARK = "slurm-ft: "
-"""Begins a comment of ours."""
-LOOK_EVERY = 1.0
-COMMENT_EVERY = 60.0
-ASK_EVERY = 3600.0
-SLURM_WITHIN = 5.0
+PREFIX = "slurm-ft: "
+"""Identifies a comment that slurm-ft wrote."""
+POLL_INTERVAL = 1.0
+UPDATE_INTERVAL = 60.0
+REFRESH_INTERVAL = 3600.0
+SLURM_TIMEOUT = 5.0
 
 
 def summary(state: RunState, training: RunProgress) -> str:
-    """The run in a few words, none of which is anybody else's."""
-    how = "stopping" if state.stop else "running"
-    how = how if state.ended is None else f"exit code {state.ended}"
+    """Returns a one-line status. It contains no text from the user or the program."""
+    status = "stopping" if state.stop else "running"
+    status = status if state.ended is None else f"exit code {state.ended}"
     restarts = sum(len(replica.restarts) for replica in state.replicas)
-    steps = [known.step or len(known.committed) for known in training.replicas.values()]
-    return f"{MARK}{how}, {restarts} restart{'' if restarts == 1 else 's'}, step {max(steps, default=0)}"
+    steps = [progress.step or len(progress.committed) for progress in training.replicas.values()]
+    return f"{PREFIX}{status}, {restarts} restart{'' if restarts == 1 else 's'}, step {max(steps, default=0)}"
 
 
 class JobComment:
-    """Keeps the summary in the job's comment, for who looks at squeue and sacct, unless the job has a comment of its
-    own. `ends` is when the job reaches its time limit, as far as Slurm says that."""
+    """Keeps the summary in the job's comment, unless the user has set a comment.
+
+    `ends` is the Unix time of the job's time limit, if Slurm reports one.
+    """
 
     def __init__(self, allocation: Allocation | None, client: SlurmClient | None = None) -> None:
         self._job = "" if allocation is None else allocation.slurm_id
-        self._client = client or SlurmClient(timeout=SLURM_WITHIN)
+        self._client = client or SlurmClient(timeout=SLURM_TIMEOUT)
         self._allowed = True
         self._thread: IOThread | None = None
         self.ends: float | None = None
 
-    async def run(self, state: Callable[[], RunState], words: Callable[[], str]) -> None:
-        """Write it when something has happened to a replica, once a minute at most. Slurm is asked at the start, which
-        also finds what an earlier session has left, and once an hour: a time limit may be put off."""
+    async def run(self, state: Callable[[], RunState], text: Callable[[], str]) -> None:
+        """Updates the comment after an incident, at most once a minute.
+
+        Also queries Slurm at startup, to replace an earlier session's comment, and hourly, because the time limit may
+        be extended.
+        """
         if not self._job:
             return
         self._thread = IOThread("comment")
-        told, at = _incidents(state()), -math.inf
+        reported, updated_at = _incidents(state()), -math.inf
         while True:
             now, new = time.monotonic(), _incidents(state())
-            if now - at >= (COMMENT_EVERY if new != told else ASK_EVERY):
-                await self._thread.do(lambda new=new != told: self._exchange(words(), new))  # type: ignore[misc]
-                told, at = new, now
-            await asyncio.sleep(LOOK_EVERY)
+            if now - updated_at >= (UPDATE_INTERVAL if new != reported else REFRESH_INTERVAL):
+                await self._thread.do(lambda new=new != reported: self._update(text(), new))  # type: ignore[misc]
+                reported, updated_at = new, now
+            await asyncio.sleep(POLL_INTERVAL)
 
-    async def end(self, words: str) -> None:
-        """The last word, which stays in the accounting."""
+    async def end(self, text: str) -> None:
+        """Writes the final comment, which stays in Slurm's accounting."""
         if self._thread is not None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._thread.do(lambda: self._exchange(words, True)), LAST_WITHIN)
+                await asyncio.wait_for(self._thread.do(lambda: self._update(text, True)), FINAL_TIMEOUT)
 
-    def _exchange(self, words: str, new: bool) -> None:
-        """Ask Slurm about the job, and write these words if there is something new or an old comment of ours."""
+    def _update(self, text: str, new: bool) -> None:
+        """Refreshes `ends`. Writes `text` over an earlier summary or, if there is a `new` incident, into an empty
+        comment."""
         try:
-            answer = self._client.note(self._job)
-            if isinstance(answer, Unreachable):
+            response = self._client.note(self._job)
+            if isinstance(response, Unreachable):
                 return
-            self.ends = time.time() + answer.time_left if isinstance(answer.time_left, int) else None
-            ours = answer.comment.startswith(MARK)
-            if self._allowed and (ours or (new and not answer.comment)):
-                self._client.comment(self._job, words)
-        except UsageError:  # the site does not want it
+            self.ends = time.time() + response.time_left if isinstance(response.time_left, int) else None
+            ours = response.comment.startswith(PREFIX)
+            if self._allowed and (ours or (new and not response.comment)):
+                self._client.comment(self._job, text)
+        except UsageError:  # the site forbids updating the comment
             self._allowed = False
 
 
 def _incidents(state: RunState) -> tuple[str, int]:
-    """Changes with each repair, and when the run is stopped."""
+    """Returns a value that changes with each restart, and when the run begins to stop."""
     return state.stop, sum(len(replica.restarts) for replica in state.replicas)

@@ -16,19 +16,19 @@ from slurm_ft.launch.base import Launcher, StepHandle
 from slurm_ft.launch.keeper import KeeperRequest, adopt_keeper, launch_local_keepers, launch_service_step
 from slurm_ft.paths import RunPaths
 
-MOST_STARTS = 4
-SOON = 1.0
-END_WITHIN = 5.0
-"""Seconds that keepers have to end after TERM, before KILL."""
+MAX_STARTS = 4
+RESTART_DELAY = 1.0
+TERMINATE_TIMEOUT = 5.0
+"""Seconds between SIGTERM and SIGKILL."""
 
 
 class Keepers:
-    """The keepers of one run, which are started with it, a few times again, and end with it. Nothing depends on them:
-    whatever goes wrong with them is an event, and the training goes on. `take(kind, **data)` records an event."""
+    """Runs the keepers, with at most MAX_STARTS launches. A keeper's failure is recorded, and never stops the
+    training."""
 
-    def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, take: Record) -> None:
-        self._paths, self._spec, self._take = paths, spec, take
-        self._wanted = spec.replica.keeper != "off"
+    def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, record: Record) -> None:
+        self._paths, self._spec, self._record = paths, spec, record
+        self._enabled = spec.replica.keeper != "off"
         self._launcher, self._allocation = launcher, launcher.allocation
         self._running: dict[int, Mapping[str, Any]] = {}
         self._handles: list[StepHandle] = []
@@ -37,7 +37,7 @@ class Keepers:
         self._ending = False
 
     def replay(self, events: Iterable[Event]) -> None:
-        """What an earlier controller of this session has started, by the log."""
+        """Restores the list of keepers that an earlier controller of this session launched."""
         for event in events:
             if event.kind is Kind.KEEPER:
                 self._starts = max(self._starts, int(event.data.get("start", 0)))
@@ -47,8 +47,8 @@ class Keepers:
                     self._running.pop(event.data.get("pid", 0), None)
 
     def start(self, hosts: Iterable[str]) -> None:
-        """Record over the keepers that run; with none, start one on each of these hosts."""
-        if not self._wanted:
+        """Adopts the running keepers or, if there are none, launches one on each node."""
+        if not self._enabled:
             return
         for pid, data in self._running.items():
             request = self._request(data["hosts"], int(data["start"]))
@@ -61,40 +61,40 @@ class Keepers:
         return KeeperRequest.of(self._paths, hosts, start, self._spec.policy.orphan_timeout, copies)
 
     def _launch(self, hosts: list[str]) -> None:
-        if not self._starts:  # what the keepers of an earlier job held is gone with them
-            for folder in (self._paths.keepers, self._paths.copies):
-                shutil.rmtree(folder, ignore_errors=True)
+        if not self._starts:  # the memory of an earlier job's keepers no longer exists
+            for directory in (self._paths.keepers, self._paths.copies):
+                shutil.rmtree(directory, ignore_errors=True)
         self._starts += 1
         for group in self._launcher.keeper_steps(hosts):
             request, allocation = self._request(group, self._starts), self._allocation
             try:
                 handles = launch_service_step(request, allocation) if allocation else launch_local_keepers(request)
             except LaunchError as error:
-                self._take(Kind.KEEPER, what="failed", hosts=group, why=error.message)
+                self._record(Kind.KEEPER, what="failed", hosts=group, why=error.message)
                 continue
             for handle in handles:
-                self._take(Kind.KEEPER, what="started", hosts=group, pid=handle.pid, start=self._starts)
+                self._record(Kind.KEEPER, what="started", hosts=group, pid=handle.pid, start=self._starts)
                 self._watch(handle, group)
 
     def _watch(self, handle: StepHandle, hosts: list[str]) -> None:
         self._handles.append(handle)
-        task = asyncio.ensure_future(self._await(handle, hosts))
+        task = asyncio.ensure_future(self._restart_on_exit(handle, hosts))
         self._watching.add(task)
         task.add_done_callback(self._watching.discard)
 
-    async def _await(self, handle: StepHandle, hosts: list[str]) -> None:
+    async def _restart_on_exit(self, handle: StepHandle, hosts: list[str]) -> None:
         ended = await handle.wait()
         self._handles.remove(handle)
         if self._ending:
             return
-        self._take(Kind.KEEPER, what="ended", hosts=hosts, pid=handle.pid, why=ended.what)
-        if self._starts < MOST_STARTS:
-            await asyncio.sleep(SOON)
+        self._record(Kind.KEEPER, what="ended", hosts=hosts, pid=handle.pid, why=ended.what)
+        if self._starts < MAX_STARTS:
+            await asyncio.sleep(RESTART_DELAY)
             if not self._ending:
                 self._launch(hosts)
 
     def detach(self) -> None:
-        """Another head looks after them now."""
+        """Leaves the keepers running for another controller."""
         self._ending = True
         for task in list(self._watching):
             task.cancel()
@@ -102,13 +102,13 @@ class Keepers:
             handle.detach()
 
     async def end(self) -> None:
-        """End all. Returns when they are gone, or have been told often enough."""
+        """Terminates all keepers, and waits a limited time for them to exit."""
         self._ending = True
         for stop in ("terminate", "kill"):
             for handle in list(self._handles):
                 with contextlib.suppress(Exception):
                     await getattr(handle, stop)()
             if self._watching:
-                await asyncio.wait(self._watching, timeout=END_WITHIN)
+                await asyncio.wait(self._watching, timeout=TERMINATE_TIMEOUT)
         for task in list(self._watching):
             task.cancel()

@@ -1,7 +1,7 @@
-"""torchft's Lighthouse as a process of its own: `python -m slurm_ft.controller.lighthouse --host HOST ...`.
+"""Runs torchft's Lighthouse as a process: `python -m slurm_ft.controller.lighthouse --host HOST ...`.
 
-torchft's extension module is loaded by its path, without the package around it: importing `torchft` imports torch,
-which costs seconds and hundreds of megabytes that a quorum server does not need.
+It loads torchft's extension module by path. Importing the `torchft` package would import torch, which costs seconds and
+hundreds of megabytes.
 """
 
 from __future__ import annotations
@@ -27,28 +27,27 @@ from slurm_ft.rank_command import is_python
 from slurm_ft.stdio import ignore_stdio_errors
 
 EXTENSION = "_torchft"
-LOOK_INTERVAL = 0.5
-"""Seconds between two looks at the run's pace."""
-RECENT = 8 << 20
-"""Bytes of the log that tell a new Lighthouse of the pace."""
+POLL_INTERVAL = 0.5
+"""Seconds between checks of the run's step time."""
+LOG_TAIL_BYTES = 8 << 20
+"""Bytes at the end of the event log from which a new Lighthouse estimates the step time."""
 
 
 def extension_path() -> Path | None:
-    """torchft's extension module, or None where torchft is not installed. Imports nothing."""
+    """Returns the path of torchft's extension module without importing it, or None if torchft is not installed."""
     spec = importlib.util.find_spec("torchft")
-    for folder in (spec.submodule_search_locations or []) if spec else []:
-        for path in sorted(Path(folder).glob(f"{EXTENSION}.*.so")):
+    for directory in (spec.submodule_search_locations or []) if spec else []:
+        for path in sorted(Path(directory).glob(f"{EXTENSION}.*.so")):
             return path
     return None
 
 
-def missing_warning(command: Sequence[str], replicas: int, surroundings: Mapping[str, str]) -> str:
-    """What to say when a run of Python programs that may want to meet has no Lighthouse, nor one of the user's own;
-    '' when there is nothing."""
-    if replicas < 2 or not is_python(command[0]) or env.LIGHTHOUSE in surroundings or extension_path() is not None:
+def missing_warning(command: Sequence[str], replicas: int, environ: Mapping[str, str]) -> str:
+    """Returns a warning if several Python replicas would run without any Lighthouse, or ''."""
+    if replicas < 2 or not is_python(command[0]) or env.LIGHTHOUSE in environ or extension_path() is not None:
         return ""
     return (
-        "there is no Lighthouse, because torchft is not installed beside slurm-ft: each replica trains for itself "
+        "there is no Lighthouse, because torchft is not installed beside slurm-ft: each replica trains on its own "
         "(pip install --no-deps torchft==0.2.0 there; the Lighthouse needs no torch)"
     )
 
@@ -61,19 +60,22 @@ def _load(path: Path) -> ModuleType:
     return module
 
 
-def _leave_when_too_short(log: Follower, arrivals: JoinTimeout, join_timeout: float, address_file: Path) -> None:
-    """End this process when its time-out has become too short for the run's pace: the server cannot be told another.
-    The same holds when the quorum is lowered. By then who asks for a Lighthouse waits for the next one."""
-    too_short, lowered = False, arrivals.lowered
+def _exit_when_outdated(log: Follower, estimate: JoinTimeout, join_timeout: float, address_file: Path) -> None:
+    """Terminates this process when the join timeout has become too short or the minimum quorum changes.
+
+    A running server cannot be reconfigured, so the head starts a new one. Clearing the address file first makes new
+    connections wait for it.
+    """
+    too_short, lowered = False, estimate.lowered
     while not too_short:
-        threading.Event().wait(LOOK_INTERVAL)
-        with contextlib.suppress(OSError):  # the run folder is away
-            arrivals.read(log)
-            too_short = arrivals.is_too_short(join_timeout) or arrivals.lowered != lowered
+        threading.Event().wait(POLL_INTERVAL)
+        with contextlib.suppress(OSError):  # the run folder is unavailable
+            estimate.read(log)
+            too_short = estimate.is_too_short(join_timeout) or estimate.lowered != lowered
             if too_short:
                 write_atomic(address_file, "", 0o600)
-    if arrivals.lowered == lowered:
-        print(f"slurm-ft: quorums wait {join_timeout:.0f} s for who is late: too short for this run's pace", flush=True)
+    if estimate.lowered == lowered:
+        print(f"slurm-ft: restarting the Lighthouse: its join timeout of {join_timeout:.0f} s is too short", flush=True)
     os.kill(os.getpid(), signal.SIGTERM)
 
 
@@ -91,50 +93,50 @@ def main() -> None:
     ignore_stdio_errors()
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--host", required=True, help="the address to listen on, which agents connect to")
-    parser.add_argument("--port", type=int, default=0, help="the port to listen on, if it can be had")
+    parser.add_argument("--port", type=int, default=0, help="the preferred port; a random one is used if it is taken")
     parser.add_argument("--address-file", type=Path, required=True)
-    parser.add_argument("--events", type=Path, required=True, help="the run's log, which holds the ids that were seen")
+    parser.add_argument("--events", type=Path, required=True, help="the run's event log, for quorum IDs and step times")
     for name in ("min-replicas", "join-timeout-ms", "quorum-tick-ms", "heartbeat-timeout-ms"):
         parser.add_argument(f"--{name}", type=int, required=True)
-    parser.add_argument("--most-join-timeout-ms", type=int, default=0, help="what the join time-out may grow to")
-    parser.add_argument("--between", action="store_true", help="the run trains on between two synchronisations")
+    parser.add_argument("--most-join-timeout-ms", type=int, default=0, help="upper limit of the adaptive join timeout")
+    parser.add_argument("--between", action="store_true", help="each sync step covers several training steps")
     options = parser.parse_args()
     path = extension_path()
     if path is None:
         parser.error("torchft is not installed; install slurm-ft[train]")
-    # Blocked before the server starts its threads, so that the signal waits for sigwait and ends no thread.
+    # Block the signals before the server starts its threads, so that only sigwait receives them.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGINT})
-    raise_open_file_limit(MOST_REPLICAS)
+    raise_open_file_limit(MAX_REPLICAS)
     torchft = _load(path)
-    least, most = options.join_timeout_ms / 1000, options.most_join_timeout_ms / 1000
-    arrivals = JoinTimeout(least, max(least, most), options.between)
-    log = Follower(options.events, max(0, log_size(options.events) - RECENT))
-    arrivals.read(log)
-    join_timeout = arrivals.seconds
-    if arrivals.lowered:
+    minimum, maximum = options.join_timeout_ms / 1000, options.most_join_timeout_ms / 1000
+    estimate = JoinTimeout(minimum, max(minimum, maximum), options.between)
+    log = Follower(options.events, max(0, log_size(options.events) - LOG_TAIL_BYTES))
+    estimate.read(log)
+    join_timeout = estimate.seconds
+    if estimate.lowered:
         options.min_replicas = 1
     try:
         server = _serve(torchft, options, options.port, join_timeout)
     except RuntimeError:
         if not options.port:
             raise
-        server = _serve(torchft, options, 0, join_timeout)  # somebody else has the port now
+        server = _serve(torchft, options, 0, join_timeout)  # another process has taken the port
     address = f"http://{options.host}:{server.address().rpartition(':')[2]}"
     seen = highest_seen(options.events)
     if seen:
         reached = advance(torchft, address, seen + MARGIN, options.min_replicas)
-        print(f"slurm-ft: the Lighthouse counts its quorums on from {reached}; {seen} had been seen", flush=True)
-    elif options.port:  # it is not the first one, and those who had asked that one ask again: all are to be heard of
+        print(f"slurm-ft: the Lighthouse continues from quorum ID {reached}; the last one was {seen}", flush=True)
+    elif options.port:  # a restart: delay the first quorum until all replicas have reconnected
         advance(torchft, address, 1, options.min_replicas)
     write_atomic(options.address_file, f"{address}\n", 0o600)
-    watched = log, arrivals, join_timeout, options.address_file
-    threading.Thread(target=_leave_when_too_short, args=watched, daemon=True).start()
+    args = log, estimate, join_timeout, options.address_file
+    threading.Thread(target=_exit_when_outdated, args=args, daemon=True).start()
     signal.sigwait({signal.SIGTERM, signal.SIGINT})
     server.shutdown()
 
 
-MOST_REPLICAS = 8192
-"""That may be connected at once."""
+MAX_REPLICAS = 8192
+"""The number of connections that the open file limit must allow."""
 
 
 if __name__ == "__main__":

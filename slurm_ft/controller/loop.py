@@ -1,9 +1,8 @@
-"""The one place where events come in and actions go out; and what the log tells a controller that begins.
+"""The decision loop: applies events to the run's state, and performs the actions that `core.decide` returns.
 
-An action's record is made before its effect where the effect can be repeated (an agent that is told twice to start an
-attempt does it once). Records reach the disk in order but later (event_writer.py), so a crash may lose the last of
-them: what agents were told they say again when they call the next controller, and of a step that may have been started
-without a record that has survived, the next step's number is kept clear (`unsure`, `taken`).
+Idempotent actions, such as starting an attempt, are recorded before they are performed. Events reach the disk in order
+but asynchronously, so a crash may lose the last ones. The next controller learns lost attempts from the agents, and
+never reuses the number of a job step that may be running unrecorded.
 """
 
 from __future__ import annotations
@@ -25,10 +24,10 @@ REPLICA_LOCAL = frozenset({
     Kind.COMMIT, Kind.PROGRESS, Kind.PHASE, Kind.PHASES, Kind.QUORUM, Kind.MEMBER, Kind.TORCHFT_ERROR,
     Kind.AGENT_JOINED,
 })  # fmt: skip
-"""What replicas tell often, and what leads to no decision about another one."""
+"""Frequent events that never lead to a decision about another replica."""
 
-MOST_ROUNDS = 50
-"""Rounds of deciding after one event. More are needed only where repairs fail at once and may begin at once."""
+MAX_ROUNDS = 50
+"""Limits the decision rounds per wakeup. Only restarts that fail instantly and have no backoff reach it."""
 
 
 Record = Callable[..., object]
@@ -36,38 +35,40 @@ Record = Callable[..., object]
 
 
 class Effects(Protocol):
-    """What the supervisor can do to the world; tests tell stories to the same loop."""
+    """The side effects of the Supervisor, which simulations and tests replace."""
 
     def launch(self, replica: Replica, step: int) -> tuple[int, str]:
-        """Start a step; gives the number of its first process, and its name where it is not the usual one. Raises
-        LaunchError."""
+        """Launches a job step. Returns its PID and its name, or '' for the default name. Raises LaunchError."""
 
     def start_ranks(self, replica: Replica) -> None:
-        """Tell the replica's agents to start the ranks of its current attempt."""
+        """Commands the replica's agents to start the ranks of its current attempt."""
 
     def clear_ranks(self, replica: Replica) -> None:
-        """Tell the replica's agents to end what is left of its ranks."""
+        """Commands the replica's agents to terminate its remaining ranks."""
 
     def hold(self) -> str:
-        """Why no step can be launched now, or ''."""
+        """Returns the reason why no job step can be launched now, or ''."""
 
     def end_step(self, replica: Replica, grace: float) -> None:
-        """End the replica's step; its exit comes as an event."""
+        """Starts terminating the replica's job step. Its exit arrives later as an event."""
 
 
 class Supervisor:
-    """The state of a run and the loop over it."""
+    """Holds the run's state and acts on it. `write` persists an event.
+
+    If the effects themselves depend on the Supervisor, pass None and set `effects` afterwards.
+    """
 
     def __init__(
         self, policy: Policy, effects: Effects | None, write: Callable[[Event], None], clock: Callable[[], float]
     ) -> None:
         self.state = RunState()
         self.commits = OpenCommits()
-        self.pending_phases: dict[tuple[int, int], str] = {}  # phases that are not in the log yet
+        self.pending_phases: dict[tuple[int, int], str] = {}  # by replica and rank
         self.reasons: dict[int, str] = {}
-        # Replicas of which a controller before this one may have started a step without recording it.
+        # Replicas for which the previous controller may have launched a job step without recording it.
         self.maybe_launched: set[int] = set()
-        # The highest number of a step by which an agent has called: no later step may have it.
+        # The highest job step number that any agent of each replica has reported.
         self.highest_steps: dict[int, int] = {}
         self._policy, self._write, self._clock = policy, write, clock
         if effects is not None:
@@ -77,7 +78,7 @@ class Supervisor:
         return self.state
 
     def record(self, kind: Kind, replica: int | None = None, /, **data: Any) -> None:
-        """Something has happened: record it and take it in, after the commits and phases that came before it."""
+        """Writes an event and applies it to the state, after any buffered commits and phases that precede it."""
         self.flush_phases()
         if self.commits and (groups := self.commits.take(replica if kind in REPLICA_LOCAL else None)):
             self._apply(Kind.COMMITS, None, to_record(groups))
@@ -88,19 +89,19 @@ class Supervisor:
         self.record(Kind.NOTE, text=text, **data)
 
     def queue_phase(self, replica: int, rank: int, phase: str) -> None:
-        """A rank that trains begins something else, or trains again. That is recorded with the others that say so."""
+        """Buffers a rank's phase change, so that changes on many replicas become one event."""
         if (replica, rank) in self.pending_phases:
             self.flush_phases()
         self.pending_phases[replica, rank] = phase
 
     def flush_phases(self) -> None:
-        """Record what ranks have said that they do."""
+        """Records the buffered phase changes."""
         if self.pending_phases:
             pending_phases, self.pending_phases = self.pending_phases, {}
             self.record(Kind.PHASES, **phases.to_record(pending_phases))
 
     def flush_commits(self) -> None:
-        """Record what replicas have committed together."""
+        """Records the buffered commits that the replicas have in common."""
         if groups := self.commits.take_common():
             self._apply(Kind.COMMITS, None, to_record(groups))
 
@@ -109,38 +110,37 @@ class Supervisor:
         self._write(event)
         self.state = observe(self.state, event)
 
-    def adopt_attempt(self, replica: int, attempt: int, meet: tuple[str, int]) -> None:
-        """An agent calls that has begun this attempt, whose ranks meet at `meet`. A later one than we know of was
-        started by a controller that died before that was written down: it is ours now."""
-        known = self.state.replicas[replica]
-        if not is_behind(known, attempt):
+    def adopt_attempt(self, replica: int, attempt: int, rendezvous: tuple[str, int]) -> None:
+        """Records an attempt that an agent is running, if the previous controller died before it had logged it."""
+        current = self.state.replicas[replica]
+        if not is_behind(current, attempt):
             return
-        rung = "" if known.state is State.READY and known.failure is None else IN_PLACE
-        self._start_ranks(replica, attempt, rung, meet=list(meet))
+        level = "" if current.state is State.READY and current.failure is None else IN_PLACE
+        self._start_ranks(replica, attempt, level, meet=list(rendezvous))
 
-    def _start_ranks(self, replica: int, attempt: int, rung: str, **data: Any) -> None:
+    def _start_ranks(self, replica: int, attempt: int, level: str, **data: Any) -> None:
         ranks = self.state.replicas[replica].ranks
-        self.record(Kind.RANKS_STARTED, replica, attempt=attempt, rung=rung, ranks=ranks, **data)
+        self.record(Kind.RANKS_STARTED, replica, attempt=attempt, rung=level, ranks=ranks, **data)
         self.effects.start_ranks(self.state.replicas[replica])
 
     def act(self) -> None:
-        """Do all that is to be done now; after MOST_ROUNDS the rest waits for the next tick."""
-        for _ in range(MOST_ROUNDS):
+        """Performs all actions that are due. After MAX_ROUNDS, the rest waits for the next tick."""
+        for _ in range(MAX_ROUNDS):
             actions, reasons = decide.decide(self._clock(), self.state, self._policy)
             self.reasons = self.reasons if self.state.ended is not None else reasons
-            actions = self._held_back(actions)
+            actions = self._drop_held_launches(actions)
             if not actions:
                 return
             for action in actions:
                 self._perform(action)
 
-    def _held_back(self, actions: list[decide.Action]) -> list[decide.Action]:
-        """These actions without the launches that must wait."""
+    def _drop_held_launches(self, actions: list[decide.Action]) -> list[decide.Action]:
+        """Returns the actions, without the launches if those are on hold."""
         launches = {action.replica for action in actions if isinstance(action, decide.LaunchStep)}
         why = self.effects.hold() if launches else ""
         if not why:
             return actions
-        self.reasons |= {replica: f"{self.reasons[replica]}, as soon as it can be: {why}" for replica in launches}
+        self.reasons |= {replica: f"{self.reasons[replica]}, but the launch is on hold: {why}" for replica in launches}
         return [action for action in actions if not isinstance(action, decide.LaunchStep)]
 
     def _perform(self, action: decide.Action) -> None:
@@ -148,7 +148,7 @@ class Supervisor:
             case decide.LaunchStep(replica, free):
                 self._launch(self.state.replicas[replica], free)
             case decide.TakeSpare(replica, bad, spare, trial):
-                self.record(Kind.HOST_REPLACED, replica, bad=bad, spare=spare, **_given(trial=trial))
+                self.record(Kind.HOST_REPLACED, replica, bad=bad, spare=spare, **_nonempty(trial=trial))
             case decide.DropAgent(replica, host):
                 self._drop_agent(self.state.replicas[replica], host)
             case decide.SaveAndStop(code, why, within):
@@ -163,8 +163,8 @@ class Supervisor:
                 self.record(Kind.PARKED, replica, why=why, hosts=list(self.state.replicas[replica].suspects))
             case decide.Delay(replica, until, why):
                 self.record(Kind.DELAYED, replica, until=until, why=why)
-            case decide.StartRanks(replica, attempt, rung, free):
-                self._start_ranks(replica, attempt, rung, **_given(free=free))
+            case decide.StartRanks(replica, attempt, level, free):
+                self._start_ranks(replica, attempt, level, **_nonempty(free=free))
             case decide.ClearRanks(replica):
                 self.record(Kind.CLEARING, replica, attempt=self.state.replicas[replica].attempt)
                 self.effects.clear_ranks(self.state.replicas[replica])
@@ -184,19 +184,19 @@ class Supervisor:
         self.record(Kind.AGENT_LOST, replica.id, **agent, what=f"{host} has been unreachable for {silence:.0f} s")
 
     def _launch(self, replica: Replica, free: bool) -> None:
-        # A number that a step nobody recorded cannot have: its agents are then known as strangers and sent away.
+        # Skip any number that an unrecorded job step may have, so that its agents are recognized and shut down.
         step = max(replica.step + 1 + (replica.id in self.maybe_launched), self.highest_steps.get(replica.id, 0) + 1)
         self.maybe_launched.discard(replica.id)
-        pid, name, failed = None, "", ""
+        pid, name, failure = None, "", ""
         try:
             pid, name = self.effects.launch(replica, step)
         except LaunchError as error:
-            failed = error.message
-        called = _given(name=name, free=free)
-        self.record(Kind.STEP_LAUNCHED, replica.id, step=step, pid=pid, hosts=list(replica.hosts), **called)
+            failure = error.message
+        extra = _nonempty(name=name, free=free)
+        self.record(Kind.STEP_LAUNCHED, replica.id, step=step, pid=pid, hosts=list(replica.hosts), **extra)
         if pid is None:
-            self.record(Kind.STEP_EXITED, replica.id, step=step, code=None, what=failed)
+            self.record(Kind.STEP_EXITED, replica.id, step=step, code=None, what=failure)
 
 
-def _given(**fields: object) -> dict[str, object]:
+def _nonempty(**fields: object) -> dict[str, object]:
     return {name: value for name, value in fields.items() if value}

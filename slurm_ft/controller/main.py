@@ -32,13 +32,12 @@ from slurm_ft.processes import raise_open_file_limit
 from slurm_ft.stdio import ignore_stdio_errors
 from slurm_ft.storage import retry
 
-LAST_LINES_WITHIN = 2.0
+LOG_FLUSH_TIMEOUT = 2.0
 log = logging.getLogger("slurm_ft.controller")
 
 
 def _log_in_a_thread() -> None:
-    """Have log lines written by a thread: the log is in the run folder, whose file system may stall. At exit the
-    thread has a moment to write what is left."""
+    """Writes log lines from a thread, because the run folder's file system may stall. Waits briefly for it at exit."""
     lines: queue.SimpleQueue[logging.LogRecord] = queue.SimpleQueue()
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(logging.Formatter("%(asctime)s %(message)s"))
@@ -49,16 +48,16 @@ def _log_in_a_thread() -> None:
     def stop() -> None:
         stopper = threading.Thread(target=listener.stop, daemon=True)
         stopper.start()
-        stopper.join(LAST_LINES_WITHIN)
+        stopper.join(LOG_FLUSH_TIMEOUT)
 
     atexit.register(stop)
 
 
 def prepare(hosts: int) -> None:
-    """Have this process ready for so many hosts."""
+    """Tunes the open file limit and the garbage collector for a run with this many nodes."""
     raise_open_file_limit(hosts)
-    # A full collection stops the controller of a thousand replicas for 40 ms, and finds next to nothing. Small ones are
-    # for more than the objects that come and go with a look at each host.
+    # With a thousand replicas, a full collection pauses the controller for 40 ms and frees almost nothing. The first
+    # threshold must exceed the number of temporary objects in one scan of all nodes.
     gc.set_threshold(700 + 50 * hosts, 10, 500)
 
 
@@ -72,7 +71,7 @@ async def _main(options: argparse.Namespace) -> int:
     server = AgentServer(paths, options.address, holder.epoch)
     launcher: Launcher
     if spec.cluster == "kubernetes":
-        from slurm_ft.launch.kubernetes.launcher import KubernetesLauncher  # its client is not installed everywhere
+        from slurm_ft.launch.kubernetes.launcher import KubernetesLauncher  # an optional dependency
 
         launcher = KubernetesLauncher(spec, session)
     elif spec.cluster == "local":
@@ -92,11 +91,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name in ("run-dir", "host", "address"):
         parser.add_argument(f"--{name}", required=True)
-    parser.add_argument("--epoch", type=int, required=True, help="the term of office that this controller serves")
-    parser.add_argument("--last-word", type=int, required=True, help="the descriptor that takes the run's exit code")
+    parser.add_argument("--epoch", type=int, required=True, help="the lease epoch that the head has acquired")
+    # The head of an older release may start this controller, so the option keeps its name.
+    parser.add_argument("--last-word", type=int, required=True, help="file descriptor to write the run's exit code to")
     _log_in_a_thread()
     log_level.configure("controller")
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited "ignore" would hide how children end
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the children's exit codes
     try:
         sys.exit(asyncio.run(_main(parser.parse_args())))
     except SlurmFTError as error:

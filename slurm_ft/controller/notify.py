@@ -1,7 +1,7 @@
-"""Telling those who are not looking: the owner's command (`--on-event`), and the comment of the Slurm job.
+"""Runs the user's `--on-event` command for important events.
 
-What is told are events that this controller records. A controller that takes over finds them in the log, where they
-count as told. Nobody waits for any of this but the end of the run, and that a short while.
+Only newly recorded events cause a notification, so a controller that takes over repeats none. The command never blocks
+the run, apart from a short wait at its end.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ from slurm_ft.paths import RunPaths
 log = logging.getLogger("slurm_ft.controller")
 
 SCHEMA = 1
-WITHIN = 30.0
-"""Seconds that the owner's command has for one notice."""
-LAST_WITHIN = 10.0
-"""Seconds for all that is left to be told when the run has ended: its hosts wait for that."""
-MOST_WAITING = 20
-LONGEST = 1000
-"""Letters of a sentence; a program's own words may be in it."""
+COMMAND_TIMEOUT = 30.0
+"""Seconds that the command may take for one notification."""
+FINAL_TIMEOUT = 10.0
+"""Seconds for all pending notifications at the end of the run, during which the nodes stay allocated."""
+MAX_PENDING = 20
+MAX_MESSAGE_LENGTH = 1000
+"""Maximum characters in a message, which may include the program's output."""
 
 
 def notice(event: Event, before: RunState) -> tuple[str, str] | None:
-    """What an event, which comes after this state, tells the owner: its kind and a sentence. Most tell nothing."""
+    """Returns the kind and message of an event's notification, or None. `before` is the state before the event."""
     data, replica = event.data, event.replica
     match event.kind:
         case Kind.STEP_ENDING if data["then"] == State.FAILED:
-            known = replica is not None and before.replicas[replica].then is State.FAILED
-            return None if known else ("given_up", f"replica {replica} is given up: {data['why']}")
+            duplicate = replica is not None and before.replicas[replica].then is State.FAILED
+            return None if duplicate else ("given_up", f"replica {replica} will not be restarted: {data['why']}")
         case Kind.HOST_REPLACED if data["bad"] != data["spare"]:
-            return "spare_used", f"the spare {data['spare']} takes the place of {data['bad']} in replica {replica}"
+            return "spare_used", f"spare node {data['spare']} replaces {data['bad']} in replica {replica}"
         case Kind.HOST_SLOW:
             return "slow_host", str(data["what"])
         case Kind.WEIGHTS if data["odd"] and before.divergence is None:
@@ -57,56 +57,56 @@ def notice(event: Event, before: RunState) -> tuple[str, str] | None:
 
 
 class Notifier:
-    """Runs a command for each notice, one after the other, with the notice in JSON on its standard input."""
+    """Runs the command for one notification at a time, passed as JSON on standard input."""
 
     def __init__(self, command: str, paths: RunPaths, name: str) -> None:
         self._command, self._paths, self._name = command, paths, name
-        self._waiting: deque[bytes] = deque(maxlen=MOST_WAITING)
-        self._work: asyncio.Task[None] | None = None
+        self._pending: deque[bytes] = deque(maxlen=MAX_PENDING)
+        self._task: asyncio.Task[None] | None = None
 
     def observe(self, event: Event, before: RunState, job_id: str) -> None:
-        """An event is being recorded."""
-        told = notice(event, before) if self._command else None
-        if told is None:
+        """Queues a notification if the event calls for one."""
+        notification = notice(event, before) if self._command else None
+        if notification is None:
             return
-        value = {
+        payload = {
             "schema": SCHEMA,
             "run": self._name,
             "job_id": job_id,
-            "kind": told[0],
+            "kind": notification[0],
             "replica": event.replica,
-            "what": told[1][:LONGEST],
+            "what": notification[1][:MAX_MESSAGE_LENGTH],
             "time": datetime.fromtimestamp(event.t, UTC).isoformat(timespec="seconds").replace("+00:00", "Z"),
             "exit_code": event.data["code"] if event.kind is Kind.RUN_ENDED else None,
         }
-        if len(self._waiting) == MOST_WAITING:
-            log.warning("on_event is too slow: %d notices wait, and the oldest is dropped", MOST_WAITING)
-        self._waiting.append(json.dumps(value).encode() + b"\n")
-        if self._work is None or self._work.done():
-            self._work = asyncio.ensure_future(self._tell())
+        if len(self._pending) == MAX_PENDING:
+            log.warning("on_event is too slow: %d notifications are pending; dropping the oldest", MAX_PENDING)
+        self._pending.append(json.dumps(payload).encode() + b"\n")
+        if self._task is None or self._task.done():
+            self._task = asyncio.ensure_future(self._deliver())
 
     async def end(self) -> None:
-        """Tell what is left, as far as there is time."""
-        if self._work is None:
+        """Delivers pending notifications for up to FINAL_TIMEOUT seconds."""
+        if self._task is None:
             return
-        await asyncio.wait([self._work], timeout=LAST_WITHIN)
-        if not self._work.done():
-            log.warning("on_event has not ended within %g s after the run", LAST_WITHIN)
+        await asyncio.wait([self._task], timeout=FINAL_TIMEOUT)
+        if not self._task.done():
+            log.warning("on_event did not finish within %g s of the end of the run", FINAL_TIMEOUT)
         await self.cancel()
 
     async def cancel(self) -> None:
-        """End what runs."""
-        if self._work is not None:
-            self._work.cancel()
-            await asyncio.gather(self._work, return_exceptions=True)
+        """Kills the running command and stops delivering."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
 
-    async def _tell(self) -> None:
-        while self._waiting:
-            if wrong := await self._call(self._waiting.popleft()):
-                log.warning("on_event %s", wrong)
+    async def _deliver(self) -> None:
+        while self._pending:
+            if failure := await self._call(self._pending.popleft()):
+                log.warning("on_event %s", failure)
 
     async def _call(self, text: bytes) -> str:
-        """Run the command once; gives what went wrong, or ''."""
+        """Runs the command once. Returns a description of its failure, or ''."""
         try:
             process = await asyncio.create_subprocess_exec(
                 *check_argv(self._command),
@@ -121,33 +121,33 @@ class Notifier:
         assert process.stdin is not None and process.stdout is not None
         ended = False
         try:
-            async with asyncio.timeout(WITHIN):
+            async with asyncio.timeout(COMMAND_TIMEOUT):
                 process.stdin.write(text)
                 process.stdin.close()
-                said = await _last_line(process.stdout)
+                output = await _last_line(process.stdout)
                 code = await process.wait()
             ended = True
         except TimeoutError:
-            return f"did not end within {WITHIN:g} s and was killed"
+            return f"did not end within {COMMAND_TIMEOUT:g} s and was killed"
         finally:
             if not ended:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
-                with contextlib.suppress(TimeoutError):  # what hangs in a dead file system is left to the kernel
+                with contextlib.suppress(TimeoutError):  # a process stuck in file system I/O may never exit
                     await asyncio.wait_for(process.wait(), KILL_TIMEOUT)
-        return f"{describe_exit(code)}{said and ': '}{said}" if code else ""
+        return f"{describe_exit(code)}{output and ': '}{output}" if code else ""
 
 
-READ_AT_ONCE = 1 << 16
-PAUSE = 0.01
-"""Seconds between two readings: a command that prints without end must not keep the controller busy."""
+READ_BYTES = 1 << 16
+READ_INTERVAL = 0.01
+"""Seconds between reads, so that a command with endless output cannot keep the controller busy."""
 
 
 async def _last_line(stream: asyncio.StreamReader) -> str:
-    """The end of what a command prints, once it has printed all."""
-    said = b""
-    while piece := await stream.read(READ_AT_ONCE):
-        said = (said + piece)[-LONGEST:]
-        await asyncio.sleep(PAUSE)
-    words = said.decode(errors="replace").strip().splitlines()
-    return "".join(letter if letter.isprintable() else "?" for letter in words[-1]) if words else ""
+    """Reads the stream to its end, and returns the last line with unprintable characters replaced."""
+    output = b""
+    while chunk := await stream.read(READ_BYTES):
+        output = (output + chunk)[-MAX_MESSAGE_LENGTH:]
+        await asyncio.sleep(READ_INTERVAL)
+    lines = output.decode(errors="replace").strip().splitlines()
+    return "".join(char if char.isprintable() else "?" for char in lines[-1]) if lines else ""

@@ -11,46 +11,44 @@ from pathlib import Path
 from types import ModuleType
 
 MARGIN = 100
-"""Ids above the highest recorded one: for quorums that came last and are not in the events yet."""
+"""Quorum IDs to skip, because the latest quorums may not be in the event log yet."""
 RPC_TIMEOUT = timedelta(seconds=30)
-BLOCK = 1 << 20
-SESSION = b'"event":"run_started"'
-FOUND = re.compile(rb'"quorum_id":(\d+)')
+READ_BUFFER_BYTES = 1 << 20
+SESSION_START = b'"event":"run_started"'
+QUORUM_ID = re.compile(rb'"quorum_id":(\d+)')
 
 
 def highest_seen(events: Path) -> int:
-    """The highest quorum id in the events of the present job; 0 when there is none.
-
-    Ranks of an earlier job of the run are gone, and their ids with them.
-    """
+    """Returns the highest quorum ID logged in the current job, or 0. No rank of an earlier job is still running."""
     highest = 0
-    with contextlib.suppress(FileNotFoundError), open(events, "rb", buffering=BLOCK) as file:
+    with contextlib.suppress(FileNotFoundError), open(events, "rb", buffering=READ_BUFFER_BYTES) as file:
         for line in file:
-            if SESSION in line:
+            if SESSION_START in line:
                 highest = 0
-            highest = max(highest, *(int(number) for number in FOUND.findall(line)), 0)
+            highest = max(highest, *(int(number) for number in QUORUM_ID.findall(line)), 0)
     return highest
 
 
 def advance(torchft: ModuleType, address: str, above: int, members: int) -> int:
-    """Bring the Lighthouse at `address`, which nobody knows yet, to an id of at least `above`; gives the id.
+    """Advances the quorum ID of an unpublished Lighthouse to at least `above`, and returns it.
 
-    torchft's Manager makes a new process group only when the id of its quorum differs from the last one. So after a
-    restart of the Lighthouse, which counts from 1, a replica whose last id happens to come again would keep its old
-    group while the others wait for it in a new one. It takes the next id whenever a member reports a failed commit:
-    so members of our own do, about 2,000 times a second. They count as alive for another heartbeat time-out, for which
-    the first quorum of the ranks waits, so nobody is left behind.
+    torchft's Manager reconfigures its process group only when the quorum ID changes, and a restarted Lighthouse counts
+    from 1. A replica that saw its last ID again would keep its old group while its peers wait in a new one.
 
-    `torchft` is its extension module, `members` how many a quorum needs at least. Raises RuntimeError or
-    TimeoutError, as torchft does, when the Lighthouse does not answer.
+    The Lighthouse increments the ID whenever a member reports a failed commit, so dummy members do that about 2,000
+    times per second. They count as alive for one more heartbeat timeout, which delays the first real quorum until all
+    replicas have reconnected.
+
+    `torchft` is the extension module, and `members` the minimum quorum size. Raises RuntimeError or TimeoutError if the
+    Lighthouse does not respond.
     """
     name = f"slurm-ft-{uuid.uuid4()}"
-    others = [
-        threading.Thread(target=_ask, args=(torchft, address, f"{name}-{number}", above), daemon=True)
+    threads = [
+        threading.Thread(target=_join_quorums, args=(torchft, address, f"{name}-{number}", above), daemon=True)
         for number in range(1, members)
     ]
-    for other in others:
-        other.start()
+    for thread in threads:
+        thread.start()
     server = torchft.ManagerServer(
         replica_id=f"{name}-0",
         lighthouse_addr=address,
@@ -78,13 +76,13 @@ def advance(torchft: ModuleType, address: str, above: int, members: int) -> int:
             reached = int(quorum.quorum_id)
     finally:
         server.shutdown()
-    for other in others:
-        other.join()
+    for thread in threads:
+        thread.join()
     return reached
 
 
-def _ask(torchft: ModuleType, address: str, name: str, above: int) -> None:
-    """One more member, where a quorum needs several."""
+def _join_quorums(torchft: ModuleType, address: str, name: str, above: int) -> None:
+    """Joins quorums as an additional dummy member until their ID reaches `above`."""
     client = torchft.LighthouseClient(address, connect_timeout=RPC_TIMEOUT)
     while int(client.quorum(name, RPC_TIMEOUT).quorum_id) < above:
         pass

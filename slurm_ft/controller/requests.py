@@ -1,7 +1,7 @@
-"""What people ask of a running run, as files in its folder: an inject request, a save, or a stop.
+"""Reads the user's stop, save and inject requests, which are files in the run folder.
 
-Files work from any host that shares the folder, with no address to find and no key to hold; whoever may
-write there may ask. The answer to a request is an event that bears its id.
+Files work from any node that mounts the run folder, and need only write permission instead of an address and a key. The
+response to an inject request is an event with the request's ID.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ MANUAL_SAVE_TIMEOUT = 3600.0
 
 @dataclass(frozen=True)
 class InjectRequest:
-    """Hurt a rank, a host or the run on purpose, with a kind of slurm_ft.faults. A fault of the run has no replica."""
+    """A fault to inject. `kind` is one of `slurm_ft.faults`, and `replica` is None for a fault of the whole run."""
 
     id: str
     replica: int | None
@@ -41,38 +41,38 @@ class InjectRequest:
 
 
 def consume_flag(path: Path) -> bool:
-    """Is there a stop or save file? It is taken away: one file, one save, and a stopped run can be started again."""
+    """Deletes a stop or save file, so that it takes effect only once. Returns whether it existed."""
     with contextlib.suppress(OSError):
         path.unlink()
         return True
     return False
 
 
-def consume_injections(paths: RunPaths, complain: Callable[[str], None]) -> Iterator[InjectRequest]:
-    """The requests that wait, each taken once. `complain` is told of one that cannot be understood."""
+def consume_injections(paths: RunPaths, on_error: Callable[[str], None]) -> Iterator[InjectRequest]:
+    """Yields and deletes the pending inject requests. Calls `on_error` with a message for each invalid one."""
     with contextlib.suppress(OSError):
         for path in sorted(paths.control.glob("*.json")):
             try:
-                request = _understood(read_json(path))
+                request = _parse(read_json(path))
             except (RunFolderError, UsageError, KeyError, TypeError, ValueError) as error:
                 if is_transient(error):
                     continue
-                complain(f"the request {path.name} was not understood: {error}")
+                on_error(f"the request {path.name} is invalid: {error}")
                 path.unlink(missing_ok=True)
                 continue
             path.unlink(missing_ok=True)
             yield request
 
 
-def _understood(value: dict[str, object]) -> InjectRequest:
+def _parse(value: dict[str, object]) -> InjectRequest:
     kind, replica, rank, seconds = value["kind"], value.get("replica"), value.get("rank", 0), value.get("seconds")
     fault, _ = parse_fault(str(kind))
     if fault.target is Target.RUN:
         replica = None
     elif not isinstance(replica, int):
-        raise ValueError(f"the replica is {replica!r}")
+        raise ValueError(f"replica must be an integer, not {replica!r}")
     if not isinstance(rank, int) or not isinstance(seconds, float | int | None):
-        raise ValueError(f"the rank is {rank!r} and the seconds {seconds!r}")
+        raise ValueError(f"rank must be an integer and seconds a number, not {rank!r} and {seconds!r}")
     return InjectRequest(str(value["id"]), replica, rank, str(kind), seconds)
 
 

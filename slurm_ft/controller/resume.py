@@ -42,7 +42,7 @@ def check_same_training(paths: RunPaths, spec: RunSpec) -> None:
 
 
 def install_spec(paths: RunPaths, spec: RunSpec) -> None:
-    """Replace `run.json`, and keep the previous spec until a controller has recorded the changes. Needs the lease."""
+    """Replaces `run.json`, and keeps the previous spec until a controller has recorded the changes. Needs the lease."""
     current = RunSpec.from_json(read_json(paths.spec))
     spec = replace(spec, on_event=spec.on_event or current.on_event)
     if current.to_json() != spec.to_json():
@@ -60,7 +60,8 @@ def recorded_checkpoints(paths: RunPaths) -> list[dict[str, Any]]:
 
 
 def _newest_for(replica: int, recorded: list[dict[str, Any]]) -> tuple[int, str] | None:
-    """Returns the step and path that `last_save()` finds in this replica. Separate replicas each have their own."""
+    """Returns the training step and path that `last_save()` finds in this replica. Independent replicas have their
+    own."""
     for save in recorded:
         part = save["parts"].get(str(replica)) if "parts" in save else (save["step"], save.get("path", ""))
         if part and (not part[1] or os.path.exists(part[1])):
@@ -69,7 +70,7 @@ def _newest_for(replica: int, recorded: list[dict[str, Any]]) -> tuple[int, str]
 
 
 class Resume:
-    """What a new job inherits from the earlier ones. `notes` tells the user; it is empty for a new run."""
+    """What a new job inherits from earlier ones. `notes` has the messages for the user, and is empty for a new run."""
 
     def __init__(self, paths: RunPaths, spec: RunSpec, history: History) -> None:
         self._trained, self._reached = history.trained, history.step_reached
@@ -90,12 +91,12 @@ class Resume:
         notes = []
         if self._recorded and (newest := self._recorded[0]).get("path") and not os.path.exists(newest["path"]):
             notes.append(f"warning: the checkpoint of step {newest['step']} is missing: {newest['path']}")
-        if found := set(filter(None, self._checkpoints)):
-            step, path = min(found)
+        if available := set(filter(None, self._checkpoints)):
+            step, path = min(available)
             lost = f" (the run had reached step {self._reached})" if self._reached > step else ""
             notes.append(f"resuming from the checkpoint of step {step}{lost}{f': {path}' if path else ''}")
-            if len(found) > 1:
-                notes.append(f"each replica has its own checkpoint, of step {step} to {max(found)[0]}")
+            if len(available) > 1:
+                notes.append(f"each replica has its own checkpoint, of step {step} to {max(available)[0]}")
             if lacking := [str(replica) for replica, own in enumerate(self._checkpoints) if own is None]:
                 notes.append(f"warning: these replicas have no checkpoint and start from step 0: {', '.join(lacking)}")
         elif self._has_progress:

@@ -24,15 +24,16 @@ from slurm_ft.paths import RunPaths
 CLOCK_SLACK = 1.0
 """Seconds by which a file's timestamp may lie outside the write of its checkpoint. Lustre has whole seconds."""
 DCP_CLOCK_SLACK = 60.0
-"""The same for files that are recognized by name. Their timestamps only show that another run has reused the path."""
-RETRY = 1.0
+"""CLOCK_SLACK for DCP files. They are recognized by name, so timestamps only detect that another run reused the
+path."""
+RETRY_INTERVAL = 1.0
 CLOSE_TIMEOUT = 5.0
 
 log = logging.getLogger("slurm_ft.controller")
 
 
 class Catalog:
-    """The run's checkpoints on disk. `keep` returns how many to keep per owner, or 0 for all."""
+    """The run's checkpoints. `keep` returns how many to keep per owner (a replica, or the whole run), or 0 for all."""
 
     def __init__(
         self, paths: RunPaths, state: Callable[[], RunState], keep: Callable[[], int], note: Callable[[str], None]
@@ -61,7 +62,7 @@ class Catalog:
         while True:
             await self._stale.wait()
             if not await self._write():
-                await asyncio.sleep(RETRY)
+                await asyncio.sleep(RETRY_INTERVAL)
 
     async def prune(self) -> None:
         while True:
@@ -70,7 +71,7 @@ class Catalog:
             await self._delete_old()
 
     async def close(self) -> None:
-        """Does what is left after `publish` and `prune` were cancelled."""
+        """Finishes pending writes and deletions after `publish` and `prune` were cancelled."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT):
                 if self._used and await self._write():
@@ -80,7 +81,7 @@ class Catalog:
 
     async def _write(self) -> bool:
         self._stale.clear()
-        listed = {owner: list(known.values()) for owner, known in self.index.owners.items()}
+        listed = {owner: list(checkpoints.values()) for owner, checkpoints in self.index.owners.items()}
         try:
             await self._writer.do(partial(write_json, self._paths.saved, self.index.to_json(), sync=True))
         except OSError as error:
@@ -99,23 +100,25 @@ class Catalog:
         loading = {r.id: r.since for r in state.replicas if r.state is State.RUNNING}
         old = await self._deleter.do(partial(expired, listed, keep, loading))
         abandoned = await self._deleter.do(partial(_without_metadata, list(self._abandoned(active))))
-        kept = [c for known in self.index.owners.values() for c in known.values() if c not in old]
-        needed = [path for c in [*kept, *map(Checkpoint.of, active)] for path in (*c.files, c.path, c.model) if path]
-        doomed = [c for c in old if c not in self._refused] + abandoned
-        refused = await self._deleter.do(partial(delete, doomed, needed, self._paths.root))
-        for checkpoint in (c for c in doomed if c in old):
+        retained = [c for checkpoints in self.index.owners.values() for c in checkpoints.values() if c not in old]
+        needed = [
+            path for c in [*retained, *map(Checkpoint.of, active)] for path in (*c.files, c.path, c.model) if path
+        ]
+        candidates = [c for c in old if c not in self._refused] + abandoned
+        refused = await self._deleter.do(partial(delete, candidates, needed, self._paths.root))
+        for checkpoint in (c for c in candidates if c in old):
             if checkpoint not in refused:
                 self.index.discard(old[checkpoint], checkpoint)
                 self._stale.set()
                 continue
-            words = f"--keep-saves does not delete {checkpoint.path}: {refused[checkpoint]}"
-            log.warning("%s", words)
+            message = f"--keep-saves does not delete {checkpoint.path}: {refused[checkpoint]}"
+            log.warning("%s", message)
             if not self._refused and self._state().ended is None:
-                self._note(words)
+                self._note(message)
             self._refused.add(checkpoint)
 
     def _abandoned(self, active: Collection[Event]) -> Iterator[Checkpoint]:
-        """Yields what failed writers have left, once a later checkpoint is complete."""
+        """Yields the partial checkpoints of failed writers, once a later checkpoint is complete."""
         busy = {tuple(event.data.get("files", ())) for event in active}
         for files, event in list(self._partial.items()):
             newest = self.index.newest(owner_of(event))
@@ -125,8 +128,8 @@ class Catalog:
 
 
 def _without_metadata(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
-    """A failed write may have been aimed at a folder that holds somebody else's complete checkpoint."""
-    return [c for c in checkpoints if not any(os.path.lexists(f"{folder}/.metadata") for folder in c.files)]
+    """Drops directories with DCP metadata: a failed write may have targeted an existing, complete checkpoint."""
+    return [c for c in checkpoints if not any(os.path.lexists(f"{directory}/.metadata") for directory in c.files)]
 
 
 def expired(
@@ -137,11 +140,11 @@ def expired(
     One expires only if a newer path differs from it in numbers alone: `step-20` supersedes `step-10`, but not `best`.
     `loading` has the start times of replicas that do not train yet. They may be reading what was newest then.
     """
-    found = {}
-    for owner, known in owners.items():
+    result = {}
+    for owner, checkpoints in owners.items():
         starts = [t for replica, t in loading.items() if owner in (SHARED, replica)]
         steps, series, replaced = set[int](), set[str](), math.inf
-        for checkpoint in reversed(known):
+        for checkpoint in reversed(checkpoints):
             in_use = any(checkpoint.t <= t < replaced for t in starts)
             replaced = checkpoint.t
             name = re.sub(r"[0-9]+", "0", checkpoint.path)
@@ -153,22 +156,22 @@ def expired(
                 if all(map(os.path.exists, checkpoint.files)):
                     steps.add(checkpoint.step)
             elif superseded and not in_use:
-                found[checkpoint] = owner
-    return found
+                result[checkpoint] = owner
+    return result
 
 
 def delete(checkpoints: Sequence[Checkpoint], needed: Collection[str], run: Path) -> dict[Checkpoint, str]:
     """Deletes the checkpoints that do not overlap a `needed` path. Returns the others, each with the reason."""
     if not checkpoints:
         return {}
-    kept = {Path(os.path.realpath(path)) for path in needed}
-    places = {Path(os.path.realpath(path)) for path in (run, os.path.expanduser("~"))}
-    protected = {parent for path in kept | places for parent in (path, *path.parents)}
+    retained = {Path(os.path.realpath(path)) for path in needed}
+    roots = {Path(os.path.realpath(path)) for path in (run, os.path.expanduser("~"))}
+    protected = {parent for path in retained | roots for parent in (path, *path.parents)}
     refused = {}
     for checkpoint in checkpoints:
         try:
             paths = [Path(path) for path in checkpoint.files if os.path.lexists(path)]
-            if why := next(filter(None, (_objection(path, checkpoint, kept, protected) for path in paths)), ""):
+            if why := next(filter(None, (_objection(path, checkpoint, retained, protected) for path in paths)), ""):
                 refused[checkpoint] = why
                 continue
             for path in paths:
@@ -178,11 +181,12 @@ def delete(checkpoints: Sequence[Checkpoint], needed: Collection[str], run: Path
     return refused
 
 
-def _objection(path: Path, checkpoint: Checkpoint, kept: set[Path], protected: set[Path]) -> str:
+def _objection(path: Path, checkpoint: Checkpoint, retained: set[Path], protected: set[Path]) -> str:
+    """Returns why `path` must not be deleted, or ''."""
     if path.is_symlink():
         return "it is a symbolic link"
-    # The files of a DCP checkpoint are known by name, so it may lie in the folder of another one.
-    if path.resolve() in protected or (not checkpoint.dcp and not kept.isdisjoint(path.resolve().parents)):
+    # DCP files are recognized by name, so a DCP checkpoint may be inside the directory of another one.
+    if path.resolve() in protected or (not checkpoint.dcp and not retained.isdisjoint(path.resolve().parents)):
         return "it overlaps the run folder or a checkpoint that is kept"
     if checkpoint.dcp:
         files, earliest, latest = _dcp_files(path), -math.inf, checkpoint.t + DCP_CLOCK_SLACK
@@ -193,9 +197,9 @@ def _objection(path: Path, checkpoint: Checkpoint, kept: set[Path], protected: s
     return f"{foreign} was not written with this checkpoint" if foreign else ""
 
 
-def _dcp_files(folder: Path) -> list[Path]:
-    """The metadata is first: without it a half-deleted folder is not mistaken for a checkpoint."""
-    return [file for pattern in (".metadata", ".metadata.tmp", "__*.distcp") for file in folder.glob(pattern)]
+def _dcp_files(directory: Path) -> list[Path]:
+    """Returns a DCP checkpoint's files, metadata first, so that a half-deleted directory does not look complete."""
+    return [file for pattern in (".metadata", ".metadata.tmp", "__*.distcp") for file in directory.glob(pattern)]
 
 
 def _remove(path: Path, dcp: bool) -> None:

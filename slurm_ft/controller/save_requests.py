@@ -9,39 +9,38 @@ from slurm_ft.controller.agents import Peers
 from slurm_ft.core.state import FINAL, RunState, State
 from slurm_ft.protocol import Save
 
-REPEAT = 2.0
+RESEND_INTERVAL = 2.0
 
 
 def save_request(state: RunState, why: str, within: float) -> dict[str, Any]:
-    """Returns the data of a SAVE_REQUESTED for the replicas whose ranks run now."""
-    running, over = state.running, FINAL | {State.FINISHED}
+    """Returns the data of a SAVE_REQUESTED event for the replicas that are running."""
+    running, finished = state.running, FINAL | {State.FINISHED}
     return {
         "id": secrets.token_hex(6),
         "why": why,
         "within": within,
         "attempts": {str(replica): attempt for replica, attempt in running.items()},
-        "replicas": [r.id for r in state.replicas if r.state not in over and r.then not in over],
+        "replicas": [r.id for r in state.replicas if r.state not in finished and r.then not in finished],
         "hosts": {str(replica): len(state.replicas[replica].hosts) for replica in running},
     }
 
 
 class SaveRequests:
-    """Asks the agents to save, again until all have answered: a message may be lost with a connection, and an agent
-    that is asked twice does it once."""
+    """Resends a save request until all agents have replied. Messages can be lost, and agents ignore duplicates."""
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
-        self._asked_at = float("-inf")
+        self._sent_at = float("-inf")
 
     def remind(self, state: RunState, now: float) -> None:
-        """Ask those that have not answered, if it is time. A new save is asked for at once."""
+        """Sends the pending request to replicas that have not replied: at once, then every RESEND_INTERVAL seconds."""
         save = state.save
         if save is None:
-            self._asked_at = float("-inf")
+            self._sent_at = float("-inf")
             return
-        if now - self._asked_at < REPEAT:
+        if now - self._sent_at < RESEND_INTERVAL:
             return
-        self._asked_at = now
+        self._sent_at = now
         for replica in {replica for replica, _ in save.hosts | save.ranks}:
             if save.asked(replica, state.running.get(replica, -1)):
                 message: Save = {"type": "save", "id": save.id, "attempt": save.attempts[replica]}

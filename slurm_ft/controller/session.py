@@ -16,7 +16,7 @@ from slurm_ft import log_level
 from slurm_ft.channel import make_keys
 from slurm_ft.containers.probe import check_container
 from slurm_ft.controller.exits import SIGNALS
-from slurm_ft.controller.head import LEAVES_WITHIN, Head, HeadLocation, WarnIn, print_status
+from slurm_ft.controller.head import Head, HeadLocation, WarnIn, print_status
 from slurm_ft.controller.requeue import requeue_or_end
 from slurm_ft.controller.resume import check_same_training, install_spec
 from slurm_ft.core.spec import RunSpec
@@ -39,10 +39,11 @@ from slurm_ft.stdio import ignore_stdio_errors
 from slurm_ft.storage import retry
 
 PREVIOUS_JOB_TIMEOUT = 600.0
+PREVIOUS_JOB_POLL = 5.0
 
 
 def open_run(paths: RunPaths, spec: RunSpec) -> None:
-    """Create the run folder, or check that `spec` may resume in it. Raises RunFolderError."""
+    """Creates the run folder, or checks that `spec` may resume in it. Raises RunFolderError."""
     paths.create()
     check_same_training(paths, spec)
     if not paths.spec.exists():
@@ -51,47 +52,49 @@ def open_run(paths: RunPaths, spec: RunSpec) -> None:
 
 def supervise_run(
     paths: RunPaths,
-    place: HeadLocation,
+    location: HeadLocation,
     warn_in: WarnIn = lambda: None,
-    named: int = 0,
+    warning_signal: int = 0,
     same_session: bool = False,
     *,
     spec: RunSpec | None = None,
 ) -> int:
-    """Look after the run in this folder until it is over; gives its exit code. With `goes_on` the steps of an earlier
-    head may still run: then it is the same session. `spec` replaces the folder's.
+    """Supervises the run in this folder until it ends, and returns its exit code.
 
-    Raises UsageError when somebody else looks after it, LaunchError when it cannot be started.
+    With `same_session`, adopts the job steps of an earlier head. `spec` replaces the stored spec. See `Head` for
+    `warn_in` and `warning_signal`.
+
+    Raises UsageError if another head supervises the run, and LaunchError if the run cannot start.
     """
     ignore_stdio_errors()
     log_level.configure("head")
     spec = spec or RunSpec.from_json(retry(read_json, paths.spec))
-    if len(place.hosts) < spec.hosts:
+    if len(location.hosts) < spec.hosts:
         raise UsageError(
-            f"the run needs {spec.hosts} hosts ({spec.replicas} replicas of {spec.replica.hosts}, "
-            f"{spec.spares} spares) and the allocation has {len(place.hosts)}",
+            f"the run needs {spec.hosts} nodes ({spec.replicas} replicas of {spec.replica.hosts}, "
+            f"{spec.spares} spares) and the allocation has {len(location.hosts)}",
             "lower --replicas or --spares, or ask Slurm for more nodes",
         )
     try:
-        lease = retry(_acquire, paths, spec, place)
+        lease = retry(_acquire, paths, spec, location)
         retry(install_spec, paths, spec)
     except OSError as error:
         raise RunFolderError(
             f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
         ) from None
     copy = staging_dir(paths.root, spec.stage, os.environ)
-    session = Session.read(paths) if same_session else _begin_session(spec, place, copy)
+    session = Session.read(paths) if same_session else _begin_session(spec, location, copy)
     retry(session.write, paths)
     paths.again.unlink(missing_ok=True)
     code = EXIT_FAILED
     try:
-        check_container(spec, paths, place.host)
-        code = run_head(paths, spec, place, lease, warn_in, named)
-        if spec.cluster == "slurm" and (words := requeue_or_end(paths, session, code, spec.policy.requeue).message):
-            print_status(words)
+        check_container(spec, paths, location.host)
+        code = run_head(paths, spec, location, lease, warn_in, warning_signal)
+        if spec.cluster == "slurm" and (message := requeue_or_end(paths, session, code, spec.policy.requeue).message):
+            print_status(message)
         return code
     except Deposed:
-        return await_the_end(paths, spec, lease)
+        return _wait_while_deposed(paths, spec, lease)
     except SlurmFTError as error:
         code = error.exit_code
         raise
@@ -99,12 +102,12 @@ def supervise_run(
         release_run(paths, spec, lease, code)
 
 
-def _acquire(paths: RunPaths, spec: RunSpec, place: HeadLocation) -> Lease:
-    """Take the lease. A job that was just cancelled holds it until Slurm has killed it, so that is waited for."""
+def _acquire(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
+    """Acquires the lease. If a job that is ending still holds it, waits until Slurm has killed that job."""
     deadline = time.monotonic() + PREVIOUS_JOB_TIMEOUT
     while True:
         try:
-            return leases.acquire(paths.lease, place.host, place.job_id)
+            return leases.acquire(paths.lease, location.host, location.job_id)
         except leases.Held:
             claim = leases.newest(paths.lease)
             if spec.cluster != "slurm" or claim is None or not claim.job_id.isdigit() or time.monotonic() > deadline:
@@ -113,36 +116,45 @@ def _acquire(paths: RunPaths, spec: RunSpec, place: HeadLocation) -> Lease:
             if not isinstance(view, JobView) or not (view.state.state.final or view.state.state.name == "COMPLETING"):
                 raise
             print_status(f"waiting for job {claim.job_id} to release the run folder")
-            time.sleep(LEAVES_WITHIN)
+            time.sleep(PREVIOUS_JOB_POLL)
 
 
-def run_head(paths: RunPaths, spec: RunSpec, place: HeadLocation, lease: Lease, warn_in: WarnIn, named: int = 0) -> int:
-    """Be the run's head until it is over; gives its exit code. Raises Deposed when another head took over."""
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited "ignore" would hide how children end
+def run_head(
+    paths: RunPaths, spec: RunSpec, location: HeadLocation, lease: Lease, warn_in: WarnIn, warning_signal: int = 0
+) -> int:
+    """Runs the head until the run ends, and returns the exit code. Raises Deposed if another head takes over."""
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the children's exit codes
     make_keys(paths)
-    return asyncio.run(Head(paths, spec, place, lease, warn_in, named).run())
+    return asyncio.run(Head(paths, spec, location, lease, warn_in, warning_signal).run())
 
 
-def _begin_session(spec: RunSpec, place: HeadLocation, copy: str = "") -> Session:
-    session = Session(secrets.token_hex(8), place.job_id, place.hosts, copy=copy)
+def _begin_session(spec: RunSpec, location: HeadLocation, copy: str = "") -> Session:
+    session = Session(secrets.token_hex(8), location.job_id, location.hosts, copy=copy)
     if spec.cluster != "slurm":
         return session
-    found = allocation_from(os.environ)
-    return replace(session, cpus_per_host=found.cpus_per_host, gpus_per_host=found.gpus_per_host, task=_task(found))
+    allocation = allocation_from(os.environ)
+    return replace(
+        session,
+        cpus_per_host=allocation.cpus_per_host,
+        gpus_per_host=allocation.gpus_per_host,
+        task=_array_task(allocation),
+    )
 
 
-def _task(found: Allocation) -> str:
-    """What Slurm calls our job where it is a task of an array. A job that was submitted from within such a task may
-    have inherited that one's variables, so Slurm is asked."""
-    if not found.task:
+def _array_task(allocation: Allocation) -> str:
+    """Returns the job's array task ID, or ''.
+
+    Checks with Slurm, because a job submitted from an array task may have inherited that task's variables.
+    """
+    if not allocation.task:
         return ""
-    view = SlurmClient().job(found.job_id)
-    return "" if isinstance(view, JobView) and view.array_id != found.task else found.task
+    view = SlurmClient().job(allocation.job_id)
+    return "" if isinstance(view, JobView) and view.array_id != allocation.task else allocation.task
 
 
 def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None:
-    """The run is over: nobody need take over, and nothing of it is left on this machine. A deposed head has
-    nothing to give back."""
+    """Releases the lease, which prevents a failover, and kills a local run's leftover processes. Does nothing if
+    deposed."""
     with contextlib.suppress(OSError):
         if lease.deposed_by():
             return
@@ -152,26 +164,29 @@ def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None
         local.sweep(paths.root)
 
 
-def await_the_end(paths: RunPaths, spec: RunSpec, lease: Lease) -> int:
-    """Wait until the head that has deposed us, or the one after it, ends the run; gives the run's exit code, or
-    EXIT_TRY_AGAIN when nobody has renewed the lease for the policy's `orphan_timeout`. A signal that asks us to stop
-    the run is passed on as a stop file; the new head has an alarm of its own."""
-    print_status("another host looks after this run now; waiting for its end")
-    for number, (_, code) in SIGNALS.items():
-        signal.signal(number, signal.SIG_IGN if code == EXIT_TRY_AGAIN else partial(_ask_to_stop, paths))
+def _wait_while_deposed(paths: RunPaths, spec: RunSpec, lease: Lease) -> int:
+    """Waits until a later head ends the run, and returns the run's exit code.
+
+    A deposed head must not exit earlier: it is the batch script, so its exit would end the job. It returns
+    EXIT_TRY_AGAIN if the lease is not renewed for `orphan_timeout`. It forwards stop signals through the stop file, and
+    ignores time limit warnings, for which the new head has its own timer.
+    """
+    print_status("another node has taken over this run; waiting for it to end")
+    for signum, (_, code) in SIGNALS.items():
+        signal.signal(signum, signal.SIG_IGN if code == EXIT_TRY_AGAIN else partial(_request_stop, paths))
     watch = LeaseWatch()
     while True:
-        claim = None  # a folder that is away counts as a change
+        claim = None  # an unreadable lease restarts the timeout
         with contextlib.suppress(OSError):
             claim = leases.newest(paths.lease)
         if claim is not None and claim.ended is not None:
             return claim.ended
         if watch.unchanged(time.monotonic(), claim) > spec.policy.orphan_timeout:
-            print_status("nobody looks after this run any more")
+            print_status("no head is supervising this run any more")
             return EXIT_TRY_AGAIN
         time.sleep(RENEW)
 
 
-def _ask_to_stop(paths: RunPaths, number: int, frame: object) -> None:
+def _request_stop(paths: RunPaths, signum: int, frame: object) -> None:
     with contextlib.suppress(OSError):
         paths.stop.touch()

@@ -34,42 +34,42 @@ def program_of(command: Sequence[str]) -> str:
 
     Directories, interpreters and launchers do not count: they change with each new checkout or environment.
     """
-    words = _split_shell(command)
-    if words[0] == "titan":
+    argv = _split_shell(command)
+    if argv[0] == "titan":
         defaults = {option.opts[0]: option.default for option in titan.command.params}
-        return f"titan{_titan_config(words, defaults)}"
-    if detect_launcher(words) or not (is_python(words[0]) or words[0].endswith(".py")):
-        words = _unwrap(words)
-    words = tuple("-m" if re.fullmatch(r"-[BEIOPsSu]+m", word) else word for word in words)
-    index = program_index(words) if is_python(words[0]) else None
+        return f"titan{_titan_config(argv, defaults)}"
+    if detect_launcher(argv) or not (is_python(argv[0]) or argv[0].endswith(".py")):
+        argv = _unwrap(argv)
+    argv = tuple("-m" if re.fullmatch(r"-[BEIOPsSu]+m", arg) else arg for arg in argv)
+    index = program_index(argv) if is_python(argv[0]) else None
     if index is None:
-        return Path(words[0]).name
-    first, value = (*words[index:], "")[:2]
+        return Path(argv[0]).name
+    first, value = (*argv[index:], "")[:2]
     if first == "-c":
         return f"python -c <code {zlib.crc32(ascii(value).encode()):08x}>"
     if first == "-m":
-        return f"python -m {value}{_titan_config(words, {}) if 'titan' in value else ''}"
+        return f"python -m {value}{_titan_config(argv, {}) if 'titan' in value else ''}"
     return Path(first).name
 
 
 def _split_shell(command: Sequence[str]) -> tuple[str, ...]:
-    """Splits the string of `bash -c STRING` into words."""
+    """Splits the string of `bash -c STRING` into arguments."""
     if Path(command[0]).name in SHELLS and len(command) > 2 and re.fullmatch(r"-\w*c", command[1]):
         with contextlib.suppress(ValueError):
             return (*shlex.split(command[2]), *command[3:]) or tuple(command)
     return tuple(command)
 
 
-def _unwrap(words: tuple[str, ...]) -> tuple[str, ...]:
+def _unwrap(argv: tuple[str, ...]) -> tuple[str, ...]:
     """Returns what a shell, a launcher or a wrapper such as `env` or `uv run` starts."""
-    if Path(words[0]).name in SHELLS:
-        return tuple(word for word in words[1:] if not word.startswith("-")) or words
-    wraps_python = detect_launcher(words) or any(is_python(word) or word.endswith(".py") for word in words)
-    return (strip_launcher(words) if wraps_python else ()) or words
+    if Path(argv[0]).name in SHELLS:
+        return tuple(arg for arg in argv[1:] if not arg.startswith("-")) or argv
+    wraps_python = detect_launcher(argv) or any(is_python(arg) or arg.endswith(".py") for arg in argv)
+    return (strip_launcher(argv) if wraps_python else ()) or argv
 
 
-def _titan_config(words: Sequence[str], defaults: Mapping[str, Any]) -> str:
-    values = {**defaults, **dict(pairwise(part for word in words for part in word.split("=", 1)))}
+def _titan_config(argv: Sequence[str], defaults: Mapping[str, Any]) -> str:
+    values = {**defaults, **dict(pairwise(part for arg in argv for part in arg.split("=", 1)))}
     chosen = ((name, values.get(name)) for name in ("--module", "--config"))
     return "".join(f" {name} {value}" for name, value in chosen if value and isinstance(value, str))
 
@@ -93,16 +93,16 @@ def _field_changes(old: Any, new: Any, prefix: str = "") -> Iterator[str]:
                 how = "added" if variable not in before else "removed" if variable not in after else "has a new value"
                 yield f"--env {variable} {how}"
         elif name == "command":
-            yield from _word_changes(label, _split_shell(before), _split_shell(after))
+            yield from _argument_changes(label, _split_shell(before), _split_shell(after))
         elif isinstance(before, tuple):
-            yield from _word_changes(label, before, after)
+            yield from _argument_changes(label, before, after)
         elif name in SHELL_COMMANDS:
             yield f"{label} command{'' if after else ' removed'}"
         else:
             yield f"{label} {before!r} -> {after!r}"
 
 
-def _word_changes(label: str, old: Sequence[str], new: Sequence[str]) -> Iterator[str]:
+def _argument_changes(label: str, old: Sequence[str], new: Sequence[str]) -> Iterator[str]:
     before, after = _arguments(old), _arguments(new)
     for tag, i, j, k, m in difflib.SequenceMatcher(None, before, after, autojunk=False).get_opcodes():
         removed, added = (" ".join(map(_redact, part)) for part in (before[i:j], after[k:m]))
@@ -112,14 +112,14 @@ def _word_changes(label: str, old: Sequence[str], new: Sequence[str]) -> Iterato
             yield f"{label} `{removed}` removed" if tag == "delete" else f"{label} `{added}` added"
 
 
-def _arguments(words: Sequence[str]) -> list[str]:
+def _arguments(argv: Sequence[str]) -> list[str]:
     """Joins each option with its value, so that a changed value is shown with its option."""
     joined: list[str] = []
-    for word in words:
-        if joined and re.fullmatch(r"-[\w.-]+", joined[-1]) and not word.startswith("--"):
-            joined[-1] += f" {word}"
+    for arg in argv:
+        if joined and re.fullmatch(r"-[\w.-]+", joined[-1]) and not arg.startswith("--"):
+            joined[-1] += f" {arg}"
         else:
-            joined.append(word)
+            joined.append(arg)
     return joined
 
 

@@ -1,8 +1,8 @@
-"""Has the run's Python environment copied to each host's own disk, before the first step is launched (`--stage`).
+"""Stages the run's Python environment on each node's local disk before the first job step (`--stage`).
 
-It is packed once (staging/pack.py), sent by sbcast, and unpacked by a process on each host that stays as long as the
-copy is wanted (staging/host.py). Nothing depends on it: a host without a copy starts from the shared environment, and a
-note says why.
+The environment is packed once (staging/pack.py) and sent with sbcast. A holder process on each node unpacks it, and
+deletes it on exit (staging/host.py). Staging is best effort: a node without a copy uses the shared environment, and a
+note gives the reason.
 """
 
 from __future__ import annotations
@@ -35,23 +35,23 @@ from slurm_ft.staging.pack import Archive
 
 log = logging.getLogger("slurm_ft.controller")
 
-BUSY = "its Python environment is being copied to the hosts"
+BUSY = "the Python environment is being copied to the nodes"
 NO_COPY = "no copy of the Python environment on"
 ARCHIVE_DIRECTORY = ".environments"
-"""The folder of packed environments, beside the run folders."""
-WITHIN = 900.0
-"""Seconds for all of it. What takes longer costs more than it saves."""
-LATE = 10.0
-"""A host is waited for twice as long as the first one took, and so many seconds more."""
-LOOK_INTERVAL = 0.1
-END_WITHIN = 15.0
-"""Seconds in which a host can take its copy away."""
-WORD = re.compile(r"^(\S+): (?:ready|no copy: (.*))$", re.MULTILINE)
+"""The directory of packed environments, next to the run folders."""
+STAGING_TIMEOUT = 900.0
+"""Seconds for all of staging. Beyond that, it costs more time than it saves."""
+SLOW_NODE_GRACE = 10.0
+"""Slow nodes get twice the time of the fastest node, plus this many seconds."""
+POLL_INTERVAL = 0.1
+CLEANUP_TIMEOUT = 15.0
+"""Seconds for a node to delete its copy."""
+RESULT_LINE = re.compile(r"^(\S+): (?:ready|no copy: (.*))$", re.MULTILINE)
 
 
 @dataclass(frozen=True)
 class HoldersRequest:
-    """What to start: a holder of the copy on each of `hosts`."""
+    """The job step that runs a holder process on each of `hosts`."""
 
     paths: RunPaths
     hosts: tuple[str, ...]
@@ -74,8 +74,10 @@ class HoldersRequest:
 
 
 class Staging:
-    """The copies of one run, in the folder `copy` of each host; '' is a run without any. `note` records a sentence,
-    `changed` hears that steps can be launched."""
+    """Stages the environment in the directory `copy` of each node, or does nothing if `copy` is ''.
+
+    `note` records a message for the user. `changed` is called once job steps can be launched.
+    """
 
     def __init__(
         self,
@@ -89,103 +91,104 @@ class Staging:
         self._paths, self._spec, self._copy, self._allocation = paths, spec, copy, allocation
         self._note, self._changed = note, changed
         self._holders: StepHandle | None = None
-        self._over: asyncio.Future[Ended] | None = None
+        self._exit: asyncio.Future[Ended] | None = None
         self.busy = bool(copy)
 
     async def run(self, hosts: Sequence[str]) -> None:
-        """Returns when each of these hosts has its copy, or will have none."""
+        """Returns once staging has succeeded or failed on each node."""
         if not self.busy:
             return
         began = time.monotonic()
         try:
-            async with asyncio.timeout(WITHIN):
+            async with asyncio.timeout(STAGING_TIMEOUT):
                 archive = await self._pack()
-                missing = await self._hand_out(archive, tuple(hosts))
+                missing = await self._distribute(archive, tuple(hosts))
         except TimeoutError:
-            self._note(f"{NO_COPY} any host: it took longer than {WITHIN:.0f} s")
+            self._note(f"{NO_COPY} any node: it took longer than {STAGING_TIMEOUT:.0f} s")
         except (LaunchError, OSError) as error:
-            self._note(f"{NO_COPY} any host: {error}")
+            self._note(f"{NO_COPY} any node: {error}")
         else:
             for why in dict.fromkeys(missing.values()):
                 without = [host for host, reason in missing.items() if reason == why]
-                self._note(f"{NO_COPY} {', '.join(without) if len(without) < len(hosts) else 'any host'}: {why}")
+                self._note(f"{NO_COPY} {', '.join(without) if len(without) < len(hosts) else 'any node'}: {why}")
             seconds, size = time.monotonic() - began, archive.size / 1e9
             if len(missing) < len(hosts):
-                self._note(f"the Python environment ({size:.1f} GB) is on the hosts' own disks after {seconds:.1f} s")
+                self._note(f"the Python environment ({size:.1f} GB) is on the nodes' local disks after {seconds:.1f} s")
         finally:
             self.busy = False
             self._changed()
 
     async def _pack(self) -> Archive:
-        """Raises LaunchError."""
+        """Packs the environment in a subprocess. Raises LaunchError."""
         if not self._copy.startswith("/"):
-            raise LaunchError(f"--stage is `{self._spec.host.stage}`, which has no value on this host")
-        surroundings = {**os.environ, **self._spec.replica.environment}
-        place = self._paths.root.parent / ARCHIVE_DIRECTORY
-        argv = [sys.executable, "-m", "slurm_ft.staging.pack", f"--into={place}"]
-        argv += pythons(self._spec.replica.command, surroundings)
-        code, out, words = await _run(argv, surroundings)
+            raise LaunchError(f"--stage is `{self._spec.host.stage}`, which has no value on this node")
+        environ = {**os.environ, **self._spec.replica.environment}
+        directory = self._paths.root.parent / ARCHIVE_DIRECTORY
+        argv = [sys.executable, "-m", "slurm_ft.staging.pack", f"--into={directory}"]
+        argv += pythons(self._spec.replica.command, environ)
+        code, out, stderr = await _run(argv, environ)
         if code:
-            raise LaunchError(words)
+            raise LaunchError(stderr)
         return Archive(**json.loads(out))
 
-    async def _hand_out(self, archive: Archive, hosts: tuple[str, ...]) -> dict[str, str]:
-        """Send it and have it unpacked; gives the hosts without a copy, with the reason. Raises LaunchError."""
+    async def _distribute(self, archive: Archive, hosts: tuple[str, ...]) -> dict[str, str]:
+        """Sends and unpacks the archive. Returns the error of each node that failed. Raises LaunchError."""
         request = HoldersRequest(self._paths, hosts, self._copy, archive, "", self._spec.policy.orphan_timeout)
-        before = request.log.stat().st_size if request.log.exists() else 0
+        offset = request.log.stat().st_size if request.log.exists() else 0
         if self._allocation is None:
             process = start_detached(request.agent_argv(), os.environ, request.log)
             self._holders = LocalKeeper(WatchedProcess(process.pid, process))
-            missing = await self._answers(self._holders, (LOCAL_HOST,), request.log, before)
-            return dict.fromkeys(hosts, missing[LOCAL_HOST]) if missing else {}  # all hosts are this machine
+            missing = await self._collect_errors(self._holders, (LOCAL_HOST,), request.log, offset)
+            return dict.fromkeys(hosts, missing[LOCAL_HOST]) if missing else {}  # all nodes are this machine
         sent = broadcast_path(self._copy, secrets.token_hex(16))
-        code, _, words = await _run(srun.sbcast_argv(self._allocation, archive.path, sent), os.environ)
+        code, _, stderr = await _run(srun.sbcast_argv(self._allocation, archive.path, sent), os.environ)
         if code:
-            log.warning("hosts read the packed Python environment from the shared file system: %s", words)
+            log.warning("sbcast failed, so nodes read the packed environment from the shared file system: %s", stderr)
         cpus = self._allocation.cpus_per_host
         (self._holders,) = launch_service_step(replace(request, sent=sent), self._allocation, cpus)
-        return await self._answers(self._holders, hosts, request.log, before)
+        return await self._collect_errors(self._holders, hosts, request.log, offset)
 
-    async def _answers(self, holders: StepHandle, hosts: tuple[str, ...], log: Path, before: int) -> dict[str, str]:
-        """What the hosts have said since this byte of the log. One that takes much longer than the first is not waited
-        for."""
-        began, until = time.monotonic(), float("inf")
-        self._over = asyncio.ensure_future(holders.wait())
+    async def _collect_errors(
+        self, holders: StepHandle, hosts: tuple[str, ...], log: Path, offset: int
+    ) -> dict[str, str]:
+        """Polls the holders' log from byte `offset`. Returns the error of each node that failed or was too slow."""
+        began, deadline = time.monotonic(), float("inf")
+        self._exit = asyncio.ensure_future(holders.wait())
         while True:
-            ended = self._over.done()
-            text = await asyncio.to_thread(_read_from, log, before)
-            said = dict(WORD.findall(text))
-            if len(said) >= len(hosts) or ended or time.monotonic() > until:
-                silent = dict.fromkeys(hosts, "nothing was heard of its copy in time")
-                return {host: why for host, why in (silent | said).items() if why}
-            if said and until == float("inf"):
-                until = time.monotonic() + LATE + time.monotonic() - began
-            await asyncio.sleep(LOOK_INTERVAL)
+            ended = self._exit.done()
+            text = await asyncio.to_thread(_read_from, log, offset)
+            results = dict(RESULT_LINE.findall(text))
+            if len(results) >= len(hosts) or ended or time.monotonic() > deadline:
+                timed_out = dict.fromkeys(hosts, "the node did not finish unpacking in time")
+                return {host: why for host, why in (timed_out | results).items() if why}
+            if results and deadline == float("inf"):
+                deadline = time.monotonic() + SLOW_NODE_GRACE + time.monotonic() - began
+            await asyncio.sleep(POLL_INTERVAL)
 
     async def end(self) -> None:
-        """Have the copies taken away. Those who hold them do it at the end of the job, where this has no time."""
-        if self._holders is not None and self._over is not None:
+        """Terminates the holders, which delete their copies. If this times out, they finish when the job ends."""
+        if self._holders is not None and self._exit is not None:
             await self._holders.terminate()
-            await asyncio.wait([self._over], timeout=END_WITHIN)
+            await asyncio.wait([self._exit], timeout=CLEANUP_TIMEOUT)
         self.detach()
 
     def detach(self) -> None:
-        """Another head looks after the run now, or nobody need."""
-        if self._over is not None:
-            self._over.cancel()
+        """Stops watching the holders, and leaves them running."""
+        if self._exit is not None:
+            self._exit.cancel()
         if self._holders is not None:
             self._holders.detach()
 
 
-def pythons(command: Sequence[str], surroundings: Mapping[str, str]) -> list[str]:
-    """The Pythons that the hosts start: the program's and our own."""
+def pythons(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+    """Returns the interpreters that the nodes need: the program's and slurm-ft's."""
     program = expand_titan(command, sys.executable)[0]
-    found = shutil.which(program if is_python(program) else "python", path=surroundings.get("PATH"))
-    return list(dict.fromkeys([*([found] if found else []), sys.executable]))
+    interpreter = shutil.which(program if is_python(program) else "python", path=environ.get("PATH"))
+    return list(dict.fromkeys([*([interpreter] if interpreter else []), sys.executable]))
 
 
 async def _run(argv: Sequence[str], environ: Mapping[str, str]) -> tuple[int, str, str]:
-    """The exit code, the output, and the last line of the errors. A command that is not awaited any more is ended."""
+    """Runs a command, and returns its exit code, stdout and last line of stderr. Terminates it if cancelled."""
     process = await asyncio.create_subprocess_exec(
         *argv, env=dict(environ), stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
@@ -196,7 +199,11 @@ async def _run(argv: Sequence[str], environ: Mapping[str, str]) -> tuple[int, st
         if process.returncode is None:
             process.terminate()
     lines = err.decode(errors="replace").strip().splitlines()
-    return process.returncode or 0, out.decode(), lines[-1] if lines else f"{argv[0]} exited with {process.returncode}"
+    return (
+        process.returncode or 0,
+        out.decode(),
+        lines[-1] if lines else f"{argv[0]} exited with code {process.returncode}",
+    )
 
 
 def _read_from(path: Path, start: int) -> str:

@@ -26,15 +26,17 @@ from slurm_ft.protocol import (
 from slurm_ft.slurm.hostlist import compress
 
 LAUNCH_INTERVAL = 0.5
-STANDBYS = 3
-"""Times that an agent is started on a host to stand by there, as long as none is of use."""
+MAX_LAUNCHES = 3
+"""How often a standby agent is launched on one node. The count resets when one is used."""
 MAX_STANDBY_HOSTS = 256
-"""Unless `--standby all` is given: each standby agent costs an srun process on the head node."""
+"""Larger runs get standby agents on all nodes only with `--standby all`: each costs an srun process on the head
+node."""
 Send = Callable[[bytes, Command], None]
 
 
 def _standby_hosts(spec: RunSpec) -> str:
-    """Returns the effective `--standby`. A replica of several hosts needs a standby agent on each to use a spare."""
+    """Returns the effective `--standby`. A multi-node replica needs a standby agent on every node to benefit from
+    any."""
     wanted = spec.replica.standby if spec.replica.zygote else "off"
     if spec.replica.hosts == 1:
         return wanted
@@ -42,30 +44,30 @@ def _standby_hosts(spec: RunSpec) -> str:
         return "off"
     if wanted != "spares":
         return wanted
-    # On Slingshot, ranks in different steps reach each other only if the job has asked for a VNI.
+    # On Slingshot, ranks in different job steps reach each other only if the job has asked for a VNI.
     return "all" if spec.spares and spec.hosts <= MAX_STANDBY_HOSTS and not on_slingshot(os.environ) else "off"
 
 
 class Standbys:
-    """An agent on each spare, or on all hosts, that has done its imports and becomes that of a replica in a moment."""
+    """Keeps a standby agent on each spare node, or on all nodes."""
 
-    def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, send: Send, do: Spawn) -> None:
-        """`send` sends a message to an agent by its name."""
-        self._paths, self._launcher, self._send, self._do = paths, launcher, send, do
-        self._where = _standby_hosts(spec)
+    def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, send: Send, spawn: Spawn) -> None:
+        """`send` sends a command to the agent with the given connection name."""
+        self._paths, self._launcher, self._send, self._spawn = paths, launcher, send, spawn
+        self._mode = _standby_hosts(spec)
         self._steps: dict[str, tuple[StandbyRequest, StepHandle]] = {}
         self._ready: dict[str, bytes] = {}
         self._starts = Counter[str]()
 
     async def run(self, state: Callable[[], RunState], hold: Callable[[], str]) -> None:
-        """Have one on each of these hosts. They are started one after the other, while nothing else is to be done and
-        nothing is on `hold`."""
-        while self._where != "off":
+        """Launches missing standby agents one at a time, while the run is in a steady state and launches are not on
+        `hold`."""
+        while self._mode != "off":
             await asyncio.sleep(LAUNCH_INTERVAL)
-            now = state()
-            busy = [host for replica in now.replicas for host in replica.hosts] if self._where == "all" else []
-            lacking = (h for h in (*now.spares, *busy) if h not in self._steps and self._starts[h] < STANDBYS)
-            if (host := next(lacking, None)) and is_steady(now) and not hold():
+            current = state()
+            busy = [host for replica in current.replicas for host in replica.hosts] if self._mode == "all" else []
+            lacking = (h for h in (*current.spares, *busy) if h not in self._steps and self._starts[h] < MAX_LAUNCHES)
+            if (host := next(lacking, None)) and is_steady(current) and not hold():
                 self._launch(host)
 
     def _launch(self, host: str) -> None:
@@ -74,17 +76,17 @@ class Standbys:
         with contextlib.suppress(LaunchError):
             handle = self._launcher.launch(request)
             self._steps[host] = request, handle
-            self._do(self._await(host, handle))
+            self._spawn(self._wait_for_exit(host, handle))
 
-    async def _await(self, host: str, handle: StepHandle) -> None:
+    async def _wait_for_exit(self, host: str, handle: StepHandle) -> None:
         await handle.wait()
         if host in self._steps and self._steps[host][1] is handle:
             del self._steps[host]
             self._ready.pop(host, None)
 
     def ready(self, name: bytes, host: str, number: str) -> None:
-        """The agent of this name stands by. One that an earlier controller has started is sent away: its step is not
-        ours to watch."""
+        """Handles a standby agent's heartbeat. Shuts down one from an earlier controller, whose job step is not
+        tracked."""
         if host in self._steps and self._steps[host][0].number == number:
             self._ready[host] = name
             self._send(name, {"type": "alive"})
@@ -92,22 +94,23 @@ class Standbys:
             self._send(name, {"type": "shutdown"})
 
     def lost(self, name: bytes) -> None:
-        """The connection to this agent has broken."""
-        self._ready = {host: known for host, known in self._ready.items() if known != name}
+        """Marks a disconnected standby agent as not ready."""
+        self._ready = {host: connection for host, connection in self._ready.items() if connection != name}
 
     def take(self, replica: Replica, step: int) -> tuple[str, StepHandle] | None:
-        """Make an agent that stands by that of this replica's new step; gives the step's name and the step."""
+        """Turns standby agents into the replica's new job step. Returns its name and handle, or None unless all are
+        ready."""
         if not all(host in self._ready for host in replica.hosts):
             return None
-        order: Assign = {"type": "take", "replica": replica.id, "step": step, "hosts": compress(replica.hosts)}
+        command: Assign = {"type": "take", "replica": replica.id, "step": step, "hosts": compress(replica.hosts)}
         log = self._steps[replica.hosts[0]][0].log
-        self._do(asyncio.to_thread(_link, log, self._paths.step_log(replica.id, step)))
+        self._spawn(asyncio.to_thread(_link, log, self._paths.step_log(replica.id, step)))
         steps = {}
         for host in replica.hosts:
             del self._starts[host]
             request, handle = self._steps.pop(host)
             steps[request.name] = handle
-            self._send(self._ready.pop(host), order)
+            self._send(self._ready.pop(host), command)
         return combine_steps(steps)
 
     def detach(self) -> None:
@@ -119,6 +122,7 @@ class Standbys:
 
 
 def combine_steps(steps: Mapping[str, StepHandle]) -> tuple[str, StepHandle]:
+    """Returns one name and one handle for the job steps that make up a replica."""
     if len(steps) == 1:
         return next(iter(steps.items()))
     group = StepGroup(steps)
@@ -126,7 +130,7 @@ def combine_steps(steps: Mapping[str, StepHandle]) -> tuple[str, StepHandle]:
 
 
 def _link(log: Path, name: Path) -> None:
-    """Have the log found under this name too."""
+    """Hard-links the log under a second name, if possible."""
     with contextlib.suppress(OSError):
         name.parent.mkdir(parents=True, exist_ok=True)
         os.link(log, name)

@@ -1,8 +1,4 @@
-"""The steps of a run: those of its replicas, those of the keepers, and looks at hosts that carry no replica.
-
-What is known of a host is in the log (host_unfit, host_fit, host_replaced, host_returned), so a restarted controller
-knows it too.
-"""
+"""Launches, adopts and terminates the job steps of replicas."""
 
 from __future__ import annotations
 
@@ -21,40 +17,40 @@ from slurm_ft.launch.group import StepGroup
 from slurm_ft.paths import RunPaths
 
 ESCALATE_AFTER = 10.0
-"""Seconds that a step may take to end after each of: shutdown by its agents, TERM, KILL."""
+"""Seconds for a job step to exit before termination escalates: from the shutdown command to SIGTERM, then SIGKILL."""
 END_POLL = 0.05
 
 Exited = Callable[[int, int, Ended], None]
 LostAgents = Callable[[], list[bool]]
-"""Returns for each lost agent of a step whether its host is unreachable."""
+"""Returns for each lost agent of a job step whether its node is unreachable."""
 
 
 class Launched(NamedTuple):
-    """A step: the number of its first process, and its name where it is not the usual one."""
+    """The PID of a job step's first process, and the job step's name unless it is the default."""
 
     pid: int
     name: str = ""
 
 
 class Steps:
-    """The step of each replica. `do` runs a task of the controller; `exited(replica, step, ended)` hears of ends."""
+    """Tracks each replica's job step, and calls `exited(replica, step, ended)` when it exits."""
 
     def __init__(
-        self, paths: RunPaths, launcher: Launcher, peers: Peers, standbys: Standbys, do: Spawn, exited: Exited
+        self, paths: RunPaths, launcher: Launcher, peers: Peers, standbys: Standbys, spawn: Spawn, exited: Exited
     ) -> None:
         self._paths, self._launcher, self._peers, self._standbys = paths, launcher, peers, standbys
-        self._do, self._exited = do, exited
+        self._spawn, self._exited = spawn, exited
         self._steps: dict[int, tuple[StepHandle, asyncio.Event]] = {}
         self._numbers: dict[int, int] = {}
 
     def launch(self, replica: Replica, step: int) -> Launched:
-        """Start a step, or take one that stands by. Raises LaunchError."""
+        """Launches a job step, or uses standby agents if they are ready. Raises LaunchError."""
         name, handle = self._standbys.take(replica, step) or ("", self._launcher.launch(self._request(replica, step)))
         self._watch(replica.id, step, handle)
         return Launched(handle.pid, name)
 
     def adopt(self, replica: Replica, pid: int) -> None:
-        """Record over the step that an earlier controller has started."""
+        """Takes over a job step that an earlier controller launched."""
         members = StepGroup.members(replica.step_name) or {replica.step_name: pid}
         steps = {
             name: self._launcher.adopt(self._request(replica, replica.step, name), leader)
@@ -63,17 +59,19 @@ class Steps:
         self._watch(replica.id, replica.step, combine_steps(steps)[1])
 
     def end(self, replica: Replica, grace: float, lost: LostAgents) -> None:
-        """End a step: by its agents, then by TERM, then by KILL. The task of a lost agent never exits, so its step is
-        killed as soon as the other agents have left."""
-        self._do(self._escalate(replica, grace, lost))
+        """Terminates a job step with a shutdown command, then SIGTERM, then SIGKILL.
+
+        The task of a lost agent never exits, so its job step is killed as soon as the other agents have exited.
+        """
+        self._spawn(self._escalate(replica, grace, lost))
 
     def mark_agents_exited(self, replica: int, step: int) -> None:
-        """All agents of a step have said that they leave."""
+        """Notes that all agents of a job step have announced their exit."""
         if self._numbers.get(replica) == step:
             self._steps[replica][0].mark_agents_exited()
 
     def detach(self) -> None:
-        """The steps belong to somebody else now: end what we have of them here, and nothing of theirs."""
+        """Releases local resources, and leaves the job steps running for another controller."""
         for handle, _ in self._steps.values():
             handle.detach()
 
@@ -81,38 +79,38 @@ class Steps:
         return StepRequest(self._paths, replica.id, step, replica.hosts, name)
 
     def _watch(self, replica: int, step: int, handle: StepHandle) -> None:
-        over = asyncio.Event()
-        self._steps[replica], self._numbers[replica] = (handle, over), step
-        self._do(self._await(replica, step, handle, over))
+        done = asyncio.Event()
+        self._steps[replica], self._numbers[replica] = (handle, done), step
+        self._spawn(self._wait_for_exit(replica, step, handle, done))
 
-    async def _await(self, replica: int, step: int, handle: StepHandle, over: asyncio.Event) -> None:
+    async def _wait_for_exit(self, replica: int, step: int, handle: StepHandle, done: asyncio.Event) -> None:
         ended = await handle.wait()
-        # What the agents said last may still be on its way: it names the cause, the step's end does not.
+        # Let the agents' last messages be handled first: they name the cause, and the job step's exit does not.
         await asyncio.sleep(0)
-        over.set()
+        done.set()
         self._exited(replica, step, ended)
 
     async def _escalate(self, replica: Replica, grace: float, lost: LostAgents) -> None:
-        handle, over = self._steps[replica.id]
+        handle, done = self._steps[replica.id]
 
-        async def agents_leave(seconds: float) -> bool:
+        async def wait_for_agents(seconds: float) -> bool:
             deadline = time.monotonic() + seconds
-            while not await _within(END_POLL, over):
+            while not await _wait_for_event(END_POLL, done):
                 if not self._peers.has_step(replica.id, replica.step) and lost():
                     break
                 if time.monotonic() > deadline:
                     return False
             return True
 
-        told = self._peers.send_to_replica(replica, {"type": "shutdown", "grace": grace})
-        if told and not await agents_leave(grace + ESCALATE_AFTER):
+        sent = self._peers.send_to_replica(replica, {"type": "shutdown", "grace": grace})
+        if sent and not await wait_for_agents(grace + ESCALATE_AFTER):
             await handle.terminate()
-            await agents_leave(ESCALATE_AFTER)
-        if not over.is_set():
+            await wait_for_agents(ESCALATE_AFTER)
+        if not done.is_set():
             await handle.kill(unreachable=bool(lost()) and all(lost()))
 
 
-async def _within(seconds: float, over: asyncio.Event) -> bool:
+async def _wait_for_event(seconds: float, done: asyncio.Event) -> bool:
     with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(over.wait(), seconds)
-    return over.is_set()
+        await asyncio.wait_for(done.wait(), seconds)
+    return done.is_set()

@@ -18,17 +18,17 @@ BATCH_PAUSE = 0.001
 
 
 def failed_members(state: RunState, members: Collection[int]) -> list[int]:
-    """The replicas whose attempt is over before its time, of those that are in quorums.
+    """Returns the quorum `members` whose attempt has ended prematurely.
 
-    Nobody is told in a run that is being stopped: there is nothing to go on with.
+    Returns none while the run is stopping, because the survivors do not continue.
     """
     if state.stop or state.ended is not None:
         return []
-    well = RANKS_RUN | {State.FINISHED, State.DONE}
+    healthy = RANKS_RUN | {State.FINISHED, State.DONE}
     return [
         r.id
         for r in state.replicas
-        if r.id in members and r.state not in well and (r.state, r.then) != (State.ENDING, State.DONE)
+        if r.id in members and r.state not in healthy and (r.state, r.then) != (State.ENDING, State.DONE)
     ]
 
 

@@ -25,7 +25,7 @@ def test_a_hang_the_lighthouse_and_a_stalled_log_are_survived_in_one_job(submit,
         texts = (event.data["text"] for event in job.events(Kind.NOTE))
         return any(words in text and "events waited in memory" in text for text in texts)
 
-    for kind, words in (("slow-fs", "does not answer"), ("disk-full", "cannot be written")):
+    for kind, words in (("slow-fs", "is not responding"), ("disk-full", "cannot be written")):
         job.slurm_ft("inject", str(job.run), "--kind", kind, "--seconds", "2")
         job.wait_until(lambda: noted(words), 60, f"a note after {kind}")  # noqa: B023
 
@@ -52,7 +52,7 @@ def test_a_host_whose_processes_are_frozen_is_left_for_a_spare(submit, tmp_path)
     job.until(Kind.PROGRESSED, 0)
     job.until(Kind.PROGRESSED, 1)
     job.slurm_ft("inject", str(job.run), "--replica", "1", "--kind", "host")
-    assert "is silent" in job.until(Kind.AGENT_LOST, 1).data["what"]
+    assert "no heartbeat" in job.until(Kind.AGENT_LOST, 1).data["what"]
     job.until(Kind.HOST_REPLACED, 1)
     job.until(Kind.PROGRESSED, 1, lambda e: e.data["attempt"] == 2)
     (tmp_path / "end").touch()

@@ -62,7 +62,7 @@ def test_before_its_time_limit_a_run_saves_is_requeued_and_goes_on_from_there(
     (tmp_path / "go").touch()
     out = job.finish(0)  # `submit` follows the run into its second session
 
-    assert "the job is put back into the queue" in out
+    assert "the job is requeued" in out
     assert sessions(job) == [job_id, job_id]
     assert [e.data["attempt"] for e in job.events(Kind.RANKS_STARTED)] == [1, 2]
     assert [e.data["restart"] for e in job.events(Kind.RUN_STARTED)] == [0, 1]
@@ -89,7 +89,7 @@ def test_a_chain_goes_on_in_its_next_link_and_a_finished_run_cancels_the_rest(
     (tmp_path / "go").touch()
     out = job.finish(0)
 
-    assert f"the run goes on in job {links[1]}, the next link of its chain" in out
+    assert f"the run continues in job {links[1]}, the next job of its chain" in out
     assert sessions(job) == links[:2]
     assert [event.data["code"] for event in job.events(Kind.RUN_ENDED)] == [75, 0]
     no_gap(tmp_path, 60)

@@ -177,7 +177,9 @@ def test_a_host_that_is_cut_off_is_replaced_and_does_not_disturb_the_run_when_it
     cluster.cut(victim)
     hold.unlink()
     lost = job.until(Kind.AGENT_LOST, 2)
-    assert lost.data["what"].startswith(f"{victim} does not answer"), "its kernel is asked, and not its agent awaited"
+    assert lost.data["what"].startswith(f"{victim} has been unreachable"), (
+        "its kernel is asked, and not its agent awaited"
+    )
     told = job.until(Kind.SURVIVORS_TOLD, 2)
     assert told.data["told"] == [0, 1]
     assert commits(job, 0)[-1].t < lost.t - 1, "the survivors stood still until they were told"

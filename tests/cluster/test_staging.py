@@ -65,5 +65,5 @@ def test_a_spare_starts_from_the_copy_and_none_is_left(
     for attempt in (1, 2):
         log = (job.run / f"replicas/1/attempt_{attempt}/0.log").read_text()
         assert re.search(rf"runs on {disk}/slurm-ft-\d+/python-\w+{python}\n", log), log
-    assert "is on the hosts' own disks after" in out
+    assert "is on the nodes' local disks after" in out
     wait_until(lambda: not [*disk.glob("slurm-ft-*/*"), *disk.glob("*.tar")], 20, "nothing is left")

@@ -154,7 +154,7 @@ def test_while_the_file_system_hangs_the_training_goes_on_and_what_fails_is_repa
             run.wait_until(lambda: step_of(run, 0) > there + 350, SECONDS, "the other replica trains on")
         finally:
             frozen.thaw()
-        run.noted("does not answer")
+        run.noted("is not responding")
         run.wait_until(lambda: run.attempts(1) == [(1, ""), (2, "in place")], 10.0)
         assert not run.events(Kind.AGENT_LOST)
         assert len(run.events(Kind.STEP_LAUNCHED)) == 2

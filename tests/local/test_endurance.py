@@ -23,7 +23,7 @@ def test_a_run_that_is_cancelled_while_it_stops_ends_before_it_is_killed_and_say
         code, _ = run.ended()
         assert code == 143
         assert run.events(Kind.RUN_ENDED)[-1].data["code"] == 143
-        assert run.noted("it got SIGTERM while it was stopping")
+        assert run.noted("the run received SIGTERM while it was stopping")
 
 
 def test_a_new_controller_goes_on_from_the_last_time_on_record(tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ def test_a_host_that_falls_silent_is_replaced_and_harms_nothing_when_it_comes_ba
     out = run.call("inject", str(run.paths.root), "--replica=1", "--kind=partition", "--seconds=60")
     assert out.returncode == 0, out.stderr
     run.trains(1, attempt=2)
-    assert "is silent" in run.until(Kind.AGENT_LOST, 1).data["what"]
+    assert "no heartbeat" in run.until(Kind.AGENT_LOST, 1).data["what"]
     wait_until(lambda: not (lives(frozen) or lives(agent)), what="what was frozen is gone before it can thaw")
     assert run.finished() == 0
     assert run.attempts(0) == [(1, "")]
@@ -90,7 +90,7 @@ def test_a_campaign_strikes_by_its_seed_and_spares_the_last_healthy_replica(run:
 def test_a_full_and_a_stalled_run_folder_lose_no_event_and_stop_nobody(run: Run) -> None:
     run.start_with(QUICK, replicas=2)
     peers = [run.trains(0), run.trains(1)]
-    for kind, words in (("disk-full", "cannot be written"), ("slow-fs", "does not answer")):
+    for kind, words in (("disk-full", "cannot be written"), ("slow-fs", "is not responding")):
         request = run.call("inject", str(run.paths.root), f"--kind={kind}", "--seconds=1.5")
         # The answer is an event, so it comes when events can be written again.
         assert request.returncode == 0, request.stderr

@@ -154,8 +154,8 @@ def test_a_second_head_on_the_same_folder_is_refused_and_the_first_goes_on(run: 
     second = run.start().ended()
     run._heads.pop()
     assert second[0] == 2
-    assert f"is looked after already, by process {first.pid}" in second[1]
-    assert "hint: see it with `slurm-ft status`" in second[1]
+    assert f"is already supervised by process {first.pid}" in second[1]
+    assert "hint: inspect it with `slurm-ft status`" in second[1]
     assert run.trains(0) == pid
     assert run.paths.events.stat().st_ino == events
     assert run.finished() == 0
@@ -169,7 +169,7 @@ def test_the_folder_is_taken_as_long_as_the_controller_lives_even_without_its_he
     run.head.wait()
     code, words = run.start(command=(PYTHON, str(run.program), "stubborn")).ended()
     assert code == 2
-    assert "is looked after already" in words
+    assert "is already supervised" in words
     os.kill(run.trains(0), 9)
     run.all_gone()
 

@@ -146,7 +146,7 @@ def test_the_head_gives_up_on_a_controller_that_crashes_again_and_again(run: Run
         os.kill(int(run.until(Kind.CONTROLLER_STARTED, count=count).data["pid"]), signal.SIGKILL)
     code, words = run.ended()
     assert code == 1
-    assert "the controller crashed again and again" in words
+    assert "the controller is in a crash loop" in words
     assert "controller.log" in words
 
 

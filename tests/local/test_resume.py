@@ -70,7 +70,7 @@ def test_another_program_needs_force_resume(run, checkpoint):
 def test_a_live_run_keeps_its_spec(run):
     run.start(command=(*PROGRAM, "--steps", "0")).until(Kind.PROGRESSED)
     before = run.paths.spec.read_text()
-    assert "looked after already" in submit(run, "--replicas=2", code=97).stderr
+    assert "already supervised" in submit(run, "--replicas=2", code=97).stderr
     assert run.paths.spec.read_text() == before
     run.paths.stop.touch()
     assert run.ended()[0] == 143

@@ -41,10 +41,10 @@ def test_a_lighthouse_leaves_when_replicas_differ_by_more_than_it_waits(tmp_path
     with a_lighthouse(tmp_path) as first:
         trains(tmp_path, 100.0)
         assert first.stdout is not None
-        assert "quorums wait 60 s for who is late: too short" in first.stdout.readline()
+        assert "join timeout of 60 s is too short" in first.stdout.readline()
         assert first.wait(SECONDS) == 0
         assert (tmp_path / "address").read_text() == "", "who asks waits for the next one"
     with a_lighthouse(tmp_path) as second:
         trains(tmp_path, 110.0, 301.0)
         assert second.stdout is not None
-        assert "quorums wait 297 s" in second.stdout.readline()
+        assert "join timeout of 297 s" in second.stdout.readline()

@@ -135,7 +135,7 @@ def test_a_lighthouse_comes_back_on_its_port_or_on_another_where_that_is_taken(t
         with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as process:
             try:
                 assert process.stdout is not None
-                assert "counts its quorums on from 107; 7 had been seen" in process.stdout.readline()
+                assert "continues from quorum ID 107; the last one was 7" in process.stdout.readline()
                 wait_until(address.read_text, SECONDS, exited=lambda: process.poll() is not None)
                 assert (address.read_text() == f"http://127.0.0.1:{port}\n") == (not taken)
             finally:

@@ -15,7 +15,7 @@ import zmq
 import zmq.auth
 
 from slurm_ft import channel
-from slurm_ft.channel import LONGEST_MESSAGE, Client, Server, make_keys
+from slurm_ft.channel import MAX_MESSAGE_BYTES, Client, Server, make_keys
 from slurm_ft.errors import LaunchError, RunFolderError
 from slurm_ft.paths import RunPaths
 from tests.waiting import until
@@ -25,82 +25,82 @@ HOST = "127.0.0.1"
 
 @pytest.fixture
 def paths(tmp_path: Path) -> RunPaths:
-    found = RunPaths(tmp_path / "my run (v2)")
-    found.create()
-    make_keys(found)
-    return found
+    run_paths = RunPaths(tmp_path / "my run (v2)")
+    run_paths.create()
+    make_keys(run_paths)
+    return run_paths
 
 
-def run(story: Callable[[], Awaitable[None]]) -> None:
+def run(scenario: Callable[[], Awaitable[None]]) -> None:
     async def within() -> None:
         async with asyncio.timeout(20):
-            await story()
+            await scenario()
 
     asyncio.run(within())
 
 
 @asynccontextmanager
-async def serving(paths: RunPaths) -> AsyncIterator[tuple[Server, list[tuple[bytes, dict]]]]:
-    """A server, and what it has heard so far."""
-    server, heard = Server(paths, HOST), []
+async def serving(paths: RunPaths, host: str = HOST) -> AsyncIterator[tuple[Server, list[tuple[bytes, dict]]]]:
+    """Yields a server and the list of messages that it receives."""
+    server, inbox = Server(paths, host), []
 
     async def listen() -> None:
         async for item in server.messages():
-            heard.append(item)
+            inbox.append(item)
 
     task = asyncio.ensure_future(listen())
     try:
-        yield server, heard
+        yield server, inbox
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         server.close()
-        for _ in range(5):  # pyzmq's authenticator lets go of its descriptors some turns of the loop later
+        for _ in range(5):  # pyzmq's authenticator closes its descriptors a few loop iterations later
             await asyncio.sleep(0)
 
 
 @asynccontextmanager
-async def dialling(paths: RunPaths, name: bytes = b"0.0") -> AsyncIterator[tuple[Client, list[dict | None]]]:
-    """A client, and what it has heard so far."""
-    client, heard = Client(paths, name), []
+async def connecting(paths: RunPaths, name: bytes = b"0.0") -> AsyncIterator[tuple[Client, list[dict | None]]]:
+    """Yields a client and the list of messages that it receives."""
+    client, inbox = Client(paths, name), []
 
     async def listen() -> None:
         while True:
-            heard.append(await client.receive())
+            inbox.append(await client.receive())
 
     task = asyncio.ensure_future(listen())
     try:
-        yield client, heard
+        yield client, inbox
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
         client.close()
 
 
-def types(heard: list[tuple[bytes, dict]]) -> list[str]:
-    return [message["type"] for _, message in heard]
+def types(inbox: list[tuple[bytes, dict]]) -> list[str]:
+    return [message["type"] for _, message in inbox]
 
 
-@pytest.mark.parametrize("joins", [False, True])
-def test_messages_go_both_ways_in_order(paths: RunPaths, joins: bool) -> None:
-    async def story() -> None:
-        async with serving(paths) as (server, heard), dialling(paths) as (client, answers):
-            client.batching = joins
+@pytest.mark.parametrize("batching", [False, True])
+def test_messages_go_both_ways_in_order(paths: RunPaths, batching: bool) -> None:
+    async def scenario() -> None:
+        async with serving(paths) as (server, inbox), connecting(paths) as (client, answers):
+            client.batching = batching
             for number in range(100):
-                client.send({"type": "news", "number": number, "text": "what\n\0 ü"})
-            await until(lambda: len(heard) == 100)
-            assert [message["number"] for _, message in heard] == list(range(100))
-            assert heard[0] == (b"0.0", {"v": 1, "type": "news", "number": 0, "text": "what\n\0 ü"})
+                client.send({"type": "report", "number": number, "text": "what\n\0 ü"})
+            await until(lambda: len(inbox) == 100)
+            assert [message["number"] for _, message in inbox] == list(range(100))
+            assert inbox[0] == (b"0.0", {"v": 1, "type": "report", "number": 0, "text": "what\n\0 ü"})
             server.send(b"0.0", {"type": "start"})
             await until(lambda: answers == [{"v": 1, "type": "start"}])
 
-    run(story)
+    run(scenario)
 
 
-def test_what_is_said_at_the_same_time_comes_as_one_and_the_last_word_too(paths: RunPaths) -> None:
-    async def story() -> None:
-        async with serving(paths) as (server, heard):
-            async with dialling(paths) as (client, _):
+def test_messages_are_batched_and_flushed_on_close(paths: RunPaths) -> None:
+    async def scenario() -> None:
+        async with serving(paths) as (server, inbox):
+            async with connecting(paths) as (client, _):
                 client.batching = True
                 received = server._socket.recv_multipart
                 packets = list[int]()
@@ -108,65 +108,79 @@ def test_what_is_said_at_the_same_time_comes_as_one_and_the_last_word_too(paths:
                     parts := received(*given, **more),
                     packets.append(len(parts)),
                 )[0]
-                for word in ("progress", "commits", "alive"):
-                    client.send({"type": word})
-                await until(lambda: len(heard) == 3)
+                for kind in ("progress", "commits", "alive"):
+                    client.send({"type": kind})
+                await until(lambda: len(inbox) == 3)
                 client.send({"type": "leaving"})
-            await until(lambda: len(heard) >= 4)
-            assert types(heard)[:4] == ["progress", "commits", "alive", "leaving"]
+            await until(lambda: len(inbox) >= 4)
+            assert types(inbox)[:4] == ["progress", "commits", "alive", "leaving"]
             assert packets == [3, 1]
 
-    run(story)
+    run(scenario)
 
 
-def test_each_peer_gets_its_own_messages_and_one_that_is_gone_is_no_error(paths: RunPaths) -> None:
-    async def story() -> None:
-        async with serving(paths) as (server, heard):
-            async with dialling(paths, b"a") as (a, to_a), dialling(paths, b"b") as (b, to_b):
+def test_messages_are_routed_by_peer_and_dropped_for_unknown_peers(paths: RunPaths) -> None:
+    async def scenario() -> None:
+        async with serving(paths) as (server, inbox):
+            async with connecting(paths, b"a") as (a, to_a), connecting(paths, b"b") as (b, to_b):
                 a.send({"type": "hello"})
                 b.send({"type": "hello"})
-                await until(lambda: len(heard) == 2)
+                await until(lambda: len(inbox) == 2)
                 server.send(b"nobody", {"type": "lost"})
                 server.send(b"a", {"type": "for a"})
                 server.send(b"b", {"type": "for b"})
                 await until(lambda: to_a and to_b)
                 assert [message and message["type"] for message in (*to_a, *to_b)] == ["for a", "for b"]
 
-    run(story)
+    run(scenario)
 
 
-def test_a_client_learns_that_another_server_has_let_it_in(paths: RunPaths) -> None:
-    async def story() -> None:
+def test_client_connects_over_ipv6(paths):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("no IPv6 loopback address")
+
+    async def scenario():
+        async with serving(paths, "::1") as (_, inbox), connecting(paths) as (client, _):
+            client.send({"type": "hello"})
+            await until(lambda: types(inbox) == ["hello"])
+
+    run(scenario)
+
+
+def test_client_notices_a_new_server(paths: RunPaths) -> None:
+    async def scenario() -> None:
         async with serving(paths):
             client = Client(paths, b"0.0")
             await client.wait_connected()
         again = asyncio.ensure_future(client.wait_connected())
-        async with serving(paths) as (_, heard):
+        async with serving(paths) as (_, inbox):
             await again
             client.send({"type": "alive"})
-            await until(lambda: types(heard) == ["alive"])
+            await until(lambda: types(inbox) == ["alive"])
             client.close()
 
-    run(story)
+    run(scenario)
 
 
-def test_a_connection_that_ends_is_told_with_whose_it_was(paths: RunPaths) -> None:
-    async def story() -> None:
-        async with serving(paths) as (_, heard), dialling(paths, b"stays") as (stays, _):
+def test_disconnect_names_the_peer(paths: RunPaths) -> None:
+    async def scenario() -> None:
+        async with serving(paths) as (_, inbox), connecting(paths, b"stays") as (stays, _):
             for name in (b"first", b"second"):
-                async with dialling(paths, name) as (client, _):
+                async with connecting(paths, name) as (client, _):
                     client.send({"type": "hello"})
-                    await until(lambda n=name: (n, "hello") in [(who, m["type"]) for who, m in heard])
-                await until(lambda n=name: heard[-1] == (n, {"type": "disconnected"}))
+                    await until(lambda n=name: (n, "hello") in [(peer, m["type"]) for peer, m in inbox])
+                await until(lambda n=name: inbox[-1] == (n, {"type": "disconnected"}))
             stays.send({"type": "alive"})
-            await until(lambda: heard[-1][0] == b"stays")
+            await until(lambda: inbox[-1][0] == b"stays")
 
-    run(story)
+    run(scenario)
 
 
 @contextmanager
 def stranger(paths: RunPaths, endpoint: str, kind: str) -> Iterator[zmq.Socket[bytes]]:
-    """A client that does not hold the agents' key; gives what watches its handshake."""
+    """Connects without the agents' key, and yields a monitor for handshake failures."""
     with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
         dealer.setsockopt(zmq.LINGER, 0)
         if kind != "no key at all":
@@ -186,166 +200,164 @@ def stranger(paths: RunPaths, endpoint: str, kind: str) -> Iterator[zmq.Socket[b
 
 
 @pytest.mark.parametrize("kind", ["no key at all", "a key of its own", "the agents' public key alone"])
-def test_who_does_not_hold_the_agents_secret_key_is_refused_and_nothing_is_heard_of_it(
-    paths: RunPaths, kind: str
-) -> None:
-    async def story() -> None:
-        async with serving(paths) as (server, heard), dialling(paths) as (client, answers):
+def test_client_without_the_secret_key_is_refused(paths: RunPaths, kind: str) -> None:
+    async def scenario() -> None:
+        async with serving(paths) as (server, inbox), connecting(paths) as (client, answers):
             with stranger(paths, server.endpoint, kind) as refusals:
                 await until(lambda: refusals.poll(0))
-                client.send({"type": "hello"})  # the run's own agents are served all the same
-                await until(lambda: heard)
-                assert types(heard) == ["hello"]
+                client.send({"type": "hello"})  # real agents are still served
+                await until(lambda: inbox)
+                assert types(inbox) == ["hello"]
                 server.send(b"0.0", {"type": "alive"})
                 await until(lambda: answers)
 
-    run(story)
+    run(scenario)
 
 
-def test_who_has_no_key_cannot_fill_the_controllers_memory(paths: RunPaths) -> None:
+def test_oversized_handshake_is_refused(paths: RunPaths) -> None:
     greeting = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"CURVE".ljust(20, b"\0") + bytes(32)
-    frame = b"\x06" + (LONGEST_MESSAGE + 1).to_bytes(8, "big")
+    frame = b"\x06" + (MAX_MESSAGE_BYTES + 1).to_bytes(8, "big")
 
     def refused(endpoint: str) -> bool:
         host, port = endpoint.removeprefix("tcp://").rsplit(":", 1)
         with socket.create_connection((host, int(port)), 10) as connection:
             connection.sendall(greeting + frame)
             with contextlib.suppress(ConnectionError):
-                while connection.recv(4096):  # its own greeting, and then the end
+                while connection.recv(4096):  # the server's greeting, then EOF
                     pass
         return True
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with serving(paths) as (server, _):
             assert await asyncio.to_thread(refused, server.endpoint)
 
-    run(story)
+    run(scenario)
 
 
-async def keep_saying(client: Client, heard: list[tuple[bytes, dict]]) -> None:
-    """As agents do: what is said just when the controller dies may be lost, so it is said again and again."""
+async def send_until_received(client: Client, inbox: list[tuple[bytes, dict]]) -> None:
+    """Sends heartbeats until one arrives. Messages sent while the server restarts can be lost."""
 
-    def said() -> bool:
+    def arrived() -> bool:
         client.send({"type": "alive"})
-        return bool(heard)
+        return bool(inbox)
 
-    await until(said)
+    await until(arrived)
 
 
-def test_a_restarted_server_is_found_again_on_the_same_port(paths: RunPaths) -> None:
-    async def story() -> None:
-        async with dialling_after_first_server(paths) as (client, answers, endpoint):
-            async with serving(paths) as (server, heard):
+def test_restarted_server_reuses_its_port(paths: RunPaths) -> None:
+    async def scenario() -> None:
+        async with orphaned_client(paths) as (client, answers, endpoint):
+            async with serving(paths) as (server, inbox):
                 assert server.endpoint == endpoint
-                await keep_saying(client, heard)
+                await send_until_received(client, inbox)
                 server.send(b"0.0", {"type": "who"})
                 await until(lambda: {"v": 1, "type": "who"} in answers)
 
-    run(story)
+    run(scenario)
 
 
 @asynccontextmanager
-async def dialling_after_first_server(paths: RunPaths) -> AsyncIterator[tuple[Client, list[dict | None], str]]:
-    """A client whose server, with which it has talked, is gone."""
-    async with serving(paths) as (server, heard):
-        client_context = dialling(paths)
+async def orphaned_client(paths: RunPaths) -> AsyncIterator[tuple[Client, list[dict | None], str]]:
+    """Yields a client whose server has closed after receiving its hello."""
+    async with serving(paths) as (server, inbox):
+        client_context = connecting(paths)
         client, answers = await client_context.__aenter__()
         client.send({"type": "hello"})
-        await until(lambda: heard)
+        await until(lambda: inbox)
     yield client, answers, server.endpoint
     await client_context.__aexit__(None, None, None)
 
 
-def test_a_server_whose_port_was_taken_meanwhile_listens_elsewhere_and_is_found_by_dialling_again(
+def test_client_redials_a_server_on_a_new_port(
     paths: RunPaths,
 ) -> None:
-    async def story() -> None:
-        async with dialling_after_first_server(paths) as (client, answers, endpoint):
+    async def scenario() -> None:
+        async with orphaned_client(paths) as (client, answers, endpoint):
             with socket.socket() as stranger:
                 stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 stranger.bind((HOST, int(endpoint.rpartition(":")[2])))
                 stranger.listen()
-                async with serving(paths) as (server, heard):
+                async with serving(paths) as (server, inbox):
                     assert server.endpoint != endpoint
                     assert paths.endpoint.read_text() == server.endpoint
                     client.dial()
-                    await keep_saying(client, heard)
+                    await send_until_received(client, inbox)
                     server.send(b"0.0", {"type": "who"})
                     await until(lambda: {"v": 1, "type": "who"} in answers)
 
-    run(story)
+    run(scenario)
 
 
-def test_dialling_again_where_nothing_has_changed_loses_nothing(paths: RunPaths) -> None:
-    async def story() -> None:
-        async with serving(paths) as (_, heard), dialling(paths) as (client, _answers):
+def test_redialing_the_same_endpoint_loses_nothing(paths: RunPaths) -> None:
+    async def scenario() -> None:
+        async with serving(paths) as (_, inbox), connecting(paths) as (client, _answers):
             for number in range(5):
                 client.send({"type": str(number)})
                 client.dial()
-            await until(lambda: types(heard) == list("01234"))
+            await until(lambda: types(inbox) == list("01234"))
 
-    run(story)
+    run(scenario)
 
 
-def test_a_client_that_is_told_to_end_while_it_listens_ends(paths: RunPaths) -> None:
-    async def story() -> None:
-        async with serving(paths), dialling(paths):
-            pass  # `dialling` cancels its listener and waits for that
+def test_receive_can_be_cancelled(paths: RunPaths) -> None:
+    async def scenario() -> None:
+        async with serving(paths), connecting(paths):
+            pass  # `connecting` cancels its listener and waits for that
 
-    run(story)
+    run(scenario)
 
 
 @pytest.mark.parametrize(
     "packet",
     [b"", b"no json", b"[1]", b"{}", b'{"v": 1}', b'{"v": 2, "type": "of a newer version"}', b'"text"', b"\xff\xfe"],
 )
-def test_what_is_not_of_this_protocol_is_dropped(paths: RunPaths, packet: bytes) -> None:
-    async def story() -> None:
-        async with serving(paths) as (_, heard), dialling(paths) as (client, _answers):
+def test_malformed_messages_are_dropped(paths: RunPaths, packet: bytes) -> None:
+    async def scenario() -> None:
+        async with serving(paths) as (_, inbox), connecting(paths) as (client, _answers):
             assert client._socket is not None
             await client._socket.send(packet)
             await client._socket.send_multipart([b"too", b"many"])
             client.send({"type": "hello"})
-            await until(lambda: heard)
-            assert types(heard) == ["hello"]
+            await until(lambda: inbox)
+            assert types(inbox) == ["hello"]
 
-    run(story)
+    run(scenario)
 
 
-def test_before_there_is_a_controller_an_agent_says_so(paths: RunPaths) -> None:
-    async def story() -> None:
+def test_receive_fails_before_a_controller_exists(paths: RunPaths) -> None:
+    async def scenario() -> None:
         client = Client(paths, b"0.0")
         client.send({"type": "dropped"})
         with pytest.raises(ConnectionError, match="no controller yet"):
             await client.receive()
         client.close()
 
-    run(story)
+    run(scenario)
 
 
-def test_an_address_that_is_not_ours_says_what_to_set(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story() -> None:
+def test_bind_error_suggests_the_address_variable(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
         with pytest.raises(LaunchError, match=r"cannot listen on 192\.0\.2\.1") as caught:
             Server(paths, "192.0.2.1")
         assert "SLURM_FT_ADDRESS" in caught.value.hint
 
-    run(story)
+    run(scenario)
 
 
 # --- keys --------------------------------------------------------------------------------------------------------
 
 
 def test_only_the_owner_can_read_the_keys_and_the_address(paths: RunPaths) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with serving(paths):
             pass
 
-    run(story)
+    run(scenario)
     for file in paths.secret.iterdir():
         assert stat.S_IMODE(file.stat().st_mode) & 0o077 == 0, file.name
 
 
-def test_keys_that_are_there_are_kept(paths: RunPaths) -> None:
+def test_existing_keys_are_not_replaced(paths: RunPaths) -> None:
     before = {file.name: file.read_bytes() for file in paths.secret.iterdir()}
     make_keys(paths)
     assert {file.name: file.read_bytes() for file in paths.secret.iterdir()} == before
@@ -359,7 +371,7 @@ def test_two_runs_have_different_keys(paths: RunPaths, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", ["missing", "empty", "no key in it"])
-def test_keys_that_cannot_be_read_are_one_sentence(paths: RunPaths, damage: str) -> None:
+def test_unreadable_keys_raise_a_clear_error(paths: RunPaths, damage: str) -> None:
     file = paths.secret / "agent.key_secret"
     file.unlink() if damage == "missing" else file.write_text("" if damage == "empty" else "x = 3\n")
     with pytest.raises(RunFolderError, match="keys cannot be read"):

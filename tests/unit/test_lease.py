@@ -1,4 +1,4 @@
-"""The lease: one holder for each epoch, found stale by its standing still, and a log that keeps to it."""
+"""The lease: one holder per epoch, staleness, and fencing in the event log."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from slurm_ft import lease
 from slurm_ft.core.events import Event, Kind, parse
 from slurm_ft.core.transitions import fold
 from slurm_ft.errors import UsageError
-from slurm_ft.lease import LOOK_AFTER, STALE, Claim, Lease, LeaseHolder, LeaseWatch
+from slurm_ft.lease import RECHECK_AFTER, STALE, Claim, Lease, LeaseHolder, LeaseWatch
 
 
 class Time:
-    """A clock that sleeping moves; `meanwhile` happens while one sleeps."""
+    """A fake clock. `sleep` advances it and calls `meanwhile`."""
 
     def __init__(self, meanwhile: Callable[[], object] = lambda: None) -> None:
         self.now, self._meanwhile = 100.0, meanwhile
@@ -43,7 +43,7 @@ def acquire(folder: Path, time: Time | None = None) -> Lease:
     return lease.acquire(folder, "here", "12", time, time.sleep)
 
 
-def test_of_many_that_claim_an_epoch_at_once_one_has_it(tmp_path: Path) -> None:
+def test_only_one_concurrent_claim_succeeds(tmp_path: Path) -> None:
     folder, start = tmp_path / "lease", threading.Barrier(8)
     won: list[int] = []
 
@@ -57,11 +57,11 @@ def test_of_many_that_claim_an_epoch_at_once_one_has_it(tmp_path: Path) -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    there = lease.newest(folder)
-    assert len(won) == 1 and there is not None and there.host == f"node{won[0]}"
+    current = lease.newest(folder)
+    assert len(won) == 1 and current is not None and current.host == f"node{won[0]}"
 
 
-def test_the_first_head_takes_the_first_epoch_and_a_later_one_the_next(tmp_path: Path) -> None:
+def test_each_head_takes_the_next_epoch(tmp_path: Path) -> None:
     with closing(acquire(tmp_path / "lease")) as first:
         assert (first.epoch, first.claim.before, first.deposed_by()) == (1, "", 0)
         first.release(0)
@@ -69,101 +69,101 @@ def test_the_first_head_takes_the_first_epoch_and_a_later_one_the_next(tmp_path:
         assert (second.epoch, second.claim.before) == (2, "here")
         assert first.deposed_by() == 2
         second.renew()
-        first.renew()  # its writes reach nobody any more
+        first.renew()  # writes only the old epoch's file
         assert lease.newest(tmp_path / "lease") == second.claim
 
 
-def test_a_head_that_is_there_is_not_replaced(tmp_path: Path) -> None:
+def test_live_head_is_not_replaced(tmp_path: Path) -> None:
     with closing(acquire(tmp_path / "lease")), pytest.raises(UsageError, match=f"process {os.getpid()} on here"):
         acquire(tmp_path / "lease")
 
 
-def test_a_head_of_this_machine_that_has_died_is_replaced_at_once(tmp_path: Path) -> None:
-    acquire(tmp_path / "lease").close()  # its file is not open any more, as when its process is gone
+def test_dead_local_head_is_replaced_at_once(tmp_path: Path) -> None:
+    acquire(tmp_path / "lease").close()  # closes the file, as the process's death would
     time = Time()
-    with closing(acquire(tmp_path / "lease", time)) as next_one:
-        assert (next_one.epoch, time.now) == (2, 100.0)
+    with closing(acquire(tmp_path / "lease", time)) as successor:
+        assert (successor.epoch, time.now) == (2, 100.0)
 
 
-def test_a_head_elsewhere_is_replaced_when_it_has_stood_still_for_long_enough(tmp_path: Path) -> None:
+def test_remote_head_is_replaced_once_its_lease_is_stale(tmp_path: Path) -> None:
     lease.take(tmp_path / "lease", ELSEWHERE)
     time = Time()
-    with closing(acquire(tmp_path / "lease", time)) as next_one:
-        assert next_one.epoch == 2
+    with closing(acquire(tmp_path / "lease", time)) as successor:
+        assert successor.epoch == 2
     assert STALE <= time.now - 100.0 < STALE + 1
 
 
-def test_a_head_elsewhere_that_renews_is_left_alone(tmp_path: Path) -> None:
+def test_renewing_remote_head_is_not_replaced(tmp_path: Path) -> None:
     lease.take(tmp_path / "lease", ELSEWHERE)
     with closing(Lease(tmp_path / "lease", ELSEWHERE)) as other, pytest.raises(UsageError, match="node1"):
         acquire(tmp_path / "lease", Time(other.renew))
 
 
-def test_a_claim_whose_maker_died_before_it_had_written_it_holds_nobody_up(tmp_path: Path) -> None:
+def test_empty_claim_is_replaced_at_once(tmp_path: Path) -> None:
     (tmp_path / "lease").mkdir()
     (tmp_path / "lease" / "1").touch()
     time = Time()
-    with closing(acquire(tmp_path / "lease", time)) as next_one:
-        assert (next_one.epoch, time.now) == (2, 100.0)
+    with closing(acquire(tmp_path / "lease", time)) as successor:
+        assert (successor.epoch, time.now) == (2, 100.0)
 
 
-def test_the_process_that_takes_a_claim_over_is_its_holder(tmp_path: Path) -> None:
+def test_resume_makes_this_process_the_holder(tmp_path: Path) -> None:
     lease.take(tmp_path / "lease", replace(ELSEWHERE, silence=7.0))
-    with closing(Lease.resume(tmp_path / "lease", 1)) as mine:
-        there = lease.newest(tmp_path / "lease")
-        assert there == mine.claim and there.pid == os.getpid() and there.silence == 7.0 and there.up > 0
-        assert lease.held_by_process(tmp_path / "lease", there)
+    with closing(Lease.resume(tmp_path / "lease", 1)) as held:
+        current = lease.newest(tmp_path / "lease")
+        assert current == held.claim and current.pid == os.getpid() and current.silence == 7.0 and current.up > 0
+        assert lease.held_by_process(tmp_path / "lease", current)
 
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.sampled_from(["a", "b", None])), min_size=1))
-def test_a_watch_counts_only_while_it_sees_the_same(looks: list[tuple[float, str | None]]) -> None:
+def test_watch_resets_when_the_lease_changes(checks: list[tuple[float, str | None]]) -> None:
     watch, now, since, last = LeaseWatch(), 0.0, 0.0, object()
-    for wait, seen in looks:
+    for wait, seen in checks:
         now += wait
         if seen is None or seen != last:
             since, last = now, seen
         assert watch.unchanged(now, seen) == pytest.approx(now - since)
 
 
-# --- the controller's hold -------------------------------------------------------------------------------------
+# --- LeaseHolder -----------------------------------------------------------------------------------------------
 
 
-def test_a_controller_that_was_stopped_looks_before_it_acts(tmp_path: Path) -> None:
+def test_suspended_controller_checks_the_lease_before_acting(tmp_path: Path) -> None:
     time = Time()
-    with closing(acquire(tmp_path / "lease")) as mine:
-        holder = LeaseHolder(mine, time)
+    with closing(acquire(tmp_path / "lease")) as held:
+        holder = LeaseHolder(held, time)
         lease.take(tmp_path / "lease", Claim(2, "node2"))
-        assert holder.may_act()  # it has looked just now
-        time.now += LOOK_AFTER + 0.1
+        assert holder.may_act()  # the last check is recent
+        time.now += RECHECK_AFTER + 0.1
         assert not holder.may_act()
         assert holder.deposed_by == 2
 
 
-def test_a_controller_that_acts_all_the_time_looks_now_and_then(tmp_path: Path) -> None:
+def test_busy_controller_checks_the_lease_periodically(tmp_path: Path) -> None:
     time = Time()
-    with closing(acquire(tmp_path / "lease")) as mine:
-        holder = LeaseHolder(mine, time)
+    with closing(acquire(tmp_path / "lease")) as held:
+        holder = LeaseHolder(held, time)
         lease.take(tmp_path / "lease", Claim(2, "node2"))
         acted = 0
         while acted < 100 and holder.may_act():
             acted += 1
-            time.now += LOOK_AFTER / 4
+            time.now += RECHECK_AFTER / 4
         assert 0 < acted <= 5
 
 
-def test_a_controller_that_hears_of_a_higher_epoch_stops_at_once(tmp_path: Path) -> None:
-    with closing(acquire(tmp_path / "lease")) as mine:
-        holder = LeaseHolder(mine)
+def test_higher_epoch_deposes_at_once(tmp_path: Path) -> None:
+    with closing(acquire(tmp_path / "lease")) as held:
+        holder = LeaseHolder(held)
         holder.observe_epoch(1)
         assert holder.may_act()
         holder.observe_epoch(2)
         assert not holder.may_act()
 
 
-def test_a_folder_that_is_away_deposes_nobody(tmp_path: Path) -> None:
+def test_unreadable_lease_does_not_depose(tmp_path: Path) -> None:
     time = Time()
-    with closing(acquire(tmp_path / "lease")) as mine:
-        holder = LeaseHolder(mine, time)
+    with closing(acquire(tmp_path / "lease")) as held:
+        holder = LeaseHolder(held, time)
         (tmp_path / "lease" / "1").unlink()
         (tmp_path / "lease").rmdir()
         (tmp_path / "lease").write_text("no folder")
@@ -171,30 +171,30 @@ def test_a_folder_that_is_away_deposes_nobody(tmp_path: Path) -> None:
         assert holder.may_act()
 
 
-def test_a_renewal_that_hangs_hangs_nobody_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The folder of the lease is answered from a cache, its file is not."""
-    time, looks = Time(), list[str]()
-    hangs, goes_on = threading.Event(), threading.Event()
+def test_hung_renewal_does_not_block_may_act(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lease directory is cached, but writing the file blocks."""
+    time, checks = Time(), list[str]()
+    hangs, unblock = threading.Event(), threading.Event()
 
     def renew(_: Lease) -> None:
         hangs.set()
-        assert goes_on.wait(30)
+        assert unblock.wait(30)
 
-    async def story(holder: LeaseHolder) -> None:
+    async def scenario(holder: LeaseHolder) -> None:
         keeping = asyncio.ensure_future(holder.keep_renewed(lambda: True, lambda: None))
         await asyncio.to_thread(hangs.wait, 30)
-        monkeypatch.setattr(Lease, "deposed_by", lambda _: looks.append("looked") or 0)
+        monkeypatch.setattr(Lease, "deposed_by", lambda _: checks.append("looked") or 0)
         for _ in range(40):
-            time.now += LOOK_AFTER / 4
-            assert holder.may_act() and not looks
-        time.now += 10 * LOOK_AFTER  # but one that was stopped itself, in the middle of it, looks
-        assert holder.may_act() and looks
+            time.now += RECHECK_AFTER / 4
+            assert holder.may_act() and not checks
+        time.now += 10 * RECHECK_AFTER  # a controller that was suspended checks anyway
+        assert holder.may_act() and checks
         keeping.cancel()
-        goes_on.set()
+        unblock.set()
 
     monkeypatch.setattr(Lease, "renew", renew)
-    with closing(acquire(tmp_path / "lease")) as mine:
-        asyncio.run(story(LeaseHolder(mine, time)))
+    with closing(acquire(tmp_path / "lease")) as held:
+        asyncio.run(scenario(LeaseHolder(held, time)))
 
 
 # --- the log ---------------------------------------------------------------------------------------------------
@@ -209,9 +209,9 @@ writes = st.lists(st.sampled_from(["old", "new", "newest"]), max_size=40)
 
 
 @given(writes)
-def test_whatever_deposed_controllers_still_write_readers_see_what_the_new_one_saw(order: list[str]) -> None:
-    """Three controllers write in any interleaving. Each reads the log after its own first line, as a controller
-    does, and adds what it does itself; the log as its readers see it is the state of the last one."""
+def test_readers_agree_with_the_newest_controller(order: list[str]) -> None:
+    """Three controllers write in any order, and each reads the log after its own first event. Readers must arrive at
+    the state of the newest controller."""
     epochs = {"old": 1, "new": 2, "newest": 3}
     log, known, count = [event.to_line() for event in _started(1)], {}, 0
     for name in order:

@@ -52,11 +52,11 @@ class Cluster:
         running = tuple(Replica(n, ("a", "b"), state=State.TRAINING, attempt=1) for n in range(replicas))
         self.state, self.now = RunState(running, collective=True), 0
         self.events, self.asked, self.index = [], [], Index()
-        self.collector = Collector(lambda: self.state, self.take)
+        self.collector = Collector(lambda: self.state, self.record)
         spec = RunSpec("x", ReplicaSpec(("x",)))
         self.schedule = Schedule(spec, self.index, lambda *_: self.asked.append(self.now), pytest.fail)
 
-    def take(self, kind, replica, **data):
+    def record(self, kind, replica, **data):
         event = Event(self.now, kind, replica, data)
         self.events.append(event)
         self.state = observe(self.state, event)

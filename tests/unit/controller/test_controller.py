@@ -1,4 +1,4 @@
-"""The controller's answers to an agent's sign of life; what is behind it is not there."""
+"""The wired controller, with a fake channel and no processes."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.paths import RunPaths
 
 
-class Wire:
-    """Keeps what is sent."""
+class FakeServer:
+    """Records the types of the commands sent."""
 
     endpoint = "tcp://127.0.0.1:1"
 
@@ -35,59 +35,57 @@ class Wire:
         self.sent.append(message["type"])
 
 
-def made(tmp_path: Path, wire: Wire) -> Controller:
+def make_controller(tmp_path: Path, server: FakeServer) -> Controller:
     paths = RunPaths(tmp_path / "run")
     paths.create()
     spec = RunSpec("run", ReplicaSpec(("true",)), cluster="local")
-    return Controller(paths, spec, LocalLauncher(), wire, "session")  # type: ignore[arg-type]
+    return Controller(paths, spec, LocalLauncher(), server, "session")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(("error", "held"), [(None, True), (OSError(28, "No space left on device"), False)])
-def test_no_step_is_started_while_the_folder_hangs_but_it_is_on_a_full_disk(
+def test_launch_waits_for_a_stalled_file_system_but_not_for_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: OSError | None, held: bool
 ) -> None:
-    """A launch opens the step's log, and would hang with the folder."""
-    goes_on, written = threading.Event(), threading.Event()
+    """A launch opens the job step's log, and would block on a stalled file system."""
+    unblock, written = threading.Event(), threading.Event()
 
-    def obstacle() -> None:
+    def hook() -> None:
         written.set()
         if error is not None:
             raise error
-        assert goes_on.wait(30)
+        assert unblock.wait(30)
 
-    controller = made(tmp_path, Wire())
+    controller = make_controller(tmp_path, FakeServer())
     monkeypatch.setattr("slurm_ft.controller.effects.FLUSH_TIMEOUT", 0.01)
-    controller.recorder.writer.set_write_hook(obstacle)
+    controller.recorder.writer.set_write_hook(hook)
     controller.supervisor.record(Kind.NOTE, text="x")
     assert written.wait(30)
-    while error is not None and controller.recorder.writer.backlog is None:  # the thread has yet to say so
+    while error is not None and controller.recorder.writer.backlog is None:  # until the writer thread reports the error
         pass
     assert bool(controller.supervisor.effects.hold()) is held
-    goes_on.set()
+    unblock.set()
     controller.recorder.writer.set_write_hook(lambda: None)
     assert controller.recorder.writer.close()
 
 
 @pytest.mark.parametrize(
-    ("attempt", "told", "answer"),
+    ("attempt", "count", "answer"),
     [(2, 0, "alive"), (1, 0, "who"), (2, 1, "who")],
-    ids=["nothing is missing", "the word to start was lost", "the end of a rank was lost"],
+    ids=["nothing is missing", "start command lost", "exit report lost"],
 )
-def test_an_agent_that_has_missed_something_is_asked_to_say_all_again(
-    tmp_path: Path, attempt: int, told: int, answer: str
-) -> None:
-    wire = Wire()
-    controller = made(tmp_path, wire)
+def test_agent_is_resynchronized_after_a_lost_message(tmp_path: Path, attempt: int, count: int, answer: str) -> None:
+    server = FakeServer()
+    controller = make_controller(tmp_path, server)
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.RUNNING, attempt=2, step=1, pid=1),))
     controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
-    controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": attempt, "told": told})
+    controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": attempt, "told": count})
     controller.dispatcher.send_acks()
-    assert wire.sent == [answer]
+    assert server.sent == [answer]
 
 
-def test_a_repair_goes_on_while_many_survivors_are_told(tmp_path: Path) -> None:
-    wire = Wire()
-    controller = made(tmp_path, wire)
+def test_notifying_many_survivors_does_not_delay_the_restart(tmp_path: Path) -> None:
+    server = FakeServer()
+    controller = make_controller(tmp_path, server)
     states = [State.CLEARING, *[State.TRAINING] * 200]
     replicas = [Replica(n, (f"h{n}",), state=state, attempt=1, step=1, pid=1) for n, state in enumerate(states)]
     controller.supervisor.state = RunState(tuple(replicas))
@@ -95,83 +93,81 @@ def test_a_repair_goes_on_while_many_survivors_are_told(tmp_path: Path) -> None:
         controller.peers.add(b"%d" % replica.id, Peer(replica.id, 1, 0, replica.hosts[0], time.monotonic()))
     controller.training.progress.of(0).member = "replica_0:x"
 
-    async def story() -> None:
+    async def scenario() -> None:
         controller.survivors.notify()
-        while "abort" not in wire.sent:
+        while "abort" not in server.sent:
             await asyncio.sleep(0)
         controller.peers.send(b"0", {"type": "start"})
         await asyncio.gather(*controller.tasks._running)
 
-    asyncio.run(story())
-    assert wire.sent.count("abort") == 200
-    assert wire.sent.index("start") < 200
+    asyncio.run(scenario())
+    assert server.sent.count("abort") == 200
+    assert server.sent.index("start") < 200
 
 
-def test_a_later_attempt_than_the_log_knows_of_is_taken_over_with_its_death(tmp_path: Path) -> None:
-    """Two repairs were not written down when the controller before this one died."""
-    wire = Wire()
-    controller = made(tmp_path, wire)
+def test_unlogged_attempt_is_adopted_with_its_failure(tmp_path: Path) -> None:
+    """The previous controller died before it had logged two restarts."""
+    server = FakeServer()
+    controller = make_controller(tmp_path, server)
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
     controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
     controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": 3, "told": 0})
-    assert wire.sent == ["who"]
+    assert server.sent == ["who"]
     hello = {"type": "hello", "replica": 0, "step": 1, "index": 0, "host": "local0", "first": 1}
     controller.dispatcher.dispatch(b"agent", {**hello, "attempt": 3, "meet": ["127.0.0.1", 23456]})
     replica = controller.supervisor.state.replicas[0]
     assert (replica.state, replica.attempt, replica.agents[0]) == (State.RUNNING, 3, 23456)
     for n, attempt in enumerate((1, 2, 3), 1):
-        news = {"type": "rank_failed", "attempt": attempt, "rank": 0, "n": n, "what": "rank 0 was killed by SIGKILL"}
-        controller.dispatcher.dispatch(b"agent", news)
+        report = {"type": "rank_failed", "attempt": attempt, "rank": 0, "n": n, "what": "rank 0 was killed by SIGKILL"}
+        controller.dispatcher.dispatch(b"agent", report)
         assert controller.supervisor.state.replicas[0].state is (State.BROKEN if attempt == 3 else State.RUNNING)
 
 
-def test_a_replica_whose_rank_has_no_process_fails_whatever_was_lost(tmp_path: Path) -> None:
-    controller = made(tmp_path, Wire())
+def test_replica_with_a_missing_rank_fails(tmp_path: Path) -> None:
+    controller = make_controller(tmp_path, FakeServer())
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
     controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
-    patience = controller.startup.spec.policy.agent_timeout
-    for ranks, later, state in ((1, 99.0, State.TRAINING), (0, patience, State.TRAINING), (0, 99.0, State.BROKEN)):
+    timeout = controller.startup.spec.policy.agent_timeout
+    for ranks, later, state in ((1, 99.0, State.TRAINING), (0, timeout, State.TRAINING), (0, 99.0, State.BROKEN)):
         controller.dispatcher.dispatch(b"agent", {"type": "alive", "attempt": 1, "told": 0, "ranks": ranks})
         controller.failures._check_missing_ranks(time.monotonic() + later - 1.0)
         assert controller.supervisor.state.replicas[0].state is state
 
 
 @pytest.mark.parametrize(("known", "recorded"), [(0, range(17, 26)), (20, range(21, 26)), (25, range(0))])
-def test_commits_that_are_told_again_are_written_once(tmp_path: Path, known: int, recorded: range) -> None:
+def test_resent_commits_are_logged_once(tmp_path: Path, known: int, recorded: range) -> None:
     """The log of the controller before this one holds the first `known` votes of the attempt, and some were never
     acknowledged."""
-    controller = made(tmp_path, Wire())
+    controller = make_controller(tmp_path, FakeServer())
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
     controller.peers.add(b"agent", Peer(0, 1, 0, "local0", time.monotonic()))
     controller.training.progress.started(0, 1)
     for step in range(1, known + 1):
         controller.training.progress.replay(Event(0.0, Kind.COMMIT, 0, {"attempt": 1, "step": step, "committed": True}))
-    told = {"attempt": 1, "rank": 0, "votes": 25, "steps": [17, 25], "quorum_id": 1, "age": 0.0, "seconds": 8.0}
-    controller.dispatcher.dispatch(b"agent", {"type": "commits", "n": 1, **told})
-    controller.supervisor.record(Kind.NOTE, text="all that waits is written before this")
+    batch = {"attempt": 1, "rank": 0, "votes": 25, "steps": [17, 25], "quorum_id": 1, "age": 0.0, "seconds": 8.0}
+    controller.dispatcher.dispatch(b"agent", {"type": "commits", "n": 1, **batch})
+    controller.supervisor.record(Kind.NOTE, text="flushes the buffered commits")
     controller.recorder.writer.close()
-    found = [event.data["step"] for event in read_expanded(controller.paths.events) if event.kind is Kind.COMMIT]
-    assert found == list(recorded)
+    steps = [event.data["step"] for event in read_expanded(controller.paths.events) if event.kind is Kind.COMMIT]
+    assert steps == list(recorded)
 
 
-@pytest.mark.parametrize(("version", "told"), [("0.0.1", 1), (__version__, 0)])
-def test_a_controller_of_another_version_says_so(tmp_path: Path, version: str, told: int) -> None:
-    about = {"session": "session", "replicas": [["a"]], "ranks_per_host": 1, "version": version}
+@pytest.mark.parametrize(("version", "count"), [("0.0.1", 1), (__version__, 0)])
+def test_version_change_is_noted(tmp_path: Path, version: str, count: int) -> None:
+    data = {"session": "session", "replicas": [["a"]], "ranks_per_host": 1, "version": version}
     history = History()
-    history.observe(Event(1.0, Kind.RUN_STARTED, None, about))
-    controller = made(tmp_path, Wire())
+    history.observe(Event(1.0, Kind.RUN_STARTED, None, data))
+    controller = make_controller(tmp_path, FakeServer())
     assert controller.startup.restore(history) and controller.recorder.writer.flush(30)
     notes = [
         event.data["text"] for event in read_expanded(tmp_path / "run" / "events.jsonl") if event.kind is Kind.NOTE
     ]
-    assert notes == [f"slurm-ft {__version__} now supervises this run, which started with 0.0.1"][:told]
+    assert notes == [f"slurm-ft {__version__} now supervises this run, which started with 0.0.1"][:count]
 
 
-def test_in_a_large_run_an_agent_may_be_quiet_after_it_has_said_who_it_is(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(controllers, "life_interval", lambda hosts: 10.0)
-    controller = made(tmp_path, Wire())
+def test_heartbeat_interval_applies_right_after_the_hello(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(controllers, "heartbeat_interval", lambda hosts: 10.0)
+    controller = make_controller(tmp_path, FakeServer())
     controller.supervisor.state = RunState((Replica(0, ("local0",), state=State.TRAINING, attempt=1, step=1, pid=1),))
     hello = {"type": "hello", "replica": 0, "step": 1, "index": 0, "host": "local0", "first": 1, "attempt": 1}
     controller.dispatcher.dispatch(b"agent", hello)

@@ -1,4 +1,4 @@
-"""What a head sees to while its children run."""
+"""How the head restarts its children and renews the lease."""
 
 from __future__ import annotations
 
@@ -31,48 +31,46 @@ def paths(tmp_path: Path) -> RunPaths:
 def new_head(paths: RunPaths, warn_in: head.WarnIn = lambda: None, silence: float = 0.0) -> Head:
     claim = Claim(1, "node1", pid=os.getpid(), silence=silence)
     assert take(paths.lease, claim)
-    place = HeadLocation("12", ("node1",), "node1", "127.0.0.1")
-    return Head(paths, RunSpec("r", ReplicaSpec(("true",)), 1), place, Lease(paths.lease, claim), warn_in)
+    location = HeadLocation("12", ("node1",), "node1", "127.0.0.1")
+    return Head(paths, RunSpec("r", ReplicaSpec(("true",)), 1), location, Lease(paths.lease, claim), warn_in)
 
 
-def test_nobody_finds_the_last_lighthouse_while_the_next_one_starts_on_its_port(
+def test_lighthouse_restart_clears_the_address_and_reuses_the_port(
     paths: RunPaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started = list[list[str]]()
     monkeypatch.setattr(children.Child, "start", lambda child: started.append(list(child._argv())))
-    one = new_head(paths)
-    one._start_lighthouse()
-    one._lighthouse_address = ADDRESS
+    subject = new_head(paths)
+    subject._start_lighthouse()
+    subject._lighthouse_address = ADDRESS
     paths.lighthouse.write_text(ADDRESS)
-    one._start_lighthouse()
+    subject._start_lighthouse()
     assert [argv[4] for argv in started] == ["--port=0", "--port=4567"]
-    assert (paths.lighthouse.read_text(), one._lighthouse_address) == ("", "")
+    assert (paths.lighthouse.read_text(), subject._lighthouse_address) == ("", "")
 
 
-def test_a_deposed_head_leaves_the_address_of_its_successors_lighthouse_alone(paths: RunPaths) -> None:
-    one = new_head(paths)
+def test_deposed_head_does_not_clear_the_lighthouse_address(paths: RunPaths) -> None:
+    subject = new_head(paths)
     paths.lighthouse.write_text(ADDRESS)
     assert take(paths.lease, Claim(2, "node2"))
     with pytest.raises(Deposed):
-        one._start_lighthouse()
+        subject._start_lighthouse()
     assert paths.lighthouse.read_text() == ADDRESS
 
 
 @pytest.mark.parametrize(
-    ("found", "kept"), [(None, ADDRESS), ("http://127.0.0.9:1\n", ADDRESS), (ADDRESS, ADDRESS), ("", "")]
+    ("content", "expected"), [(None, ADDRESS), ("http://127.0.0.9:1\n", ADDRESS), (ADDRESS, ADDRESS), ("", "")]
 )
-def test_an_address_that_is_gone_or_of_another_is_put_right(paths: RunPaths, found: str | None, kept: str) -> None:
-    one = new_head(paths)
-    one._lighthouse_address = ADDRESS
-    if found is not None:
-        paths.lighthouse.write_text(found)
-    assert not one._office()
-    assert paths.lighthouse.read_text() == kept
+def test_missing_or_overwritten_address_is_restored(paths: RunPaths, content: str | None, expected: str) -> None:
+    subject = new_head(paths)
+    subject._lighthouse_address = ADDRESS
+    if content is not None:
+        paths.lighthouse.write_text(content)
+    assert not subject._poll_lease()
+    assert paths.lighthouse.read_text() == expected
 
 
-def test_a_slurm_that_does_not_answer_is_asked_again_for_the_time_that_is_left(
-    paths: RunPaths, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_time_limit_query_is_retried(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = [TryAgain("busy"), 0.0]
 
     def warn_in() -> float | None:
@@ -81,85 +79,81 @@ def test_a_slurm_that_does_not_answer_is_asked_again_for_the_time_that_is_left(
             raise answer
         return answer
 
-    monkeypatch.setattr(head, "ASK_AGAIN", 0.0)
-    one = new_head(paths, warn_in)
-    asyncio.run(one._set_alarm())
-    assert (answers, one._asked) == ([], signal.SIGUSR2)
+    monkeypatch.setattr(head, "SLURM_RETRY_INTERVAL", 0.0)
+    subject = new_head(paths, warn_in)
+    asyncio.run(subject._set_alarm())
+    assert (answers, subject._stop_signal) == ([], signal.SIGUSR2)
 
 
 # --- the controller ---------------------------------------------------------------------------------------------
 
 DONE = "printf 3 > /proc/self/fd/{fd}; exit 3"
-"""A controller that says that the run has ended with 3."""
+"""A controller that reports exit code 3 for the run."""
 
 
 @pytest.fixture
 def controllers(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """What the next controllers do, as lines for a shell, in this order."""
+    """Shell commands that run in place of the next controllers, in order."""
     scripts = list[str]()
 
-    def argv(paths: RunPaths, place: HeadLocation, epoch: int, last_word: int) -> list[str]:
-        return ["/bin/sh", "-c", scripts.pop(0).format(fd=last_word)]
+    def argv(paths: RunPaths, location: HeadLocation, epoch: int, result_fd: int) -> list[str]:
+        return ["/bin/sh", "-c", scripts.pop(0).format(fd=result_fd)]
 
     monkeypatch.setattr(head, "_controller_argv", argv)
-    monkeypatch.setattr(children, "LONGEST_PAUSE", 0.0)
+    monkeypatch.setattr(children, "MAX_BACKOFF", 0.0)
     monkeypatch.setattr(head, "RENEW", 0.0)
     return scripts
 
 
 @pytest.mark.parametrize("code", [1, 2, 97, 0, 70])
-def test_a_controller_that_cannot_go_on_with_a_run_at_once_does_not_end_it(
-    paths: RunPaths, controllers: list[str], code: int
-) -> None:
-    """The run folder may be away for a moment, and Python ends with 1 when it cannot read a module."""
+def test_restarted_controller_that_exits_is_restarted(paths: RunPaths, controllers: list[str], code: int) -> None:
+    """The run folder may be briefly unavailable, and Python exits with 1 when it cannot read a module."""
     controllers += ["kill -KILL $$", f"exit {code}", DONE]
-    assert asyncio.run(new_head(paths)._keep_controller()) == 3
+    assert asyncio.run(new_head(paths)._supervise_controller()) == 3
     assert not controllers
 
 
-def test_nor_does_the_first_one_of_a_head_that_took_the_run_over(paths: RunPaths, controllers: list[str]) -> None:
+def test_first_controller_after_a_failover_is_restarted(paths: RunPaths, controllers: list[str]) -> None:
     controllers += ["exit 2", DONE]
-    assert asyncio.run(new_head(paths, silence=10.0)._keep_controller()) == 3
+    assert asyncio.run(new_head(paths, silence=10.0)._supervise_controller()) == 3
 
 
-def test_nor_does_one_that_had_come_into_office(paths: RunPaths, controllers: list[str]) -> None:
-    one = new_head(paths)
+def test_controller_that_held_the_lease_is_restarted(paths: RunPaths, controllers: list[str]) -> None:
+    subject = new_head(paths)
     Lease.share(paths.lease, 1).renew()
     controllers += ["exit 97", DONE]
-    assert asyncio.run(one._keep_controller()) == 3
+    assert asyncio.run(subject._supervise_controller()) == 3
 
 
 @pytest.mark.parametrize("code", [2, 97])
-def test_a_controller_that_cannot_begin_a_run_ends_it_with_its_code(
-    paths: RunPaths, controllers: list[str], code: int
-) -> None:
+def test_startup_error_ends_the_run_with_its_code(paths: RunPaths, controllers: list[str], code: int) -> None:
     controllers += [f"exit {code}"]
-    assert asyncio.run(new_head(paths)._keep_controller()) == code
+    assert asyncio.run(new_head(paths)._supervise_controller()) == code
 
 
 @pytest.mark.parametrize("code", [head.EXIT_CRASHED, head.EXIT_DEPOSED])
 def test_a_run_may_end_with_any_code(paths: RunPaths, controllers: list[str], code: int) -> None:
     controllers += [f"printf {code} > /proc/self/fd/{{fd}}; exit {code}"]
-    assert asyncio.run(new_head(paths)._keep_controller()) == code
+    assert asyncio.run(new_head(paths)._supervise_controller()) == code
 
 
-def test_a_controller_that_crashes_again_and_again_is_given_up(paths: RunPaths, controllers: list[str]) -> None:
-    controllers += ["exit 70"] * (children.MOST_CRASHES + 2)
-    with pytest.raises(RunFailed, match="again and again"):
-        asyncio.run(new_head(paths)._keep_controller())
+def test_controller_crash_loop_fails_the_run(paths: RunPaths, controllers: list[str]) -> None:
+    controllers += ["exit 70"] * (children.MAX_CRASHES + 2)
+    with pytest.raises(RunFailed, match="crash loop"):
+        asyncio.run(new_head(paths)._supervise_controller())
     assert len(controllers) == 1
 
 
-def test_the_first_new_controller_comes_at_once_and_the_next_ones_after_longer_and_longer_pauses(
+def test_controller_restarts_back_off(
     paths: RunPaths,
 ) -> None:
     child = new_head(paths)._controller
-    pauses = [child.pause for _ in range(children.MOST_CRASHES) if child.may_start_again()]
+    pauses = [child.backoff for _ in range(children.MAX_CRASHES) if child.may_restart()]
     assert pauses == [0.0, 1.0, 2.0, 4.0, 4.0]
 
 
 def failing(monkeypatch: pytest.MonkeyPatch, *fails: bool) -> None:
-    """Starting a child fails, as in a run folder that is away, or does not."""
+    """Makes each start of a child raise an I/O error or succeed, according to `fails`."""
     left, start = list(fails), children.Child.start
 
     def tried(child: children.Child) -> None:
@@ -170,71 +164,71 @@ def failing(monkeypatch: pytest.MonkeyPatch, *fails: bool) -> None:
     monkeypatch.setattr(children.Child, "start", tried)
 
 
-def test_a_controller_that_cannot_be_started_again_yet_is_tried_again(
+def test_failed_restart_is_retried(
     paths: RunPaths, controllers: list[str], monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     failing(monkeypatch, False, True, True, False)
     controllers += ["exit 70", DONE]
-    assert asyncio.run(new_head(paths)._keep_controller()) == 3
+    assert asyncio.run(new_head(paths)._supervise_controller()) == 3
     assert capfd.readouterr().err.count("cannot be started yet: [Errno 5]") == 2
 
 
-def test_a_run_whose_first_controller_cannot_be_started_ends(
+def test_failed_first_start_ends_the_run(
     paths: RunPaths, controllers: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failing(monkeypatch, True)
     with pytest.raises(LaunchError, match="Input/output error"):
-        asyncio.run(new_head(paths)._keep_controller())
+        asyncio.run(new_head(paths)._supervise_controller())
 
 
-def test_a_stop_is_not_kept_waiting_by_a_controller_that_cannot_be_started(
+def test_failed_restart_is_not_retried_after_a_stop_signal(
     paths: RunPaths, controllers: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failing(monkeypatch, False, True)
     controllers += ["exit 70"]
-    one = new_head(paths)
-    one._asked = signal.SIGTERM
+    subject = new_head(paths)
+    subject._stop_signal = signal.SIGTERM
     with pytest.raises(LaunchError):
-        asyncio.run(one._keep_controller())
+        asyncio.run(subject._supervise_controller())
 
 
-def spawned(one: Head) -> None:
-    one._controller.watched = object()  # type: ignore[assignment]  # a process that is on its way
-    one._controller.started = time.monotonic()
+def spawned(subject: Head) -> None:
+    subject._controller.watched = object()  # type: ignore[assignment]  # a process that is starting
+    subject._controller.started = time.monotonic()
 
 
 def test_the_lease_is_renewed_until_the_controller_does_so_itself(paths: RunPaths) -> None:
-    """A controller needs seconds to start; meanwhile no other host may take the run for one without a head."""
-    one = new_head(paths)
-    spawned(one)
+    """A controller takes seconds to start, which must not trigger a failover."""
+    subject = new_head(paths)
+    spawned(subject)
     for beat in (1, 2, 3):
-        assert not one._office()
+        assert not subject._poll_lease()
         assert read(paths.lease, 1).beat == beat
-    theirs = Lease.share(paths.lease, 1)
-    theirs.renew()
+    controller_lease = Lease.share(paths.lease, 1)
+    controller_lease.renew()
     for _ in range(2):
-        assert not one._office()
-        assert read(paths.lease, 1).beat == theirs.claim.beat
+        assert not subject._poll_lease()
+        assert read(paths.lease, 1).beat == controller_lease.claim.beat
 
 
-def test_a_head_does_not_take_its_controllers_beats_for_its_own(paths: RunPaths) -> None:
-    """Both count on by one each second."""
-    one = new_head(paths)
-    spawned(one)
-    theirs = Lease.share(paths.lease, 1)
-    theirs.renew()
-    one._lease.renew()  # it had looked a moment before
+def test_head_distinguishes_controller_renewals_from_its_own(paths: RunPaths) -> None:
+    """Both increment the counter once a second."""
+    subject = new_head(paths)
+    spawned(subject)
+    controller_lease = Lease.share(paths.lease, 1)
+    controller_lease.renew()
+    subject._lease.renew()  # races with the controller's first renewal
     for _ in range(2):
-        assert not one._office()
-        theirs.renew()
-    assert one._handed_over
+        assert not subject._poll_lease()
+        controller_lease.renew()
+    assert subject._handed_over
 
 
-def test_a_controller_that_does_not_come_in_its_time_loses_the_run_to_another_host(
+def test_head_stops_renewing_if_the_controller_starts_too_slowly(
     paths: RunPaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(head, "COMES_WITHIN", -1.0)
-    one = new_head(paths)
-    spawned(one)
-    assert not one._office()
+    monkeypatch.setattr(head, "CONTROLLER_START_TIMEOUT", -1.0)
+    subject = new_head(paths)
+    spawned(subject)
+    assert not subject._poll_lease()
     assert read(paths.lease, 1).beat == 0

@@ -22,13 +22,13 @@ from tests.processes import lives
 from tests.waiting import wait_until
 
 
-def fault(command: str, seconds: float = 5.0) -> str:
+def run_check(command: str, seconds: float = 5.0) -> str:
     environ = check_environment(os.environ)
     return asyncio.run(check_host(check_argv(command), environ, seconds, again=True))
 
 
 @pytest.mark.parametrize(
-    ("text", "code", "said"),
+    ("text", "code", "message"),
     [
         ("warning\n", 0, ""),
         ("noise\nERROR: no GPUs\nERROR: no room\n", 1, "no GPUs (and 1 more)"),
@@ -36,98 +36,96 @@ def fault(command: str, seconds: float = 5.0) -> str:
         ("", 3, "the check exited with code 3"),
     ],
 )
-def test_the_reason_is_the_first_error_of_the_checks_output(text: str, code: int, said: str) -> None:
-    assert failure_reason(text, code) == said
+def test_the_reason_is_the_first_error_of_the_checks_output(text: str, code: int, message: str) -> None:
+    assert failure_reason(text, code) == message
 
 
-def test_a_check_that_passes_is_silent_and_finds_our_own_program_without_a_module() -> None:
+def test_check_finds_slurm_ft_without_it_on_the_path() -> None:
     environ = check_environment({"PATH": "/usr/bin:/bin"})
     assert asyncio.run(check_host(check_argv("slurm-ft --version"), environ, 20.0)) == ""
     assert check_environment({})["PATH"].startswith(os.defpath)
 
 
-def test_a_check_that_hangs_is_ended_with_all_it_has_started(tmp_path: Path) -> None:
-    assert fault(f"sleep 600 & echo $! > {tmp_path}/pid; wait", 2.0) == "the check did not answer within 2 s"
+def test_hung_check_is_killed_with_its_children(tmp_path: Path) -> None:
+    assert run_check(f"sleep 600 & echo $! > {tmp_path}/pid; wait", 2.0) == "the check did not answer within 2 s"
     child = int((tmp_path / "pid").read_text())
     wait_until(lambda: not lives(child), what="the check's child is gone")
 
 
-def test_a_fault_that_goes_away_in_time_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert fault("echo it stays; exit 1", 1.9) == "it stays"
+def test_transient_failure_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert run_check("echo it stays; exit 1", 1.9) == "it stays"
     monkeypatch.setattr("slurm_ft.launch.health_check.RETRY_INTERVAL", 0.01)
-    assert fault(f"test -e {tmp_path}/second || {{ touch {tmp_path}/second; exit 1; }}") == ""
+    assert run_check(f"test -e {tmp_path}/second || {{ touch {tmp_path}/second; exit 1; }}") == ""
 
 
-def test_the_reason_that_a_check_gave_is_told_also_when_its_last_try_hangs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_earlier_error_is_reported_if_the_retry_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("slurm_ft.launch.health_check.RETRY_INTERVAL", 0.01)
     check = f"test -e {tmp_path}/second && sleep 600; touch {tmp_path}/second; echo ERROR: no GPUs; exit 1"
-    assert fault(check, 3.0) == "no GPUs"
+    assert run_check(check, 3.0) == "no GPUs"
 
 
-def test_a_try_that_would_not_end_in_time_is_not_begun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The last one took half of the time and more: the next would only be killed."""
+def test_no_retry_without_enough_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first try takes more than half of the timeout, so a second would be killed."""
     monkeypatch.setattr("slurm_ft.launch.health_check.RETRY_INTERVAL", 0.01)
-    fault(f"echo try >> {tmp_path}/tries; sleep 1; echo slow; exit 1", 1.9)
+    run_check(f"echo try >> {tmp_path}/tries; sleep 1; echo slow; exit 1", 1.9)
     assert (tmp_path / "tries").read_text() == "try\n"
 
 
 class Watch:
-    """A SpareWatch over a folder: a host is well while a file of its name is there."""
+    """A SpareWatch for which a node is healthy while a file with its name exists."""
 
     def __init__(self, folder: Path, *spares: str, interval: float = 60.0, keeper: str = "off") -> None:
         self.state = RunState(spares=spares)
         self.seen: list[tuple[Kind, str]] = []
-        told = f"echo $SLURM_FT_KEEPER_MODE > {folder}/mode"
-        check = f"{told}; test -e {folder}/$SLURM_FT_HOST || {{ echo ERROR: ill; exit 1; }}"
+        save_mode = f"echo $SLURM_FT_KEEPER_MODE > {folder}/mode"
+        check = f"{save_mode}; test -e {folder}/$SLURM_FT_HOST || {{ echo ERROR: ill; exit 1; }}"
         host = HostSpec(health_check=check, spare_check=interval)
         spec = RunSpec("run", ReplicaSpec(("true",), keeper=keeper), host=host)
-        self.watch = SpareWatch(spec, LocalLauncher(), lambda: self.state, self.take)
+        self.watch = SpareWatch(spec, LocalLauncher(), lambda: self.state, self.record)
 
-    def take(self, kind: Kind, host: str, what: str = "") -> None:
+    def record(self, kind: Kind, host: str, what: str = "") -> None:
         self.seen.append((kind, host))
         self.state = observe(self.state, Event(1.0, kind, None, {"host": host, "what": what}))
 
-    def look(self, host: str) -> dict[str, str]:
-        asyncio.run(self.watch.look(host))
+    def check(self, host: str) -> dict[str, str]:
+        asyncio.run(self.watch.check(host))
         return dict(self.state.unhealthy)
 
 
-def test_a_spare_is_recorded_when_it_changes_and_not_each_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_changes_in_spare_health_are_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "s1").touch()
     watch = Watch(tmp_path, "s1", "s2")
-    assert watch.look("s1") == {}
-    assert watch.look("s2") == watch.look("s2") == {"s2": "ill"}
+    assert watch.check("s1") == {}
+    assert watch.check("s2") == watch.check("s2") == {"s2": "ill"}
     (tmp_path / "s2").touch()
-    assert watch.look("s2") == {}
+    assert watch.check("s2") == {}
     assert watch.seen == [(Kind.HOST_UNFIT, "s2"), (Kind.HOST_FIT, "s2")]
 
 
-def test_the_check_of_a_spare_knows_what_the_hosts_keeper_may_hold(tmp_path: Path) -> None:
-    """A host that was lost and has come back waits as a spare, and its keeper with it."""
-    Watch(tmp_path, "s1", keeper="live").look("s1")
+def test_spare_check_gets_the_keeper_mode(tmp_path: Path) -> None:
+    """A lost node that returns as a spare still runs its keeper."""
+    Watch(tmp_path, "s1", keeper="live").check("s1")
     assert (tmp_path / "mode").read_text() == "live\n"
 
 
-def test_a_slurm_that_does_not_answer_says_nothing_of_a_spare(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_slurm_does_not_make_a_spare_unhealthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     watch = Watch(tmp_path, "s1")
     lost = "Unable to contact slurm controller (connect failure)"
-    said = ""
+    message = ""
 
-    async def fault(*_: object) -> str:
-        return said
+    async def run_check(*_: object) -> str:
+        return message
 
-    monkeypatch.setattr("slurm_ft.controller.spares.check_host", fault)
-    for said, unfit in ((f"srun: error: {lost}", {}), (lost, {"s1": lost})):  # noqa: B007 - `fault` reads it
-        assert watch.look("s1") == unfit
-
-
-def test_a_spare_that_was_taken_meanwhile_is_no_spare_any_more(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert Watch(tmp_path).look("s1") == {}
+    monkeypatch.setattr("slurm_ft.controller.spares.check_host", run_check)
+    for message, unhealthy in ((f"srun: error: {lost}", {}), (lost, {"s1": lost})):  # noqa: B007 - `fault` reads it
+        assert watch.check("s1") == unhealthy
 
 
-def test_without_a_check_or_an_interval_no_spare_is_asked(tmp_path: Path) -> None:
+def test_result_is_ignored_for_a_spare_taken_during_the_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert Watch(tmp_path).check("s1") == {}
+
+
+def test_interval_of_zero_disables_spare_checks(tmp_path: Path) -> None:
     watch = Watch(tmp_path, "s1", interval=0)
     asyncio.run(watch.watch.run())
     assert watch.seen == []
@@ -136,7 +134,7 @@ def test_without_a_check_or_an_interval_no_spare_is_asked(tmp_path: Path) -> Non
 ALLOCATION = Allocation("7", 56, 8, ("--gpu-bind=none",))
 
 
-def test_a_look_at_a_spare_is_a_small_step_that_sees_the_gpus_and_ends_by_itself() -> None:
+def test_spare_check_is_a_time_limited_job_step_with_gpus() -> None:
     launcher: Launcher = SrunLauncher(ALLOCATION)
     argv, environ = launcher.health_check_command("node5", "slurm-ft check")
     assert argv[0] == "srun" and argv[-3:] == ["/bin/sh", "-c", "slurm-ft check"]
@@ -145,7 +143,7 @@ def test_a_look_at_a_spare_is_a_small_step_that_sees_the_gpus_and_ends_by_itself
     assert Allocation("7", 4).gpus == ()
 
 
-def test_the_sites_own_options_for_srun_come_last(tmp_path: Path) -> None:
+def test_site_srun_options_come_last(tmp_path: Path) -> None:
     from slurm_ft.launch.base import StepRequest
 
     argv = step_argv(StepRequest(RunPaths(tmp_path), 0, 1, ("a",)), ALLOCATION)

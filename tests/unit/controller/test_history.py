@@ -1,4 +1,4 @@
-"""What a controller that begins learns from the log; and that it holds the lease while it learns it."""
+"""Replaying the event log when a controller starts."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ def paths(tmp_path: Path) -> RunPaths:
 
 
 def session(name: str, epoch: int, attempt: int) -> list[Event]:
-    about = {"session": name, "replicas": [["a"]], "ranks_per_host": 1}
+    data = {"session": name, "replicas": [["a"]], "ranks_per_host": 1}
     return [
-        Event(1.0, Kind.RUN_STARTED, None, about, epoch),
+        Event(1.0, Kind.RUN_STARTED, None, data, epoch),
         Event(1.0, Kind.STEP_LAUNCHED, 0, {"step": 1, "pid": 7}, epoch),
         Event(1.0, Kind.AGENT_JOINED, 0, {"step": 1, "index": 0, "port": 1, "n": 1}, epoch),
         Event(1.0, Kind.RANKS_STARTED, 0, {"attempt": attempt, "rung": ""}, epoch),
@@ -42,7 +42,7 @@ def session(name: str, epoch: int, attempt: int) -> list[Event]:
     ]
 
 
-def test_it_is_the_last_sessions_but_for_the_saves(paths: RunPaths) -> None:
+def test_history_has_the_last_session_and_all_checkpoints(paths: RunPaths) -> None:
     log = EventLog(paths.events)
     for event in (*session("first", 1, 3), *(last := session("second", 2, 4))):
         log.append(event)
@@ -60,7 +60,7 @@ def test_a_run_without_a_log_has_no_history(paths: RunPaths) -> None:
     assert (history.started, history.epoch, history.state.replicas) == (None, 0, ())
 
 
-def test_what_a_deposed_controller_still_wrote_counts_until_our_first_event_and_not_after(paths: RunPaths) -> None:
+def test_events_of_a_deposed_controller_are_ignored_after_the_new_epoch(paths: RunPaths) -> None:
     log, follower = EventLog(paths.events), Follower(paths.events)
     for event in session("only", 1, 3):
         log.append(event)
@@ -75,7 +75,7 @@ def test_what_a_deposed_controller_still_wrote_counts_until_our_first_event_and_
     assert (history.state.replicas[0].committed, history.epoch) == (6, 2)
 
 
-class Enough(Exception):
+class StopReading(Exception):
     pass
 
 
@@ -88,16 +88,16 @@ def test_the_lease_is_renewed_while_a_long_log_is_read(paths: RunPaths, monkeypa
         while not seen or (not seen[-1] and len(seen) < 3000):
             reading.wait(0.01)
             seen.append(read(paths.lease, 1).beat)
-        raise Enough
+        raise StopReading
 
     monkeypatch.setattr("slurm_ft.controller.startup.History", lambda: SimpleNamespace(catch_up=slow))
     spec = RunSpec("r", ReplicaSpec(("true",)), 1)
 
-    async def story() -> None:
+    async def scenario() -> None:
         holder = LeaseHolder(Lease(paths.lease, claim))
-        one = Controller(paths, spec, LocalLauncher(), SimpleNamespace(endpoint=""), "session", holder)  # type: ignore[arg-type]
-        await one.run(["a"], "L1", "a")
+        controller = Controller(paths, spec, LocalLauncher(), SimpleNamespace(endpoint=""), "session", holder)  # type: ignore[arg-type]
+        await controller.run(["a"], "L1", "a")
 
-    with pytest.raises(Enough):
-        asyncio.run(story())
+    with pytest.raises(StopReading):
+        asyncio.run(scenario())
     assert seen[-1] >= 1

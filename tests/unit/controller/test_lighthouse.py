@@ -1,4 +1,4 @@
-"""When there is a Lighthouse, how long its quorums wait, and which ids they have."""
+"""The Lighthouse's availability, join timeout and quorum IDs."""
 
 from __future__ import annotations
 
@@ -8,12 +8,18 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.controller import lighthouse, quorum_ids
-from slurm_ft.controller.join_timeout import BETWEEN, FACTOR, SUDDEN, JoinTimeout, trains_between
+from slurm_ft.controller.join_timeout import (
+    DEFAULT_TIMEOUT,
+    INTERVAL_FACTOR,
+    SLOWDOWN_FACTOR,
+    JoinTimeout,
+    trains_between,
+)
 from slurm_ft.core.events import Event, Kind
 
 
 @pytest.mark.parametrize(
-    ("command", "replicas", "said"),
+    ("command", "replicas", "warns"),
     [
         (("python", "train.py"), 2, True),
         (("/opt/env/bin/python3.12", "-m", "train"), 16, True),
@@ -21,12 +27,12 @@ from slurm_ft.core.events import Event, Kind
         (("./train.sh",), 2, False),
     ],
 )
-def test_python_programs_that_cannot_meet_are_told_of(
-    monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...], replicas: int, said: bool
+def test_python_replicas_without_a_lighthouse_get_a_warning(
+    monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...], replicas: int, warns: bool
 ) -> None:
     assert lighthouse.missing_warning(command, replicas, {}) == ""
     monkeypatch.setattr(lighthouse, "extension_path", lambda: None)
-    assert ("pip install --no-deps torchft" in lighthouse.missing_warning(command, replicas, {})) is said
+    assert ("pip install --no-deps torchft" in lighthouse.missing_warning(command, replicas, {})) is warns
     assert lighthouse.missing_warning(command, replicas, {"TORCHFT_LIGHTHOUSE": "http://theirs:1"}) == ""
 
 
@@ -37,56 +43,56 @@ def test_an_installation_without_torchft_has_no_extension(monkeypatch: pytest.Mo
     assert lighthouse.extension_path() is None
 
 
-LEAST, MOST = 5.0, 480.0
+MINIMUM, MAXIMUM = 5.0, 480.0
 
 
-def told(*, interval: float, steps: int, synchronisations: int = 9, replicas: int = 2) -> JoinTimeout:
-    """After so many synchronisations, `interval` seconds apart, with this many training steps between two."""
-    arrivals = JoinTimeout(LEAST, MOST)
-    arrivals.observe(Event(0.0, Kind.RUN_STARTED))
-    for number in range(1, synchronisations + 1):
+def estimate_after(*, interval: float, steps: int, syncs: int = 9, replicas: int = 2) -> JoinTimeout:
+    """Returns the estimate after `syncs` sync steps that are `interval` seconds and `steps` training steps apart."""
+    estimate = JoinTimeout(MINIMUM, MAXIMUM)
+    estimate.observe(Event(0.0, Kind.RUN_STARTED))
+    for number in range(1, syncs + 1):
         for replica in range(replicas):
-            arrivals.observe(Event(number * interval, Kind.COMMIT, replica, {"committed": True, "lost": steps}))
-    return arrivals
+            estimate.observe(Event(number * interval, Kind.COMMIT, replica, {"committed": True, "lost": steps}))
+    return estimate
 
 
-def test_a_run_that_asks_at_every_step_keeps_its_time_out_while_its_steps_are_short() -> None:
-    arrivals = told(interval=0.5, steps=1)
-    assert arrivals.seconds == LEAST
-    assert not arrivals.is_too_short(LEAST)
-    assert told(interval=10.0, steps=1).seconds == FACTOR * 10.0
+def test_per_step_sync_keeps_the_minimum_timeout_for_short_steps() -> None:
+    estimate = estimate_after(interval=0.5, steps=1)
+    assert estimate.seconds == MINIMUM
+    assert not estimate.is_too_short(MINIMUM)
+    assert estimate_after(interval=10.0, steps=1).seconds == INTERVAL_FACTOR * 10.0
 
 
-def test_a_run_that_trains_on_between_two_synchronisations_waits_for_more_than_one_interval() -> None:
-    assert told(interval=0.3, steps=10).seconds == LEAST
-    assert told(interval=2.0, steps=10).seconds == SUDDEN * 2.0
-    assert told(interval=15.0, steps=10).seconds == BETWEEN
-    assert told(interval=100.0, steps=10).seconds == FACTOR * 100.0
-    assert told(interval=1000.0, steps=10).seconds == MOST
+def test_infrequent_sync_waits_for_several_intervals() -> None:
+    assert estimate_after(interval=0.3, steps=10).seconds == MINIMUM
+    assert estimate_after(interval=2.0, steps=10).seconds == SLOWDOWN_FACTOR * 2.0
+    assert estimate_after(interval=15.0, steps=10).seconds == DEFAULT_TIMEOUT
+    assert estimate_after(interval=100.0, steps=10).seconds == INTERVAL_FACTOR * 100.0
+    assert estimate_after(interval=1000.0, steps=10).seconds == MAXIMUM
 
 
-def test_before_the_first_synchronisation_it_grows_with_what_is_at_stake_and_not_while_all_wait() -> None:
-    arrivals = JoinTimeout(LEAST, MOST, between=True)
-    assert arrivals.seconds == BETWEEN
+def test_timeout_grows_with_training_time_before_the_first_sync_step() -> None:
+    estimate = JoinTimeout(MINIMUM, MAXIMUM, between=True)
+    assert estimate.seconds == DEFAULT_TIMEOUT
     for second in range(0, 61, 5):
-        arrivals.observe(Event(float(second), Kind.PROGRESS, 0, {"step": second + 1}))
-    assert arrivals.seconds == FACTOR * 60.0
-    assert arrivals.is_too_short(BETWEEN)
-    arrivals.observe(Event(400.0, Kind.NOTE, None, {"text": "they wait for each other"}))
-    assert arrivals.seconds == FACTOR * 60.0
+        estimate.observe(Event(float(second), Kind.PROGRESS, 0, {"step": second + 1}))
+    assert estimate.seconds == INTERVAL_FACTOR * 60.0
+    assert estimate.is_too_short(DEFAULT_TIMEOUT)
+    estimate.observe(Event(400.0, Kind.NOTE, None, {"text": "they wait for each other"}))
+    assert estimate.seconds == INTERVAL_FACTOR * 60.0
 
 
-def test_one_that_hangs_has_not_trained_on_until_it_was_found_out() -> None:
-    arrivals = told(interval=0.3, steps=5)
-    arrivals.observe(Event(2.9, Kind.PROGRESS, 0, {"step": 48}))
-    arrivals.observe(Event(23.0, Kind.PROGRESS, 0, {"step": 49, "age": 20.0}))
-    assert not arrivals.is_too_short(LEAST)
-    arrivals.observe(Event(23.0, Kind.PROGRESS, 0, {"step": 50}))  # it has trained all the time
-    assert arrivals.is_too_short(LEAST)
+def test_hang_does_not_count_as_training_time() -> None:
+    estimate = estimate_after(interval=0.3, steps=5)
+    estimate.observe(Event(2.9, Kind.PROGRESS, 0, {"step": 48}))
+    estimate.observe(Event(23.0, Kind.PROGRESS, 0, {"step": 49, "age": 20.0}))
+    assert not estimate.is_too_short(MINIMUM)
+    estimate.observe(Event(23.0, Kind.PROGRESS, 0, {"step": 50}))  # it has trained all the time
+    assert estimate.is_too_short(MINIMUM)
 
 
-def test_a_slow_start_is_no_pace() -> None:
-    assert told(interval=50.0, steps=1, synchronisations=2).seconds == LEAST
+def test_slow_startup_does_not_raise_the_timeout() -> None:
+    assert estimate_after(interval=50.0, steps=1, syncs=2).seconds == MINIMUM
 
 
 @pytest.mark.parametrize(
@@ -99,27 +105,27 @@ def test_a_slow_start_is_no_pace() -> None:
         (("python", "train.py"), False),
     ],
 )
-def test_titan_is_known_to_train_between_synchronisations(command: tuple[str, ...], between: bool) -> None:
+def test_titan_sync_mode_is_detected(command: tuple[str, ...], between: bool) -> None:
     assert trains_between(command) is between
 
 
 START = Event(1.0, Kind.RUN_STARTED, None, {"session": "a"})
 
 
-def seen(folder: Path, *events: Event) -> int:
+def highest_id(folder: Path, *events: Event) -> int:
     (folder / "events.jsonl").write_text("".join(event.to_line() for event in events))
     return quorum_ids.highest_seen(folder / "events.jsonl")
 
 
-def test_the_highest_of_quorums_and_commits_of_this_job(tmp_path: Path) -> None:
+def test_highest_quorum_id_is_from_the_current_job(tmp_path: Path) -> None:
     quorum = [Event(2.0, Kind.QUORUM, 0, {"quorum_id": number}) for number in (3, 17, 4)]
-    assert seen(tmp_path, START, *quorum, Event(3.0, Kind.COMMIT, 0, {"quorum_id": 18})) == 18
-    assert seen(tmp_path, START, *quorum, START) == 0
-    assert seen(tmp_path, START, *quorum, START, Event(9.0, Kind.QUORUM, 0, {"quorum_id": 2})) == 2
+    assert highest_id(tmp_path, START, *quorum, Event(3.0, Kind.COMMIT, 0, {"quorum_id": 18})) == 18
+    assert highest_id(tmp_path, START, *quorum, START) == 0
+    assert highest_id(tmp_path, START, *quorum, START, Event(9.0, Kind.QUORUM, 0, {"quorum_id": 2})) == 2
 
 
 @pytest.mark.parametrize("text", ["", "\n", '{"event":"quorum","quorum_id":5', '{"quorum_id":null}\n'])
-def test_a_log_that_is_empty_cut_off_or_has_none(tmp_path: Path, text: str) -> None:
+def test_highest_quorum_id_tolerates_a_truncated_or_missing_log(tmp_path: Path, text: str) -> None:
     (tmp_path / "events.jsonl").write_text(json.dumps({"quorum_id": 4}, separators=(",", ":")) + "\n" + text)
     assert quorum_ids.highest_seen(tmp_path / "events.jsonl") in (4, 5)
     assert quorum_ids.highest_seen(tmp_path / "none") == 0

@@ -1,4 +1,4 @@
-"""What becomes of a job whose run has ended in it."""
+"""Requeueing and job chains after a session ends."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from slurm_ft.launch.base import Session
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import Done, JobView, SubmittedJob, Unreachable
 from slurm_ft.slurm.states import parse_states
-from slurm_ft.submit import slurm_job
 from slurm_ft.submit.chain import submit_chain
 from slurm_ft.submit.time_limit import SLACK_SECONDS, short_limit_warning, warning_seconds
 
@@ -55,14 +54,14 @@ def job(state: str = "RUNNING", requeue: bool = True) -> JobView:
     ],
     ids=["limit", "limit of a link", "not wanted", "not allowed", "Slurm is silent", "one idle session",
          "two idle sessions", "done", "permanent", "failed", "launch", "stop file", "scancel",
-         "RW-42: a preempted link keeps its chain", "TERM and no answer",
+         "a preempted link keeps its chain", "TERM and no answer",
          "scancel, as --json says it", "scancel after the warning", "the same without a chain"],
 )  # fmt: skip
-def test_the_plan(
+def test_requeue_plan(
     end: SessionEnding, links: tuple[str, ...], view: JobView | None, may: bool, expected: RequeuePlan
 ) -> None:
-    found = requeue.plan(end, links, view, may, "12")
-    assert (found.cancel, found.requeue, found.next) == (expected.cancel, expected.requeue, expected.next)
+    result = requeue.plan(end, links, view, may, "12")
+    assert (result.cancel, result.requeue, result.next) == (expected.cancel, expected.requeue, expected.next)
 
 
 def event(kind: Kind, **data: Any) -> Event:
@@ -91,7 +90,7 @@ def test_sessions_without_progress_are_counted_from_the_last() -> None:
     ids=["from the start each time", "a little further by chance", "from its own checkpoints", "preempted early once",
          "preempted early twice", "saved"],
 )  # fmt: skip
-def test_a_session_that_gets_no_further_and_saves_nothing_is_no_progress(
+def test_session_without_a_higher_step_or_checkpoint_is_idle(
     sessions: list[tuple[int, int]], saves: bool, idle: int
 ) -> None:
     log = []
@@ -104,7 +103,7 @@ def test_a_session_that_gets_no_further_and_saves_nothing_is_no_progress(
     assert requeue.plan(end, (), job(), True, "12").requeue is (idle < 2)
 
 
-def test_a_session_of_a_program_that_reports_nothing_has_got_on_when_it_ran_for_long() -> None:
+def test_long_session_counts_as_progress_if_the_program_reports_none() -> None:
     def at(t: float, kind: Kind, **data: Any) -> Event:
         return Event(t, kind, 0 if kind is not Kind.RUN_STARTED else None, data)
 
@@ -115,7 +114,7 @@ def test_a_session_of_a_program_that_reports_nothing_has_got_on_when_it_ran_for_
     assert requeue.ending(waited, 75).idle == 1
 
 
-def test_a_stop_that_somebody_asks_for_counts_although_the_time_limit_was_near() -> None:
+def test_user_stop_overrides_the_time_limit_warning() -> None:
     near = event(Kind.STOP_REQUESTED, why="the time limit or a preemption is near")
     assert requeue.ending(
         [event(Kind.RUN_STARTED), near, event(Kind.STOP_REQUESTED, reason_code="user_stop")], 143
@@ -148,83 +147,79 @@ def paths(tmp_path: Path) -> RunPaths:
     return paths
 
 
-def logged(paths: RunPaths, *events: Event) -> None:
+def write_events(paths: RunPaths, *events: Event) -> None:
     log = EventLog(paths.events)
     for item in events:
         log.append(item)
     log.close()
 
 
-def test_who_follows_a_run_learns_in_which_job_it_goes_on(paths: RunPaths) -> None:
+def test_follower_learns_the_next_job(paths: RunPaths) -> None:
     client = Client(Done())
-    logged(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))
-    assert "put back" in requeue.requeue_or_end(paths, SESSION, 75, True, client).message  # type: ignore[arg-type]
+    write_events(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))
+    assert "requeued" in requeue.requeue_or_end(paths, SESSION, 75, True, client).message  # type: ignore[arg-type]
     assert client.done == ["requeue 12"]
-    found = wait_for_next_job(paths, "12", lambda: False, lambda _: None)
-    assert found is not None and found[0] == "12"
+    result = wait_for_next_job(paths, "12", lambda: False, lambda _: None)
+    assert result is not None and result[0] == "12"
     assert wait_for_next_job(paths, "11", lambda: True, lambda _: None) is None
 
 
 @pytest.mark.parametrize(
-    ("following", "ends", "words"),
-    [("13", False, "goes on in job 13"), ("13", True, "goes on in job 13"), ("12", True, "put back into the queue")],
+    ("following", "ends", "message"),
+    [("13", False, "continues in job 13"), ("13", True, "continues in job 13"), ("12", True, "requeued")],
 )
-def test_who_missed_the_word_learns_from_the_events_that_the_run_has_gone_on(
-    paths: RunPaths, following: str, ends: bool, words: str
-) -> None:
-    """The next session began, and may have ended, before anybody looked."""
+def test_follower_falls_back_to_the_event_log(paths: RunPaths, following: str, ends: bool, message: str) -> None:
+    """The next session began, and may have ended, before the first poll."""
     over = [event(Kind.RUN_ENDED, code=0)] if ends else []
     first = [event(Kind.RUN_STARTED, job_id="12"), event(Kind.RUN_ENDED, code=75)]
-    logged(paths, *first, event(Kind.RUN_STARTED, job_id=following), *over)
-    found = wait_for_next_job(paths, "12", lambda: False, lambda _: None)
-    assert found is not None and found[0] == following and words in found[1]
+    write_events(paths, *first, event(Kind.RUN_STARTED, job_id=following), *over)
+    result = wait_for_next_job(paths, "12", lambda: False, lambda _: None)
+    assert result is not None and result[0] == following and message in result[1]
 
 
-def test_a_session_that_was_over_before_anybody_looked_had_begun(paths: RunPaths) -> None:
-    logged(paths, event(Kind.RUN_STARTED, job_id="12"), event(Kind.RUN_ENDED, code=75))
+def test_resume_is_detected_after_the_session_has_ended(paths: RunPaths) -> None:
+    write_events(paths, event(Kind.RUN_STARTED, job_id="12"), event(Kind.RUN_ENDED, code=75))
     assert not wait_for_resume(paths, lambda: True, lambda _: None)
-    logged(paths, event(Kind.RUN_STARTED, job_id="12"), event(Kind.RUN_ENDED, code=0))
+    write_events(paths, event(Kind.RUN_STARTED, job_id="12"), event(Kind.RUN_ENDED, code=0))
     assert wait_for_resume(paths, lambda: True, lambda _: None)
 
 
-def test_a_session_that_ended_with_75_and_was_the_last_goes_on_nowhere(paths: RunPaths) -> None:
+def test_no_next_job_after_a_final_exit_code_75(paths: RunPaths) -> None:
     both = [event(Kind.RUN_STARTED, job_id="12"), event(Kind.RUN_ENDED, code=75)]
-    logged(paths, *both, *both)
+    write_events(paths, *both, *both)
     assert wait_for_next_job(paths, "12", lambda: True, lambda _: None) is None
 
 
-def test_a_requeue_that_slurm_refuses_leaves_no_promise_behind(
-    paths: RunPaths, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_requeue_removes_the_continuation_file(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
     pauses = list[float]()
     monkeypatch.setattr(requeue.time, "sleep", pauses.append)
-    logged(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))
-    words = requeue.requeue_or_end(paths, SESSION, 75, True, Client(Unreachable("no answer"))).message  # type: ignore[arg-type]
-    assert words == "the job could not be put back into the queue: no answer"
-    assert len(pauses) == requeue.REQUEUE_TRIES - 1  # it was asked again
+    write_events(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))
+    message = requeue.requeue_or_end(paths, SESSION, 75, True, Client(Unreachable("no answer"))).message  # type: ignore[arg-type]
+    assert message == "the job could not be requeued: no answer"
+    assert len(pauses) == requeue.REQUEUE_TRIES - 1  # it retried
     assert not paths.again.exists()
 
 
-def test_sessions_of_a_program_that_reports_no_progress_may_come_back_again_and_again(paths: RunPaths) -> None:
+def test_idle_option_requeues_without_progress(paths: RunPaths) -> None:
     both = [event(Kind.RUN_STARTED), event(Kind.RUN_ENDED, code=75)]
-    logged(paths, *both * 3)
+    write_events(paths, *both * 3)
     client = Client(Done())
     assert not requeue.requeue_or_end(paths, SESSION, 75, True, client).next  # type: ignore[arg-type]
     assert requeue.requeue_or_end(paths, SESSION, 75, True, client, idle=True).next == "12"  # type: ignore[arg-type]
     assert client.done == ["requeue 12"]
 
 
-def test_a_task_of_an_array_is_put_back_and_not_the_whole_array(paths: RunPaths) -> None:
+def test_only_the_array_task_is_requeued(paths: RunPaths) -> None:
     client = Client(Done())
-    logged(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))
+    write_events(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))
     done = requeue.requeue_or_end(paths, replace(SESSION, task="10_2"), 75, True, client)  # type: ignore[arg-type]
     assert (done.next, client.done) == ("12", ["requeue 10_2"])
 
 
-def test_links_of_a_chain_that_is_refused_are_cancelled_on_their_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_chain_is_cancelled_on_its_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     clusters = list[str]()
 
-    class There:
+    class RemoteClient:
         def __init__(self, cluster: str) -> None:
             clusters.append(cluster)
 
@@ -236,15 +231,15 @@ def test_links_of_a_chain_that_is_refused_are_cancelled_on_their_cluster(monkeyp
             raise LaunchError("refused", "")
         return SubmittedJob("12", "b")
 
-    monkeypatch.setattr(slurm_job, "SlurmClient", There)
+    monkeypatch.setattr("slurm_ft.submit.chain.SlurmClient", RemoteClient)
     with pytest.raises(LaunchError):
         submit_chain(3, link)
     assert clusters == ["b", "12"]
 
 
-def test_links_are_cancelled_from_the_last_and_leave_the_chain(paths: RunPaths) -> None:
+def test_chain_is_cancelled_in_reverse_order(paths: RunPaths) -> None:
     write_json(paths.chain, {"links": ["12", "13", "14"]})
-    logged(paths, event(Kind.RUN_STARTED))
+    write_events(paths, event(Kind.RUN_STARTED))
     client = Client(Done())
     assert requeue.requeue_or_end(paths, SESSION, 0, True, client).cancel == ("13", "14")  # type: ignore[arg-type]
     assert client.done == ["cancel 14", "cancel 13"]
@@ -252,7 +247,7 @@ def test_links_are_cancelled_from_the_last_and_leave_the_chain(paths: RunPaths) 
 
 
 class Busy(Client):
-    """A Slurm that leaves the first orders without an answer."""
+    """A Slurm on which the first `silent` cancellations time out."""
 
     def __init__(self, silent: int) -> None:
         super().__init__(Done())
@@ -267,13 +262,13 @@ class Busy(Client):
 @pytest.mark.parametrize(
     ("silent", "gone", "left"), [(1, ("13", "14"), ()), (5, ("13",), ("14",)), (9, (), ("13", "14"))]
 )
-def test_links_that_slurm_gave_no_answer_about_are_cancelled_again_and_then_named(
+def test_cancellation_is_retried_and_failures_are_listed(
     paths: RunPaths, monkeypatch: pytest.MonkeyPatch, silent: int, gone: tuple[str, ...], left: tuple[str, ...]
 ) -> None:
     pauses = list[float]()
     monkeypatch.setattr(requeue.time, "sleep", pauses.append)
     write_json(paths.chain, {"links": ["12", "13", "14"]})
-    logged(paths, event(Kind.RUN_STARTED))
+    write_events(paths, event(Kind.RUN_STARTED))
     done = requeue.requeue_or_end(paths, SESSION, 0, True, Busy(silent))  # type: ignore[arg-type]
     assert done.cancel == gone
     assert ("is cancelled: " + ", ".join(gone) in done.message) is bool(gone)
@@ -283,49 +278,46 @@ def test_links_that_slurm_gave_no_answer_about_are_cancelled_again_and_then_name
 
 
 @pytest.mark.parametrize(
-    ("why", "surroundings", "over"),
+    ("why", "environ", "over"),
     [
         ("user_stop", {"SLURM_FT_CHAIN": "2"}, True),
         ("other", {"SLURM_FT_CHAIN": "2"}, False),  # a preemption
         ("user_stop", {"SLURM_FT_CHAIN": "1"}, False),
-        ("user_stop", {"SLURM_RESTART_COUNT": "1"}, False),  # somebody put it back
+        ("user_stop", {"SLURM_RESTART_COUNT": "1"}, False),  # requeued manually
     ],
 )
-def test_a_link_that_could_not_be_cancelled_does_not_undo_a_stop(
-    paths: RunPaths, why: str, surroundings: dict[str, str], over: bool
+def test_uncancelled_chain_job_does_not_undo_a_stop(
+    paths: RunPaths, why: str, environ: dict[str, str], over: bool
 ) -> None:
     stop = event(Kind.STOP_REQUESTED, reason_code=why)
-    logged(paths, event(Kind.RUN_STARTED), stop, event(Kind.RUN_ENDED, code=143))
-    assert bool(requeue.skip_reason(paths, surroundings)) is over
+    write_events(paths, event(Kind.RUN_STARTED), stop, event(Kind.RUN_ENDED, code=143))
+    assert bool(requeue.skip_reason(paths, environ)) is over
 
 
-def test_the_links_after_a_job_are_those_behind_it(paths: RunPaths) -> None:
+def test_links_after_returns_the_later_jobs(paths: RunPaths) -> None:
     write_json(paths.chain, {"links": ["12", "13", "14"]})
     assert requeue.links_after(paths, "13") == ("14",)
     assert requeue.links_after(paths, "99") == ()
 
 
 @pytest.mark.parametrize(
-    ("surroundings", "code", "over"),
+    ("environ", "code", "over"),
     [
         ({"SLURM_FT_CHAIN": "2"}, 0, True),
         ({"SLURM_RESTART_COUNT": "1"}, 93, True),
         ({"SLURM_FT_CHAIN": "2"}, 75, False),
         ({"SLURM_FT_CHAIN": "2"}, 1, False),
-        ({"SLURM_FT_CHAIN": "1"}, 93, False),  # submitted again, the program was mended
+        ({"SLURM_FT_CHAIN": "1"}, 93, False),  # resubmitted after a fix
         ({"SLURM_FT_CHAIN": "1", "SLURM_RESTART_COUNT": "1"}, 93, True),
         ({}, 0, False),
     ],
 )
-def test_a_job_that_comes_after_the_end_has_nothing_to_do(
-    paths: RunPaths, surroundings: dict[str, str], code: int, over: bool
-) -> None:
-    """RW-18: what must not run twice does not."""
-    logged(paths, event(Kind.RUN_STARTED), event(Kind.RUN_ENDED, code=code))
-    assert bool(requeue.skip_reason(paths, surroundings)) is over
+def test_later_job_skips_a_finished_run(paths: RunPaths, environ: dict[str, str], code: int, over: bool) -> None:
+    write_events(paths, event(Kind.RUN_STARTED), event(Kind.RUN_ENDED, code=code))
+    assert bool(requeue.skip_reason(paths, environ)) is over
 
 
-def test_each_link_waits_for_the_one_before_it_whatever_ends_that() -> None:
+def test_chain_jobs_depend_on_afterany() -> None:
     seen: list[tuple[int, str, tuple[str, ...]]] = []
 
     def link(number: int, first: str, after: tuple[str, ...]) -> SubmittedJob:
@@ -343,12 +335,11 @@ def test_each_link_waits_for_the_one_before_it_whatever_ends_that() -> None:
 @pytest.mark.parametrize(
     ("limit", "short"), [("1", True), ("2", True), ("3", False), ("1:00:00", False), (None, False)]
 )
-def test_a_limit_that_leaves_no_time_to_train_is_told_before_anything_is_queued(limit: str | None, short: bool) -> None:
-    """RW-35."""
+def test_too_short_time_limit_is_detected(limit: str | None, short: bool) -> None:
     assert bool(short_limit_warning(limit, warning_seconds(Policy()))) is short
 
 
 def test_the_warning_comes_early_enough_to_save_and_to_stop() -> None:
-    """RW-25: a checkpoint of ten minutes needs a warning of more."""
+    """A ten-minute checkpoint needs more than ten minutes of warning."""
     assert warning_seconds(Policy()) == 120
     assert warning_seconds(Policy(save_within=600.0)) == 600 + 30 + SLACK_SECONDS

@@ -126,7 +126,7 @@ def test_optimizer_steps_count_between_rare_reports(start):
     assert (training.problems, training.count("hung")) == ([], 0)
 
 
-def test_a_new_controller_knows_a_slow_pace(start):
+def test_new_controller_restores_a_long_step_time(start):
     training = start()
     for _ in range(4):
         training.run(10, loss=1.0)

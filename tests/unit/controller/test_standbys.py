@@ -1,4 +1,4 @@
-"""Agents in readiness on spares, as the controller sees them."""
+"""How the controller launches and uses standby agents."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ class Step:
 
 
 class World:
-    """A launcher, what was sent, and a run that trains and has two spares."""
+    """A fake launcher and channel, for a run that is training and has two spare nodes."""
 
     def __init__(self, folder: Path, hosts: int = 1, where: str = "spares") -> None:
-        self.launched, self.held, self.looks = list[Step](), "", 0
+        self.launched, self.held, self.polls = list[Step](), "", 0
         self.sent = list[tuple[bytes, dict[str, Any]]]()
         self.state = RunState((Replica(0, ("a",), state=State.TRAINING),), spares=("b", "c"))
         self._work = set[asyncio.Task[Any]]()
@@ -52,11 +52,11 @@ class World:
         self._work.add(asyncio.ensure_future(work))
 
     def hold(self) -> str:
-        self.looks += 1
+        self.polls += 1
         return self.held
 
-    def calls(self, name: bytes, host: str) -> None:
-        """The newest agent that stands by on this host says so."""
+    def report_ready(self, name: bytes, host: str) -> None:
+        """Sends a heartbeat from the newest standby agent on this node."""
         request: Any = next(step.request for step in reversed(self.launched) if step.request.hosts == (host,))
         self.standbys.ready(name, host, request.number)
 
@@ -65,28 +65,28 @@ class World:
         return [step.request.hosts[0] for step in self.launched]
 
 
-def tell(story: Callable[[World], Awaitable[None]], world: Callable[[], World]) -> None:
+def run_scenario(scenario: Callable[[World], Awaitable[None]], world: Callable[[], World]) -> None:
     async def within() -> None:
         async with asyncio.timeout(20):
-            here = world()
-            here.do(here.standbys.run(lambda: here.state, here.hold))
-            await story(here)
+            instance = world()
+            instance.do(instance.standbys.run(lambda: instance.state, instance.hold))
+            await scenario(instance)
 
     asyncio.run(within())
 
 
 @pytest.fixture(autouse=True)
-def soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(standbys, "LAUNCH_INTERVAL", 0.001)
 
 
-def test_one_that_stands_by_is_the_step_of_the_replica_that_needs_its_host(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+def test_ready_standby_becomes_the_job_step(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
         await until(lambda: world.hosts == ["b", "c"])
         replica = Replica(0, ("c",))
-        assert world.standbys.take(replica, 2) is None, "it has not called yet"
-        world.calls(b"x", "c")
-        world.standbys.ready(b"y", "c", "older")  # of a controller before this one
+        assert world.standbys.take(replica, 2) is None, "the agent is not ready yet"
+        world.report_ready(b"x", "c")
+        world.standbys.ready(b"y", "c", "older")  # from an earlier controller
         world.standbys.ready(b"y", "a", "older")
         name, step = world.standbys.take(replica, 2) or ("", None)
         assert step is world.launched[1] and name == step.request.name
@@ -98,91 +98,91 @@ def test_one_that_stands_by_is_the_step_of_the_replica_that_needs_its_host(tmp_p
         ]
         assert world.standbys.take(replica, 3) is None
 
-    tell(story, lambda: World(tmp_path))
+    run_scenario(scenario, lambda: World(tmp_path))
 
 
-def test_a_later_step_of_its_replica_has_its_own_name_by_which_a_new_controller_finds_it(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        looked_for = list[Request]()
-        world.adopt = lambda request, pid: looked_for.append(request) or Step(request)  # type: ignore[attr-defined]
-        of_a_standby = Replica(0, ("d",), step=2, step_name="sft-spare-d-123456")
-        of_replicas = steps.Steps(RunPaths(tmp_path), world, None, world.standbys, world.do, None)  # type: ignore[arg-type]
-        of_replicas.adopt(of_a_standby, 7)
-        assert of_replicas.launch(of_a_standby, 3).name == ""
-        assert [request.name for request in (*looked_for, world.launched[-1].request)] == [
+def test_next_job_step_does_not_reuse_the_standby_name(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        adopted = list[Request]()
+        world.adopt = lambda request, pid: adopted.append(request) or Step(request)  # type: ignore[attr-defined]
+        replica = Replica(0, ("d",), step=2, step_name="sft-spare-d-123456")
+        job_steps = steps.Steps(RunPaths(tmp_path), world, None, world.standbys, world.do, None)  # type: ignore[arg-type]
+        job_steps.adopt(replica, 7)
+        assert job_steps.launch(replica, 3).name == ""
+        assert [request.name for request in (*adopted, world.launched[-1].request)] == [
             "sft-spare-d-123456",
             "sft-r0-s3",
         ]
 
-    tell(story, lambda: World(tmp_path, where="off"))
+    run_scenario(scenario, lambda: World(tmp_path, where="off"))
 
 
-def test_they_stand_by_where_the_run_wants_them(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+def test_standby_mode_selects_the_nodes(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
         await until(lambda: world.hosts == ["b", "c", "a"])
-        world.calls(b"x", "a")
+        world.report_ready(b"x", "a")
         assert world.standbys.take(world.state.replicas[0], 2)
         await until(lambda: world.hosts == ["b", "c", "a", "a"])
 
-    tell(story, lambda: World(tmp_path, where="all"))
+    run_scenario(scenario, lambda: World(tmp_path, where="all"))
     off = World(tmp_path, where="off")
     asyncio.run(off.standbys.run(lambda: off.state, str))
     assert off.hosts == []
 
 
-def test_none_is_started_while_the_run_folder_does_not_answer(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        world.held = "the run folder's file system does not answer"
-        looks = world.looks
-        await until(lambda: world.looks > looks + 3)
+def test_no_standby_starts_while_launches_are_on_hold(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        world.held = "the run folder's file system is not responding"
+        polls = world.polls
+        await until(lambda: world.polls > polls + 3)
         assert world.hosts == []
         world.held = ""
         await until(lambda: world.hosts == ["b", "c"])
 
-    tell(story, lambda: World(tmp_path))
+    run_scenario(scenario, lambda: World(tmp_path))
 
 
-def test_one_that_ends_is_started_again_a_few_times_and_one_that_is_cut_off_is_not_taken(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
-        for count in range(standbys.STANDBYS):
+def test_relaunches_are_limited_and_a_disconnected_standby_is_not_used(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        for count in range(standbys.MAX_LAUNCHES):
             await until(lambda n=count: world.hosts.count("b") == n + 1)
-            world.calls(b"x", "b")
+            world.report_ready(b"x", "b")
             world.standbys.lost(b"x")
             assert world.standbys.take(Replica(0, ("b",)), 2) is None
             [step for step in world.launched if step.request.hosts == ("b",)][-1].over.set()
         world.state = RunState(world.state.replicas, spares=("b", "d"))
         await until(lambda: "d" in world.hosts)
-        assert world.hosts.count("b") == standbys.STANDBYS
+        assert world.hosts.count("b") == standbys.MAX_LAUNCHES
 
-    tell(story, lambda: World(tmp_path))
+    run_scenario(scenario, lambda: World(tmp_path))
 
 
-def test_a_replica_of_several_hosts_restarts_from_a_standby_on_each(tmp_path):
-    async def story(world):
+def test_multi_node_replica_needs_a_standby_on_each_node(tmp_path):
+    async def scenario(world):
         await until(lambda: world.hosts == ["b", "c", "a"])
         replica = Replica(0, ("a", "c"))
-        world.calls(b"x", "a")
+        world.report_ready(b"x", "a")
         assert world.standbys.take(replica, 2) is None
-        world.calls(b"y", "c")
+        world.report_ready(b"y", "c")
         name, group = world.standbys.take(replica, 2)
-        order = {"type": "take", "replica": 0, "step": 2, "hosts": "a,c"}
-        assert world.sent[-2:] == [(b"x", order), (b"y", order)]
+        command = {"type": "take", "replica": 0, "step": 2, "hosts": "a,c"}
+        assert world.sent[-2:] == [(b"x", command), (b"y", command)]
         assert group.members(name) == {step.request.name: 7 for step in world.launched[1:3]}
         await group.kill()
         await group.wait()
         assert [step.over.is_set() for step in world.launched[:3]] == [False, True, True]
 
-    tell(story, lambda: World(tmp_path, hosts=2))
+    run_scenario(scenario, lambda: World(tmp_path, hosts=2))
 
 
-def test_no_standby_starts_during_a_repair(tmp_path):
+def test_no_standby_starts_during_recovery(tmp_path):
     world = World(tmp_path)
     broken = RunState((Replica(0, ("a",), state=State.BROKEN),), spares=("b",))
-    looks = iter([broken, broken])
+    polls = iter([broken, broken])
 
-    async def look() -> None:
-        with pytest.raises(RuntimeError):  # the last look
-            await world.standbys.run(lambda: next(looks), str)
+    async def poll() -> None:
+        with pytest.raises(RuntimeError):  # the iterator is exhausted
+            await world.standbys.run(lambda: next(polls), str)
 
-    asyncio.run(look())
+    asyncio.run(poll())
     assert world.hosts == []

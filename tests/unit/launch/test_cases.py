@@ -227,7 +227,7 @@ def test_launches_wait_while_the_run_folder_does_not_answer_and_all_else_goes_on
     world.held = "the run folder's file system does not answer"
     world.exit(1)
     world.wait(10.0)
-    assert "as soon as it can be: the run folder's file system" in world.supervisor.reasons[1]
+    assert "the launch is on hold: the run folder's file system" in world.supervisor.reasons[1]
     world.fail(0)
     world.cleared(0)  # rung 1 needs no file
     assert world.replica(0).attempt == 2

@@ -131,7 +131,7 @@ def test_submit_follows_a_chain_whose_link_died_without_a_last_word_into_the_nex
     assert submit._wait(paths, "4711", "slurm", "b") == 0
     assert watched == [("4711", "b"), ("4712", "b")]
     printed = capsys.readouterr().err
-    assert "job 4711 ended before its run finished" in printed and "the run goes on in job 4712" in printed
+    assert "job 4711 ended before its run finished" in printed and "the run continues in job 4712" in printed
 
 
 def test_submit_ends_with_the_last_link_of_a_chain_that_dies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -260,5 +260,5 @@ def test_a_run_has_its_copy_before_steps_are_launched_and_takes_it_away(
             assert not Path(folder).exists()
 
     run(story())
-    assert notes[0].startswith("the Python environment (0.0 GB) is on the hosts' own disks after ")
-    assert notes[1:] == [f"no copy of the Python environment on any host: there is no folder {tmp_path}/nowhere"]
+    assert notes[0].startswith("the Python environment (0.0 GB) is on the nodes' local disks after ")
+    assert notes[1:] == [f"no copy of the Python environment on any node: there is no folder {tmp_path}/nowhere"]

@@ -1,4 +1,4 @@
-"""When a lost host is looked at again."""
+"""Probing lost nodes until they return as spares."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from slurm_ft.core.transitions import fold
 from slurm_ft.launch.base import Allocation
 
 
-def test_the_first_look_comes_soon_and_each_one_in_vain_doubles_the_time_to_the_next() -> None:
+def test_probes_back_off_exponentially() -> None:
     lost = {"a": 100.0}
-    assert spares.due(lost, {}, 100.0 + spares.FIRST - 0.1) == []
-    assert spares.due(lost, {}, 100.0 + spares.FIRST) == ["a"]
+    assert spares.due(lost, {}, 100.0 + spares.FIRST_PROBE_DELAY - 0.1) == []
+    assert spares.due(lost, {}, 100.0 + spares.FIRST_PROBE_DELAY) == ["a"]
     assert spares.due(lost, {"a": (1, 110.0)}, 129.9) == []
     assert spares.due(lost, {"a": (1, 110.0)}, 130.0) == ["a"]
-    assert spares.due(lost, {"a": (40, 110.0)}, 110.0 + spares.MOST) == ["a"]
+    assert spares.due(lost, {"a": (40, 110.0)}, 110.0 + spares.MAX_BACKOFF) == ["a"]
 
 
-def test_a_host_that_is_lost_again_is_looked_at_as_one_that_never_was() -> None:
-    assert spares.due({"a": 500.0}, {"a": (9, 400.0)}, 500.0 + spares.FIRST) == ["a"]
+def test_new_loss_resets_the_backoff() -> None:
+    assert spares.due({"a": 500.0}, {"a": (9, 400.0)}, 500.0 + spares.FIRST_PROBE_DELAY) == ["a"]
 
 
 @given(times=st.integers(0, 10_000))
-def test_there_are_never_more_than_a_few_looks_in_an_hour(times: int) -> None:
-    assert spares.FIRST <= spares._next(0.0, (times, 0.0)) <= spares.MOST
+def test_backoff_stays_within_its_limits(times: int) -> None:
+    assert spares.FIRST_PROBE_DELAY <= spares._next_probe_time(0.0, (times, 0.0)) <= spares.MAX_BACKOFF
 
 
-def test_a_replaced_host_is_remembered_with_time_and_reason_and_is_a_spare_when_it_returns() -> None:
+def test_replaced_node_becomes_a_spare_when_it_returns() -> None:
     start = Event(1.0, Kind.RUN_STARTED, None, {"replicas": [["a"]], "ranks_per_host": 1, "spares": ["s"]})
     events = [
         start,
@@ -47,8 +47,8 @@ def test_a_replaced_host_is_remembered_with_time_and_reason_and_is_a_spare_when_
     assert fold([*events, Event(6.0, Kind.HOST_RETURNED, None, {"host": "b"})]).spares == ()
 
 
-def test_a_host_that_answers_and_on_which_a_replica_keeps_failing_stays_lost() -> None:
-    """Or a program that fails everywhere would never run out of spares."""
+def test_reachable_node_with_repeated_failures_stays_lost() -> None:
+    """Otherwise a program that fails everywhere would never run out of spares."""
     state = fold(
         [
             Event(1.0, Kind.RUN_STARTED, None, {"replicas": [["a"]], "ranks_per_host": 1, "spares": ["s"]}),
@@ -61,7 +61,7 @@ def test_a_host_that_answers_and_on_which_a_replica_keeps_failing_stays_lost() -
     assert state.lost["a"].away is False
 
 
-def test_the_look_names_job_and_host_and_has_a_limit() -> None:
+def test_probe_names_the_job_and_node_and_has_a_time_limit() -> None:
     argv = probe_argv(Allocation("7", 4), "node3")
     assert argv[0] == "srun" and {"--jobid=7", "--nodelist=node3", "--time=1", "--overlap"} < set(argv)
     assert probe_argv(None, "node3")[1] == "-c"

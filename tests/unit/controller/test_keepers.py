@@ -1,4 +1,4 @@
-"""How a run gets its keepers, what ranks see of them, and what the report says of states. No process is started."""
+"""Keeper launch arguments, the ranks' keeper variables, and state sources in the report."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from slurm_ft.observe.report import incident_json, incident_lines
 from slurm_ft.paths import RunPaths
 from tests.histories import History
 
-PLACE = ("/run", 1, 2, 1, 3, 0, 0, 1, 1, "host", 1, "sock", "http://l", "/e")
+PLACEMENT = ("/run", 1, 2, 1, 3, 0, 0, 1, 1, "host", 1, "sock", "http://l", "/e")
 
 
-def test_keepers_are_one_step_that_outlives_a_host_of_it() -> None:
+def test_keeper_job_step_survives_a_node_failure() -> None:
     request = KeeperRequest.of(RunPaths("/runs/a run"), ["n1", "n2", "n4"], 1, 900.0)
     argv = keeper_argv(request, Allocation("4711", cpus_per_host=72, gpus_per_host=8))
     assert {"--job-name=sft-keeper-1", "--nodelist=n[1-2,4]", "--ntasks=3", "--mem=0", "--overlap"} <= set(argv)
@@ -38,41 +38,41 @@ def test_keepers_are_one_step_that_outlives_a_host_of_it() -> None:
     assert argv[-3:] == ["slurm_ft.keeper.server", "--run-dir=/runs/a run", "--orphan-timeout=900"]
 
 
-def test_a_spec_names_the_modes_that_there_are() -> None:
+def test_invalid_keeper_mode_lists_the_choices() -> None:
     with pytest.raises(SpecError, match="one of off, live, snapshot, both"):
         RunSpec("r", ReplicaSpec(("true",), keeper="alive")).validate()
 
 
-def test_a_rank_finds_its_keeper_and_never_one_of_a_run_around_it() -> None:
+def test_rank_does_not_inherit_the_keeper_of_an_outer_run() -> None:
     outer = {env.KEEPER: "/outer", env.KEEPER_MODE: "live"}
-    ours = rank_environment(outer, RankContext(*PLACE, keeper="/ours", keeper_mode="both"), {})  # type: ignore[arg-type]
+    ours = rank_environment(outer, RankContext(*PLACEMENT, keeper="/ours", keeper_mode="both"), {})  # type: ignore[arg-type]
     assert (ours[env.KEEPER], ours[env.KEEPER_MODE]) == ("/ours", "both")
-    none = rank_environment(outer, RankContext(*PLACE), {})  # type: ignore[arg-type]
+    none = rank_environment(outer, RankContext(*PLACEMENT), {})  # type: ignore[arg-type]
     assert (none[env.KEEPER], none[env.KEEPER_MODE]) == ("", "off")
 
 
 @pytest.mark.parametrize(("parted", "mode"), [(False, "live"), (True, "off")])
-def test_an_odd_replica_does_not_go_on_from_what_was_kept_of_it(tmp_path: Path, parted: bool, mode: str) -> None:
-    """From the controller's failure by its word to start to the ranks' environment."""
+def test_diverged_replica_does_not_restore_from_the_keeper(tmp_path: Path, parted: bool, mode: str) -> None:
+    """Follows the failure through the start command to the ranks' environment."""
     spec = RunSpec("r", ReplicaSpec(("true",), keeper="live"), cluster="local")
     paths = RunPaths(tmp_path / "r")
     paths.create()
     sent: list[dict[str, Any]] = []
-    made = Controller(paths, spec, LocalLauncher(), Wire(sent), "s")  # type: ignore[arg-type]
-    made.peers.add(b"agent", Peer(0, 1, 0, "local0", 0.0))
+    controller = Controller(paths, spec, LocalLauncher(), FakeServer(sent), "s")  # type: ignore[arg-type]
+    controller.peers.add(b"agent", Peer(0, 1, 0, "local0", 0.0))
     failure = Failure(1.0, "", diverged=parted)
-    made.supervisor.effects.start_ranks(
+    controller.supervisor.effects.start_ranks(
         Replica(0, ("local0",), step=1, attempt=2, failure=failure, addresses={0: "a"}, agents={0: 1})
     )
     planner = Planner(paths, spec, 0, ["local0"], 0, "sock", "http://l", "", 0)
     (plan,) = planner.plans(2, "a", 1, sent[0]["kept"])
     assert plan.environment[env.KEEPER_MODE] == mode
     assert bool(plan.environment[env.KEEPER]) is not parted
-    made.recorder.writer.close()
+    controller.recorder.writer.close()
 
 
-class Wire:
-    """The agents' end of the channel."""
+class FakeServer:
+    """Records the commands sent."""
 
     endpoint = "tcp://127.0.0.1:1"
 
@@ -83,7 +83,7 @@ class Wire:
         self._sent.append(message)
 
 
-def test_a_script_that_keeps_its_state_has_that_imported_ahead(tmp_path: Path) -> None:
+def test_keeper_module_is_preloaded_if_the_script_uses_it(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text("import torch\nfrom slurm_ft.train import keep\n")
     assert "slurm_ft.train.kept" in modules_to_preload(("python", str(script)), gpu=False)
@@ -91,28 +91,28 @@ def test_a_script_that_keeps_its_state_has_that_imported_ahead(tmp_path: Path) -
     assert modules_to_preload(("python", str(script)), gpu=False) == ()
 
 
-def test_a_second_word_on_where_the_state_came_from_is_passed_on() -> None:
+def test_every_state_source_is_forwarded() -> None:
     sent: list[dict[str, Any]] = []
-    news = ReportAggregator(2, sent.append)
+    aggregator = ReportAggregator(2, sent.append)
     for source, step, donor in (("live", 16, None), ("peer", 24, "replica_1:x")):
-        about = {"phase": "healed", "source": source, "source_step": step, "donor": donor}
-        news.handle_packet(0, {"type": "progress", "m": 0.0, **about})
+        data = {"phase": "healed", "source": source, "source_step": step, "donor": donor}
+        aggregator.handle_packet(0, {"type": "progress", "m": 0.0, **data})
     assert [(message["source"], message["source_step"]) for message in sent] == [("live", 16), ("peer", 24)]
     assert [message.get("donor") for message in sent] == [None, "replica_1:x"]
 
 
-def healed_from(*words: tuple[str, int]) -> History:
+def healed_from(*sources: tuple[str, int]) -> History:
     h = History(2)
     for replica in range(2):
         h.launch(0.1, replica).ranks(0.5, replica).joins(1.0, replica).commit(2.0, replica, 1).progressed(2.0, replica)
     h.killed(5.0, 1).cleared(5.1, 1).ranks(5.2, 1, 2, "in place")
-    for number, (source, step) in enumerate(words):
+    for number, (source, step) in enumerate(sources):
         data = {"attempt": 2, "rank": 0, "age": 0.0, "phase": "healed", "source": source, "source_step": step}
         h.at(5.5 + number, Kind.PHASE, 1, **data)
     return h.commit(9.0, 1, 4, attempt=2)
 
 
-def test_the_report_says_where_a_state_came_from_and_the_last_word_counts() -> None:
+def test_report_shows_the_last_state_source() -> None:
     (incident,) = Ledger(healed_from(("live", 16), ("peer", 24)).sorted()).incidents.all
     assert "      state from: a peer (step 24)" in incident_lines(incident, survivors=True)
     assert incident_json(incident)["state"] == {"source": "peer", "step": 24}
@@ -121,14 +121,14 @@ def test_the_report_says_where_a_state_came_from_and_the_last_word_counts() -> N
     assert incident_json(silent)["state"] is None
 
 
-def test_what_happens_to_keepers_is_told_in_words() -> None:
+def test_keeper_exit_is_shown_but_not_its_start() -> None:
     narrator = EventFormatter()
-    told = [
+    lines = [
         narrator.line(Event(1.0, Kind.KEEPER, None, data))
         for data in (
             {"what": "started", "hosts": ["n1"], "pid": 5},
             {"what": "ended", "hosts": ["n1"], "why": "the keeper was killed by SIGKILL"},
         )
     ]
-    assert told[0] is None and told[1] is not None
-    assert told[1].endswith("the keeper on n1 ended: the keeper was killed by SIGKILL")
+    assert lines[0] is None and lines[1] is not None
+    assert lines[1].endswith("the keeper on n1 ended: the keeper was killed by SIGKILL")

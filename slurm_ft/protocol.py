@@ -8,13 +8,10 @@ be of different releases: add keys as `NotRequired`, and never rename one.
 
 Common keys: `index` is the position of a node in its replica, `attempt` counts the starts of a replica's ranks, and
 `age` is the number of seconds between an occurrence and the sending of its message.
-
-The `@final` classes are fragments that senders unpack into a message with `**`. mypy allows that only for final
-classes, so messages repeat their keys instead of inheriting them.
 """
 
 from collections.abc import Sequence
-from typing import Any, Literal, NotRequired, TypedDict, final
+from typing import Any, Literal, Never, NotRequired, TypedDict
 
 VERSION = 1
 """Sent as `v` in every message. Receivers drop messages of another version."""
@@ -35,13 +32,19 @@ class _Report(_Message):
     age: NotRequired[float]
 
 
-@final
 class RankOrigin(TypedDict):
     """Identifies the rank that a message is about, and when it happened."""
 
     attempt: int
     rank: int
     age: float
+    # mypy allows `**origin` in a report only if it is known not to set the report's optional keys.
+    epoch: NotRequired[Never]
+    n: NotRequired[Never]
+    again: NotRequired[Never]
+    source: NotRequired[Never]
+    source_step: NotRequired[Never]
+    donor: NotRequired[Never]
 
 
 class _RankReport(_Report):
@@ -89,8 +92,7 @@ class Commit(_RankReport):
     again: NotRequired[bool]  # the vote retries the work of the previous one
 
 
-@final
-class CommitRange(TypedDict):
+class CommitRange(_Report):
     """Consecutive commits, as `slurm_ft.core.commits.Commits` serializes them."""
 
     steps: list[int]  # the first and the last sync step
@@ -104,19 +106,10 @@ class CommitRange(TypedDict):
     error: NotRequired[str]
 
 
-class CommitBatch(_RankReport):
+class CommitBatch(_RankReport, CommitRange):
     """Several commits in one message."""
 
     type: Literal["commits"]
-    steps: list[int]
-    quorum_id: int | None
-    committed: NotRequired[bool]
-    train: NotRequired[Sequence[int]]
-    lost: NotRequired[int]
-    loss: NotRequired[float]
-    tokens: NotRequired[int]
-    waited: NotRequired[float]
-    error: NotRequired[str]
     votes: int  # commit votes of the attempt so far, including these
     seconds: float  # from the first commit to the last
 
@@ -176,8 +169,7 @@ class Cleared(_Report):
     leftovers: NotRequired[str]
 
 
-@final
-class FaultRequest(TypedDict):
+class FaultRequest(_Message):
     """A fault to inject. `kind` is one of `slurm_ft.faults`."""
 
     id: str
@@ -186,14 +178,10 @@ class FaultRequest(TypedDict):
     seconds: float | None
 
 
-class Injected(_Report):
+class Injected(_Report, FaultRequest):
     """The reply to `Inject`. `error` is empty on success."""
 
     type: Literal["injected"]
-    id: str
-    rank: int
-    kind: str
-    seconds: float | None
     error: str
 
 
@@ -248,22 +236,17 @@ def payload(report: Report) -> dict[str, Any]:
 # --- Agent to controller: messages that may be lost ------------------------------------------------------------------
 
 
-@final
-class AgentIdentity(TypedDict):
+class AgentIdentity(_Message):
     replica: int
     step: int  # counts the job steps of the replica
     index: int
     host: str
 
 
-class Hello(_Message):
+class Hello(AgentIdentity):
     """Identifies an agent, when it starts and in reply to `Identify`."""
 
     type: Literal["hello"]
-    replica: int
-    step: int
-    index: int
-    host: str
     address: str
     port: int  # free for the next rendezvous
     step_id: str  # SLURM_STEP_ID
@@ -282,27 +265,22 @@ class SaverDefaults(TypedDict):
     keep: int
 
 
-@final
-class RankActivity(TypedDict):
+class RankActivity(_Message):
     """The part of a heartbeat that summarizes the node's ranks."""
 
     waits: int  # ranks that are waiting for a quorum
     pace: Packet  # fractions of the step time, for detecting stragglers
     optimizer_steps: NotRequired[int]
     report_seconds: NotRequired[float]  # median time between progress reports
+    saver: NotRequired[SaverDefaults]  # present if a rank accepts save requests
 
 
-class Heartbeat(_Message):
+class Heartbeat(RankActivity):
     type: Literal["alive"]
-    waits: int
-    pace: Packet
-    optimizer_steps: NotRequired[int]
-    report_seconds: NotRequired[float]
     attempt: int
     told: int  # sequence number of the last report sent
     ranks: int | None  # running ranks; None while they are being started
     warned: bool  # Slurm has sent the time limit warning to this job step
-    saver: NotRequired[SaverDefaults]  # present if a rank accepts save requests
 
 
 class Progress(_Message):
@@ -317,14 +295,10 @@ class Progress(_Message):
     tokens: int | None
 
 
-class Unhealthy(_Message):
+class Unhealthy(AgentIdentity):
     """The node has failed its health check, and the agent is exiting."""
 
     type: Literal["unfit"]
-    replica: int
-    step: int
-    index: int
-    host: str
     what: str
 
 
@@ -416,12 +390,8 @@ class Shutdown(_Message):
     grace: NotRequired[float]  # omitted for a standby agent, which has no ranks
 
 
-class Inject(_Message):
+class Inject(FaultRequest):
     type: Literal["inject"]
-    id: str
-    rank: int
-    kind: str
-    seconds: float | None
 
 
 class Abort(_Message):

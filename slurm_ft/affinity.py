@@ -1,52 +1,66 @@
+"""Assigns CPUs to ranks, preferring those close to each rank's GPU."""
+
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 
 def rank_cpus(
-    given: Sequence[int],
+    available: Sequence[int],
     devices: Sequence[int | None],
     cpus_of_gpu: Sequence[frozenset[int]],
     numbers: Sequence[int] | None = None,
 ) -> list[frozenset[int]]:
-    """The CPUs of each rank: those that the site says are next to its GPU. Where that is unknown, all are split evenly:
-    a rank that is bound to the wrong CPUs is worse off than one bound to any. `given`: the step's CPUs; `devices`: the
-    rank's device as an index into what the step sees; `numbers`: what it sees, by the numbers of the host."""
-    even = split_cpus(given, len(devices))
+    """Returns the CPUs of each rank: those close to its GPU according to the site's settings.
+
+    Falls back to an even split if the topology is uncertain, because a wrong binding is worse than an arbitrary one.
+
+    Args:
+        available: The job step's CPUs.
+        devices: Each rank's GPU, as an index into the job step's GPUs.
+        cpus_of_gpu: The CPUs close to each physical GPU.
+        numbers: The physical number of each of the job step's GPUs, from `gpu_numbers`.
+    """
+    even = split_cpus(available, len(devices))
     if not cpus_of_gpu or numbers is None:
         return even
-    own: list[int] = []
+    rank_gpus: list[int] = []
     for device in devices:
         if device is None or device >= len(numbers) or numbers[device] >= len(cpus_of_gpu):
             return even
-        own.append(numbers[device])
+        rank_gpus.append(numbers[device])
     result = []
-    for rank, gpu in enumerate(own):
-        near = sorted(cpus_of_gpu[gpu] & frozenset(given))
+    for rank, gpu in enumerate(rank_gpus):
+        near = sorted(cpus_of_gpu[gpu] & frozenset(available))
         if not near:
             return even
-        sharers = [other for other, its in enumerate(own) if its == gpu]
+        sharers = [other for other, other_gpu in enumerate(rank_gpus) if other_gpu == gpu]
         result.append(split_cpus(near, len(sharers))[sharers.index(rank)])
     return result
 
 
 def gpu_numbers(mask: Sequence[str] | None, on_host: int, mapped: int) -> list[int] | None:
-    """The numbers on the host of the GPUs that the step sees. `mask`: the entries of the step's mask, None without
-    one; `on_host`: the GPUs that the kernel shows; `mapped`: those that the site speaks of. None when it is unknown.
+    """Returns the physical numbers of the job step's GPUs, or None if they cannot be determined.
+
+    Args:
+        mask: The devices in the job step's visibility mask, or None if it has no mask.
+        on_host: The number of GPUs that the kernel exposes.
+        mapped: The number of GPUs in the site's `gpu_cpus` setting.
     """
     if mask is None:
         return list(range(mapped)) if on_host == mapped else None
     if not all(entry.isdigit() for entry in mask):
         return list(range(mapped)) if len(mask) == mapped else None
     numbers = [int(entry) for entry in mask]
-    # All are seen, or the kernel hides none, or the numbers are too high to have been counted from 0.
+    # The mask holds physical numbers if it lists all GPUs, if no cgroup hides any, or if its numbers are too high to
+    # have been renumbered from 0.
     if len(numbers) == mapped or on_host == mapped or (numbers and max(numbers) >= len(numbers)):
         return numbers
     return None
 
 
 def split_cpus(cpus: Sequence[int], parts: int) -> list[frozenset[int]]:
-    """An even split of the host's CPUs, neighbours together; everyone gets all if there are too few."""
+    """Splits CPUs into contiguous groups of nearly equal size. With fewer CPUs than groups, each gets all of them."""
     ordered = sorted(cpus)
     if len(ordered) < parts:
         return [frozenset(ordered)] * parts

@@ -1,3 +1,5 @@
+"""Atomic file writes and JSON files."""
+
 from __future__ import annotations
 
 import contextlib
@@ -13,12 +15,12 @@ from slurm_ft.storage import is_transient
 
 
 def write_atomic(path: Path, content: str | bytes, mode: int = 0o644, sync: bool = False) -> None:
-    """Write this beside `path` and rename it there, so that no reader ever sees half of it."""
+    """Writes a temporary file and renames it to `path`, so that readers never see partial content."""
     handle, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(handle, "wb") as file:
             file.write(content.encode() if isinstance(content, str) else content)
-            if sync:  # or a crash of this host may leave an empty file under the final name
+            if sync:  # without fsync, a node crash can leave an empty file under the final name
                 file.flush()
                 os.fsync(file.fileno())
         os.chmod(name, mode)
@@ -32,12 +34,12 @@ def write_atomic(path: Path, content: str | bytes, mode: int = 0o644, sync: bool
 def write_json(
     path: Path, value: Mapping[str, Any], mode: int = 0o644, indent: int | None = 1, sync: bool = False
 ) -> None:
-    """With an indent it is for people too, and takes four times as long."""
+    """Writes a JSON file atomically. `indent=None` is less readable, but four times faster."""
     write_atomic(path, json.dumps(value, indent=indent) + "\n", mode, sync)
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """The object in a JSON file. Raises RunFolderError, with the reason, when there is none."""
+    """Returns the object in a JSON file. Raises RunFolderError if the file is missing, unreadable or invalid."""
     try:
         value = json.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
@@ -46,5 +48,5 @@ def read_json(path: Path) -> dict[str, Any]:
         hint = "check its file system, and try again" if is_transient(error) else "the file is damaged"
         raise RunFolderError(f"`{path}` cannot be read: {error}", hint) from None
     if not isinstance(value, dict):
-        raise RunFolderError(f"`{path}` holds no object", "the file is damaged")
+        raise RunFolderError(f"`{path}` does not contain a JSON object", "the file is damaged")
     return value

@@ -1,3 +1,14 @@
+"""Works out which GPUs a rank sees from the job step's masks (CUDA_VISIBLE_DEVICES and similar variables).
+
+Slurm sets the masks, and with cgroups it also renumbers the GPUs from 0. A rank must see all of the job step's GPUs on
+its node, because NCCL and RCCL use peer-to-peer access only between visible devices. So masks are never narrowed for a
+rank, and its device is an index into the job step's GPUs.
+
+On ROCm, masks nest: HIP_VISIBLE_DEVICES (or CUDA_VISIBLE_DEVICES if that is empty) indexes the devices that
+ROCR_VISIBLE_DEVICES selects. Slurm without autodetection writes the same list to several masks, and `4,5,6,7` within
+`4,5,6,7` selects nothing. Such duplicates are removed. A mask that differs is taken as intentional and kept.
+"""
+
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
@@ -10,15 +21,15 @@ HIP = "HIP_VISIBLE_DEVICES"
 CUDA = "CUDA_VISIBLE_DEVICES"
 ORDINAL = "GPU_DEVICE_ORDINAL"
 VNIS = "SLINGSHOT_VNIS"
-# What Slurm and people set on each platform, from the outer mask to those that are relative to it.
+# The mask variables of each platform, outermost first.
 MASKS = {"rocm": (ROCR, HIP, CUDA, ORDINAL), "cuda": (CUDA,)}
-# Slurm's words, and the vendors', for "no GPU".
+# Values that Slurm and the GPU runtimes use for "no GPU".
 NO_DEVICE = ("", "NoDevFiles", "-1", "none")
 
 
 @dataclass(frozen=True)
 class Visibility:
-    """What a rank gets: variables to remove, its device as an index (None without one), and why."""
+    """A rank's GPU assignment: the variables to unset, its device index (None without a GPU), and an explanation."""
 
     unset: tuple[str, ...]
     device: int | None
@@ -26,89 +37,90 @@ class Visibility:
 
 
 def parse_mask(mask: str) -> tuple[str, ...]:
-    """The devices of a mask. The runtimes stop at the first entry that is none."""
-    kept = []
+    """Returns the devices in a mask. Like the GPU runtimes, stops at the first entry that means no device."""
+    devices = []
     for entry in (part.strip() for part in mask.split(",")):
         if entry in NO_DEVICE:
             break
-        kept.append(entry)
-    return tuple(kept)
+        devices.append(entry)
+    return tuple(devices)
 
 
-def duplicate_masks(surroundings: Mapping[str, str], platform: str) -> tuple[str, ...]:
-    """The inner masks that only repeat the outer one, and would be applied to what it left."""
+def duplicate_masks(environ: Mapping[str, str], platform: str) -> tuple[str, ...]:
+    """Returns the names of the inner masks that merely repeat the outermost one."""
     outer, *inner = MASKS.get(platform, ("",))
-    if outer not in surroundings:
+    if outer not in environ:
         return ()
-    wanted = parse_mask(surroundings[outer])
-    return tuple(name for name in inner if name in surroundings and parse_mask(surroundings[name]) == wanted)
+    outer_devices = parse_mask(environ[outer])
+    return tuple(name for name in inner if name in environ and parse_mask(environ[name]) == outer_devices)
 
 
-def effective_masks(surroundings: Mapping[str, str], platform: str) -> list[str]:
-    """The masks by which the runtime chooses, the outer one first; without copies."""
-    skipped = duplicate_masks(surroundings, platform)
-    names = [name for name in MASKS.get(platform, ()) if name in surroundings and name not in skipped]
+def effective_masks(environ: Mapping[str, str], platform: str) -> list[str]:
+    """Returns the names of the masks that the GPU runtime applies, outermost first, without duplicates."""
+    skipped = duplicate_masks(environ, platform)
+    names = [name for name in MASKS.get(platform, ()) if name in environ and name not in skipped]
     if platform != "rocm":
         return names
-    inner = next((name for name in names if name in (HIP, CUDA) and surroundings[name]), "")
+    inner = next((name for name in names if name in (HIP, CUDA) and environ[name]), "")
     return [name for name in names if name in (ROCR, inner)]
 
 
-def step_gpus(surroundings: Mapping[str, str], platform: str) -> int | None:
-    """How many GPUs the step has on this host; None when no mask says so.
+def step_gpus(environ: Mapping[str, str], platform: str) -> int | None:
+    """Returns the number of GPUs that the job step has on this node, or None if no mask is set.
 
-    Only the step's own environment says it: the batch step's mask is that of the head node.
+    `environ` must be the job step's own environment: the batch step's masks describe the head node.
     """
-    return min((len(parse_mask(surroundings[name])) for name in effective_masks(surroundings, platform)), default=None)
+    return min((len(parse_mask(environ[name])) for name in effective_masks(environ, platform)), default=None)
 
 
-def step_mask(surroundings: Mapping[str, str], platform: str) -> tuple[str, ...] | None:
-    """The entries of the step's outermost mask; None without one."""
-    name = next(iter(effective_masks(surroundings, platform)), None)
-    return parse_mask(surroundings[name]) if name else None
+def step_mask(environ: Mapping[str, str], platform: str) -> tuple[str, ...] | None:
+    """Returns the devices in the job step's outermost mask, or None if no mask is set."""
+    name = next(iter(effective_masks(environ, platform)), None)
+    return parse_mask(environ[name]) if name else None
 
 
-def visibility(surroundings: Mapping[str, str], local_rank: int, ranks_per_host: int, platform: str = "") -> Visibility:
-    """What rank `local_rank` gets, from the environment that Slurm made for the step.
+def visibility(environ: Mapping[str, str], local_rank: int, ranks_per_host: int, platform: str = "") -> Visibility:
+    """Returns the GPU assignment of `local_rank`, given the job step's environment.
 
-    `platform` is that of the host's GPUs, as `all_gpus` says; '' without any.
+    `platform` is 'rocm', 'cuda', or '' on a node without GPUs.
     """
     if platform not in MASKS:
-        return Visibility((), None, "this host has no GPU")
-    unset = duplicate_masks(surroundings, platform)
-    count = step_gpus(surroundings, platform)
-    words = ", ".join(f"{name}={surroundings[name]}" for name in effective_masks(surroundings, platform))
+        return Visibility((), None, "this node has no GPU")
+    unset = duplicate_masks(environ, platform)
+    count = step_gpus(environ, platform)
+    masks = ", ".join(f"{name}={environ[name]}" for name in effective_masks(environ, platform))
     if count is None:
-        return Visibility(unset, local_rank, f"no mask: device {local_rank}, all GPUs of the host are visible")
+        return Visibility(unset, local_rank, f"no mask: device {local_rank}, all GPUs of the node are visible")
     if count == 0:
-        return Visibility(unset, None, f"{words}: the step has no GPU")
+        return Visibility(unset, None, f"{masks}: the job step has no GPU")
     device = local_rank % count
     if count < ranks_per_host:
-        return Visibility(unset, device, f"{words}: device {device}, shared: {count} for {ranks_per_host} ranks")
-    return Visibility(unset, device, f"{words}: device {device} of {count}, the others stay visible for its peers")
+        return Visibility(unset, device, f"{masks}: device {device}, shared: {count} for {ranks_per_host} ranks")
+    return Visibility(unset, device, f"{masks}: device {device} of {count}, the others stay visible for its peers")
 
 
-def apply_visibility(surroundings: Mapping[str, str], seen: Visibility) -> dict[str, str]:
-    """The rank's environment: the step's, without the masks that would be applied twice, and with the network that
-    other replicas are on."""
-    return {name: value for name, value in surroundings.items() if name not in seen.unset} | shared_vni(surroundings)
+def apply_visibility(environ: Mapping[str, str], visible: Visibility) -> dict[str, str]:
+    """Returns the job step's environment without duplicate masks, and with the job's Slingshot VNI selected."""
+    return {name: value for name, value in environ.items() if name not in visible.unset} | shared_vni(environ)
 
 
-def shared_vni(surroundings: Mapping[str, str]) -> dict[str, str]:
-    """On Slingshot the VNI that all steps of the job share comes first: libfabric looks at the first alone, and Slurm
-    puts the step's own there."""
-    own, comma, shared = surroundings.get(VNIS, "").rpartition(",")
-    return {VNIS: f"{shared},{own}"} if comma else {}
+def shared_vni(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns SLINGSHOT_VNIS with the job-wide VNI first, so that replicas can reach each other.
+
+    libfabric uses only the first VNI, and Slurm puts the job step's private one there.
+    """
+    private, comma, shared = environ.get(VNIS, "").rpartition(",")
+    return {VNIS: f"{shared},{private}"} if comma else {}
 
 
-def bus_ids(surroundings: Mapping[str, str], gpus: Iterable[Gpu], platform: str) -> list[str]:
-    """The devices that the step sees, by bus id, for reports. An entry that is no index (a UUID) stays as it is."""
-    found = [gpu.bus_id for gpu in gpus if gpu.platform == platform]
-    for name in effective_masks(surroundings, platform):
-        chosen = parse_mask(surroundings[name])
-        found = [_resolve_entry(found, entry) for entry in chosen]
-    return found
+def bus_ids(environ: Mapping[str, str], gpus: Iterable[Gpu], platform: str) -> list[str]:
+    """Returns the bus IDs of the job step's GPUs. Mask entries that are not indexes, such as UUIDs, stay unchanged."""
+    devices = [gpu.bus_id for gpu in gpus if gpu.platform == platform]
+    for name in effective_masks(environ, platform):
+        entries = parse_mask(environ[name])
+        devices = [_resolve_entry(devices, entry) for entry in entries]
+    return devices
 
 
-def _resolve_entry(found: list[str], entry: str) -> str:
-    return found[int(entry)] if entry.isdigit() and int(entry) < len(found) else entry
+def _resolve_entry(devices: list[str], entry: str) -> str:
+    return devices[int(entry)] if entry.isdigit() and int(entry) < len(devices) else entry

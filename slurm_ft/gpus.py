@@ -1,16 +1,7 @@
-"""The GPUs of this host: which there are and who holds their memory, and which of them each rank sees.
+"""Discovers this node's GPUs and the processes that hold their memory.
 
-AMD: `/sys/class/kfd` (devices, and which process holds how much memory on which) and `mem_info_vram_*` of the PCI
-device. NVIDIA: `nvidia-smi`. Devices are named by bus id: an index means something else in each process. Looking never
-fails: what cannot be had is said in words.
-
-Slurm masks a step's GPUs in the variables of MASKS, and with cgroups it also renumbers them from 0. A rank must see all
-of its host's share: NCCL and RCCL reach a peer's GPU directly only when that device is visible too. So a rank gets no
-mask of its own; it is told its device as an index into what the step sees.
-
-Masks stack on ROCm: `HIP_VISIBLE_DEVICES`, or where that is empty `CUDA_VISIBLE_DEVICES`, counts what
-`ROCR_VISIBLE_DEVICES` left. Slurm without autodetection writes one list into several of them, and `4,5,6,7` inside
-`4,5,6,7` selects nothing. Such copies are removed. A mask that differs was made on purpose, and is kept.
+AMD data comes from `/sys/class/kfd` and the PCI device's `mem_info_vram_*` files, NVIDIA data from `nvidia-smi`. GPUs
+are identified by PCI bus ID, because device indexes differ between processes. Unreadable sources are skipped.
 """
 
 from __future__ import annotations
@@ -29,7 +20,7 @@ MIB = 1 << 20
 
 @dataclass(frozen=True)
 class Gpu:
-    """One GPU as the machine sees it."""
+    """A GPU. `bytes` is its total memory and `used` the memory in use. `platform` is 'rocm' or 'cuda'."""
 
     bus_id: str
     name: str
@@ -44,7 +35,7 @@ class Gpu:
 
 @dataclass(frozen=True)
 class Holder:
-    """A process that holds memory of a GPU."""
+    """A process that holds `bytes` of memory on a GPU."""
 
     pid: int
     bus_id: str
@@ -52,51 +43,51 @@ class Holder:
 
 
 def bus_id(text: str) -> str:
-    """One spelling for all: `00000000:C1:00.0` and `c1:00.0` become `0000:c1:00.0`."""
+    """Normalizes a PCI bus ID: `00000000:C1:00.0` and `c1:00.0` both become `0000:c1:00.0`."""
     match = re.fullmatch(r"(?:([0-9a-f]{4,8}):)?([0-9a-f]{2}):([0-9a-f]{2})\.([0-7])", text.strip().lower())
     if match is None:
-        raise ValueError(f"{text!r} is no bus id")
+        raise ValueError(f"{text!r} is not a PCI bus ID")
     return f"{int(match[1] or '0', 16):04x}:{match[2]}:{match[3]}.{match[4]}"
 
 
 def amd_gpus(root: Path = Path("/")) -> list[Gpu]:
-    """All AMD GPUs of the machine, whatever the masks of this process say, in KFD's order."""
+    """Returns the node's AMD GPUs in KFD order, regardless of *_VISIBLE_DEVICES."""
     return [gpu for _, gpu in _amd_nodes(root)]
 
 
 def amd_holders(root: Path = Path("/")) -> list[Holder]:
-    """Which process holds memory on which AMD GPU. In a container the numbers are those of the host."""
-    buses = {number: gpu.bus_id for number, gpu in _amd_nodes(root)}
-    found = []
+    """Returns the processes that hold AMD GPU memory. The PIDs are the host's, even inside a container."""
+    buses = {gpu_id: gpu.bus_id for gpu_id, gpu in _amd_nodes(root)}
+    result = []
     for path in sorted((root / "sys/class/kfd/kfd/proc").glob("*/vram_*")):
-        number, pid = path.name.removeprefix("vram_"), path.parent.name
+        gpu_id, pid = path.name.removeprefix("vram_"), path.parent.name
         used = _read_int(path)
-        if pid.isdigit() and number in buses and used:
-            found.append(Holder(int(pid), buses[number], used))
-    return sorted(found, key=lambda holder: (holder.bus_id, holder.pid))
+        if pid.isdigit() and gpu_id in buses and used:
+            result.append(Holder(int(pid), buses[gpu_id], used))
+    return sorted(result, key=lambda holder: (holder.bus_id, holder.pid))
 
 
 def _amd_nodes(root: Path) -> list[tuple[str, Gpu]]:
-    """(KFD's number of the GPU, the GPU) for each node that is one."""
+    """Returns (KFD GPU ID, GPU) for each GPU in the KFD topology."""
     nodes = (root / "sys/class/kfd/kfd/topology/nodes").glob("*")
-    found = []
+    result = []
     for node in sorted((path for path in nodes if path.name.isdigit()), key=lambda path: int(path.name)):
-        number = read_kernel_file(node / "gpu_id")
-        facts = dict(
+        gpu_id = read_kernel_file(node / "gpu_id")
+        properties = dict(
             line.split()[:2] for line in read_kernel_file(node / "properties").splitlines() if len(line.split()) >= 2
         )
-        if number in ("", "0") or not facts.get("location_id", "").isdigit():
+        if gpu_id in ("", "0") or not properties.get("location_id", "").isdigit():
             continue
-        location, domain = int(facts["location_id"]), int(facts.get("domain", "0"))
-        place = f"{domain:04x}:{location >> 8 & 0xFF:02x}:{location >> 3 & 0x1F:02x}.{location & 7}"
-        device = root / "sys/bus/pci/devices" / place
+        location, domain = int(properties["location_id"]), int(properties.get("domain", "0"))
+        bus = f"{domain:04x}:{location >> 8 & 0xFF:02x}:{location >> 3 & 0x1F:02x}.{location & 7}"
+        device = root / "sys/bus/pci/devices" / bus
         sizes = _read_int(device / "mem_info_vram_total"), _read_int(device / "mem_info_vram_used")
-        found.append((number, Gpu(place, read_kernel_file(node / "name") or "AMD GPU", *sizes, platform="rocm")))
-    return found
+        result.append((gpu_id, Gpu(bus, read_kernel_file(node / "name") or "AMD GPU", *sizes, platform="rocm")))
+    return result
 
 
 def read_kernel_file(path: Path) -> str:
-    """What a small file of the kernel's says, '' where it cannot be read."""
+    """Returns the stripped content of a sysfs or procfs file, or '' if it is unreadable."""
     try:
         return path.read_text(encoding="utf-8", errors="replace").strip()
     except OSError:
@@ -109,7 +100,7 @@ def _read_int(path: Path) -> int:
 
 
 def nvidia_gpus(text: str) -> list[Gpu]:
-    """From the answer to SMI_DEVICES."""
+    """Parses nvidia-smi's output for the SMI_DEVICES query."""
     rows = (row for row in _rows(text, 4) if row[2].isdigit())
     return [
         Gpu(bus_id(bus), name, int(total) * MIB, int(used or 0) * MIB if used.isdigit() else 0, "cuda")
@@ -118,7 +109,7 @@ def nvidia_gpus(text: str) -> list[Gpu]:
 
 
 def nvidia_holders(text: str) -> list[Holder]:
-    """From the answer to SMI_PROCESSES. A size that the driver does not tell (MIG, WSL) is 0."""
+    """Parses nvidia-smi's output for the SMI_PROCESSES query. Unreported sizes (MIG, WSL) become 0."""
     rows = (row for row in _rows(text, 3) if row[0].isdigit())
     return [Holder(int(pid), bus_id(bus), int(used) * MIB if used.isdigit() else 0) for pid, bus, used in rows]
 
@@ -129,22 +120,22 @@ def _rows(text: str, columns: int) -> Iterable[list[str]]:
 
 
 def _smi(arguments: tuple[str, ...]) -> str:
-    """What nvidia-smi prints; nothing when it is not there, fails or hangs, as it does with a broken driver."""
+    """Returns nvidia-smi's output, or '' if it is missing, fails, or hangs because of a broken driver."""
     command = ["nvidia-smi", *arguments]
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command, capture_output=True, text=True, errors="replace", timeout=SMI_TIMEOUT, stdin=subprocess.DEVNULL
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return done.stdout if done.returncode == 0 else ""
+    return result.stdout if result.returncode == 0 else ""
 
 
 def all_gpus(root: Path = Path("/")) -> list[Gpu]:
-    """All GPUs of this machine."""
+    """Returns all AMD and NVIDIA GPUs of this node."""
     return amd_gpus(root) + nvidia_gpus(_smi(SMI_DEVICES))
 
 
 def holders(root: Path = Path("/")) -> list[Holder]:
-    """All processes that hold memory of a GPU of this machine."""
+    """Returns all processes that hold GPU memory on this node."""
     return amd_holders(root) + nvidia_holders(_smi(SMI_PROCESSES))

@@ -1,3 +1,5 @@
+"""Locates the network plugins of NCCL and RCCL."""
+
 from __future__ import annotations
 
 import os
@@ -10,27 +12,27 @@ LIBRARY_DIRS = ("/usr/lib64", "/usr/lib/x86_64-linux-gnu", "/usr/lib", "/opt/roc
 
 @dataclass(frozen=True)
 class Plugin:
-    """A network plugin by its file name, and where it was found; '' when nowhere."""
+    """A network plugin's file name and path. The path is '' if the file was not found."""
 
     name: str
     path: str
 
 
 def network_plugins(environ: Mapping[str, str], folders: Iterable[str] = LIBRARY_DIRS) -> list[Plugin]:
-    """The files that NCCL or RCCL would try, in their order, and where each is. What really loads: `network_chosen`."""
-    chosen = requested_plugins(environ)
-    if chosen == ["none"]:
+    """Returns the plugins that NCCL or RCCL would try to load, in order."""
+    requested = requested_plugins(environ)
+    if requested == ["none"]:
         return []
-    places = [*(place for place in environ.get("LD_LIBRARY_PATH", "").split(":") if place), *folders]
+    search_path = [*(entry for entry in environ.get("LD_LIBRARY_PATH", "").split(":") if entry), *folders]
     names = [
-        name if "/" in name or name.endswith(".so") or _find(name, places) else f"libnccl-net-{name}.so"
-        for name in chosen
+        name if "/" in name or name.endswith(".so") or _find(name, search_path) else f"libnccl-net-{name}.so"
+        for name in requested
     ]
-    return [Plugin(name, _find(name, places)) for name in [*names, "librccl-net.so", "libnccl-net.so"]]
+    return [Plugin(name, _find(name, search_path)) for name in [*names, "librccl-net.so", "libnccl-net.so"]]
 
 
 def requested_plugins(environ: Mapping[str, str]) -> list[str]:
-    """The names in NCCL_NET_PLUGIN, a list of which the first that works is taken; `none` stands alone."""
+    """Returns the names in NCCL_NET_PLUGIN, of which NCCL uses the first that loads. ['none'] disables plugins."""
     names = [name for name in environ.get("NCCL_NET_PLUGIN", "").split(",") if name]
     return ["none"] if [name.lower() for name in names] == ["none"] else names
 
@@ -41,12 +43,12 @@ def _find(name: str, folders: Iterable[str]) -> str:
 
 
 def parse_selected_network(log: str) -> str:
-    """The transport that a start under NCCL_DEBUG=INFO chose, such as `Socket` or `IB`; '' if it does not say.
+    """Returns the network named in an NCCL_DEBUG=INFO log, such as `Socket` or `IB`, or '' if there is none.
 
-    With `Selected Provider is cxi` in the same log the provider is added.
+    The libfabric provider is appended if the log names one, as in `AWS Libfabric (cxi)`.
     """
-    chosen = re.findall(r"Using network (.+?)\s*$", log, re.MULTILINE)
+    networks = re.findall(r"Using network (.+?)\s*$", log, re.MULTILINE)
     provider = re.findall(r"[Ss]elected [Pp]rovider is ([\w;-]+)", log)
-    if not chosen:
+    if not networks:
         return ""
-    return f"{chosen[-1]} ({provider[-1]})" if provider else str(chosen[-1])
+    return f"{networks[-1]} ({provider[-1]})" if provider else str(networks[-1])

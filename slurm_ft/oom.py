@@ -1,41 +1,45 @@
+"""Reads cgroup memory limits and detects out-of-memory (OOM) kills."""
+
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
 UNLIMITED = 1 << 60
-"""A limit above this is none: cgroup 1 writes the largest number of pages."""
+"""Limits above this many bytes mean no limit, which cgroup v1 reports as a huge number."""
 
 
 class OomWatch:
-    """Was a rank killed for lack of memory? The kernel counts such kills per control group (cgroup 2: `memory.events`,
-    cgroup 1: `memory.oom_control`), and the agent and its ranks are in one. Where no group tells, the host's count is a
-    hint only. `root` is the file system's, for tests."""
+    """Detects OOM kills in the cgroup that the agent shares with its ranks.
+
+    The kernel counts them in `memory.events` (cgroup v2) or `memory.oom_control` (v1). The node-wide count is a
+    fallback and only a hint. Tests pass another `root` in place of `/`.
+    """
 
     def __init__(self, root: Path = Path("/")) -> None:
-        self._host, self._groups = root / "proc/vmstat", _memory_cgroups(root)
-        self.begin()
+        self._vmstat, self._groups = root / "proc/vmstat", _memory_cgroups(root)
+        self.reset()
 
-    def begin(self) -> None:
-        """Forget what was before: a new attempt starts."""
+    def reset(self) -> None:
+        """Takes the current counts as the baseline for a new attempt."""
         self._before = [_read_kill_count(*_counter_files(group)) for group in self._groups]
-        self._host_before = _read_kill_count(self._host)
+        self._host_before = _read_kill_count(self._vmstat)
 
-    def words(self) -> str:
-        """How the kernel killed for lack of memory since `begin`, or ''."""
+    def describe_kill(self) -> str:
+        """Returns a phrase to follow "rank N was killed" if there was an OOM kill since `reset`, otherwise ''."""
         for group, before in zip(self._groups, self._before, strict=True):
             if _read_kill_count(*_counter_files(group)) > before:
-                limit = next((size for place in self._groups if (size := _read_limit(place))), 0)
+                limit = next((size for cgroup in self._groups if (size := _read_limit(cgroup))), 0)
                 return (
-                    f"for lack of memory ({f'the limit is {_format_size(limit)}' if limit else 'of its control group'})"
+                    f"by the OOM killer (the memory limit is {_format_size(limit)})" if limit else "by the OOM killer"
                 )
-        if _read_kill_count(self._host) > self._host_before:
-            return "perhaps for lack of memory (the kernel has killed for that on this host meanwhile)"
+        if _read_kill_count(self._vmstat) > self._host_before:
+            return "possibly by the OOM killer (it killed a process on this node during the attempt)"
         return ""
 
 
 def _memory_cgroups(root: Path) -> list[Path]:
-    """The folder of this process's memory group and those above it, the innermost first."""
+    """Returns the directories of this process's memory cgroup and its ancestors, innermost first."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
@@ -45,9 +49,9 @@ def _memory_cgroups(root: Path) -> list[Path]:
         if controllers not in ("", "memory") and "memory" not in controllers.split(","):
             continue
         base = root / "sys/fs/cgroup" / ("memory" if controllers else "")
-        place = base / path.strip("/")
-        found = [at for at in (place, *place.parents) if at == base or base in at.parents]
-        groups = [at for at in found if any(path.exists() for path in _counter_files(at))]
+        cgroup = base / path.strip("/")
+        ancestors = [group for group in (cgroup, *cgroup.parents) if group == base or base in group.parents]
+        groups = [group for group in ancestors if any(path.exists() for path in _counter_files(group))]
         if groups:
             return groups
     return []
@@ -58,17 +62,17 @@ def _counter_files(group: Path) -> tuple[Path, Path]:
 
 
 def _read_kill_count(*counters: Path) -> int:
-    """What the first of these files that there is counts."""
+    """Returns the OOM kill count from the first of the files that exists."""
     return next((_read_number(path, r"^oom_kill (\d+)$") for path in counters if path.exists()), 0)
 
 
 def memory_limit(root: Path = Path("/")) -> int:
-    """The tightest memory limit of this process's control groups in bytes, 0 for none."""
+    """Returns the lowest memory limit among this process's cgroups in bytes, or 0 if there is none."""
     return min(filter(None, map(_read_limit, _memory_cgroups(root))), default=0)
 
 
 def _read_limit(group: Path) -> int:
-    """The group's limit in bytes, 0 for none."""
+    """Returns a cgroup's memory limit in bytes, or 0 if there is none."""
     for name in ("memory.max", "memory.limit_in_bytes"):
         size = _read_number(group / name, r"^(\d+)$")
         if 0 < size < UNLIMITED:
@@ -78,10 +82,10 @@ def _read_limit(group: Path) -> int:
 
 def _read_number(path: Path, pattern: str) -> int:
     try:
-        found = re.search(pattern, path.read_text(), re.MULTILINE)
+        match = re.search(pattern, path.read_text(), re.MULTILINE)
     except OSError:
         return 0
-    return int(found.group(1)) if found else 0
+    return int(match.group(1)) if match else 0
 
 
 def _format_size(size: int) -> str:

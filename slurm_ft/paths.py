@@ -1,27 +1,27 @@
-"""The run folder: every file name of a run has its owner here.
+"""The layout of a run folder.
 
-run.json                    the spec of the latest job; for its owner only: it may hold secrets of --env
-events.jsonl                what happened; append only; the controller is its only writer
-state.json                  a snapshot for readers; replaced at most once a second
-lease/                      who looks after the run: one file for each term of office (slurm_ft/lease.py)
-session.json                what a head needs that takes over on another host
-controller.log, head.log, keeper.log, staging.log    words of our own processes
-secret/                     0700: the run's CURVE keys, the address of the controller, what was read of a long log
-control/                    requests of `inject` and `stop`: one small file each
-keepers/<host>.json         where other hosts reach a keeper, with --copies
-copies/<name>.json          which host's keeper has the copy of what is kept under this name
-stop                        touch it and the run saves and stops in order
-save                        touch it and the ranks are asked to save
-chain.json                  the jobs of the run's chain; `submit --chain` writes it
-submitted.json              the job of a script that is to begin this run; `submit SCRIPT` writes it
-again.json                  how the run goes on after this job; the head writes it
-saved.json                  the newest complete saves; the controller writes it, `last_save()` reads it
-errors/<r>-<attempt>-<rank>.json           a rank's traceback (torch elastic's protocol)
+run.json                    the latest job's run spec; private, because --env may contain secrets
+events.jsonl                the append-only event log, written by the controller
+state.json                  a snapshot of the run's state, replaced at most once per second
+lease/                      the head's lease, one file per epoch (slurm_ft/lease.py)
+session.json                the allocation details that a new head needs after a failover
+controller.log, head.log, keeper.log, staging.log    output of slurm-ft's own processes
+secret/                     mode 0700: CURVE keys, the controller's address, caches of the parsed event log
+control/                    requests from `inject` and `stop`, one file each
+keepers/<host>.json         the address of each node's keeper (--copies)
+copies/<name>.json          which node's keeper holds the copy of a named state
+stop                        create this file to make the run save a checkpoint and stop
+save                        create this file to request a checkpoint
+chain.json                  the run's chained jobs, written by `submit --chain`
+submitted.json              the job that will start this run, written by `submit SCRIPT`
+again.json                  how the run continues after this job, written by the head
+saved.json                  the newest complete checkpoints, written by the controller and read by `last_save()`
+errors/<r>-<attempt>-<rank>.json           a rank's traceback, in torchelastic's format
 replicas/<r>/attempt_<n>/<rank>.log        a rank's output
-replicas/<r>/step_<n>.log                  the words of the step itself (srun, agent)
-tensorboard/replica_<r>                    what a script writes for TensorBoard
-spares/<host>-<x>.log                      the same of an agent that stands by
-containers/<x>                             the bundle of a container that Slurm starts
+replicas/<r>/step_<n>.log                  output of a job step's srun and agents
+tensorboard/replica_<r>                    the program's TensorBoard files
+spares/<host>-<x>.log                      output of a standby agent
+containers/<x>                             an OCI bundle for `srun --container`
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from slurm_ft.errors import RunFolderError
 
 
 class RunPaths:
-    """The file names of one run. Makes nothing by itself except in `create`."""
+    """The paths in one run folder. The constructor does not touch the file system."""
 
     def __init__(self, root: str | Path) -> None:
         self.root = Path(os.path.abspath(root))
@@ -78,7 +78,7 @@ class RunPaths:
         return self.errors / f"{replica}-{attempt}-{rank}.json"
 
     def create(self) -> None:
-        """Make the folders. Raises RunFolderError when the place cannot be written."""
+        """Creates the run folder and its subdirectories. Raises RunFolderError if that fails."""
         try:
             for folder in (self.root, self.control, self.errors, self.root / "replicas"):
                 folder.mkdir(parents=True, exist_ok=True)
@@ -87,11 +87,11 @@ class RunPaths:
         except OSError as error:
             raise RunFolderError(
                 f"the run folder `{self.root}` cannot be written: {error.strerror}",
-                "choose another with --run-dir; it must be on a file system that every host shares",
+                "choose another with --run-dir; it must be on a file system that all nodes share",
             ) from None
 
     def remove_empty(self) -> None:
-        """Take away what `create` has made, as far as nothing is in it."""
+        """Removes those directories made by `create` that are still empty."""
         for folder in (self.control, self.errors, self.root / "replicas", self.secret, self.root):
             with contextlib.suppress(OSError):
                 folder.rmdir()

@@ -1,3 +1,5 @@
+"""Reads the error file and the log of a failed process."""
+
 from __future__ import annotations
 
 import json
@@ -10,7 +12,7 @@ TAIL_BYTES = 4000
 
 
 def read_error(path: Path) -> tuple[str, str]:
-    """(message, traceback) from torch elastic's error file; empty when there is none."""
+    """Returns (message, traceback) from a torchelastic error file, or empty strings if it is missing or invalid."""
     try:
         message = json.loads(path.read_text(encoding="utf-8"))["message"]
     except (OSError, ValueError, KeyError, TypeError):
@@ -22,7 +24,7 @@ def read_error(path: Path) -> tuple[str, str]:
 
 
 def tail(path: Path) -> str:
-    """The end of a log, for a rank that left no traceback."""
+    """Returns up to 20 lines from the end of a log, or '' if it is unreadable."""
     try:
         with open(path, "rb") as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - TAIL_BYTES))
@@ -32,6 +34,6 @@ def tail(path: Path) -> str:
 
 
 def read_rank_failure(paths: RunPaths, replica: int, attempt: int, rank: int) -> tuple[str, str]:
-    """A rank's exception in one line, and its traceback; without one the end of its log."""
+    """Returns a failed rank's exception message and traceback. The end of its log replaces a missing traceback."""
     message, traceback = read_error(paths.error(replica, attempt, rank))
     return message, traceback or tail(paths.rank_log(replica, attempt, rank))

@@ -1,4 +1,4 @@
-"""Processes that we start: what is done before their program begins, what we call their end, and what they leave."""
+"""Helpers for starting and signaling child processes."""
 
 from __future__ import annotations
 
@@ -16,22 +16,21 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def signal_main_thread(pid: int, number: int) -> bool:
-    """Send a signal that only the main thread may handle. Returns False on failure, or before glibc 2.30."""
+    """Sends a signal to a process's main thread. Returns False on failure, or before glibc 2.30."""
     return hasattr(_libc, "tgkill") and _libc.tgkill(pid, pid, number) == 0
 
 
 def die_with_parent(
     parent: int, number: signal.Signals = signal.SIGKILL, cpus: Collection[int] = (), ignored_signal: int = 0
 ) -> Callable[[], None]:
-    """A preexec_fn: the child gets `number` when its parent dies, and runs on `cpus` only (all if none). It is deaf to
-    `ignored_signal`, unless its program asks for that signal.
+    """Returns a `preexec_fn` that makes the child receive signal `number` when its parent dies.
 
-    The parent may die between the fork and the call, so its number is looked at once more.
+    It also binds the child to `cpus`, if given, and ignores `ignored_signal` until the program installs a handler.
     """
 
     def prepare() -> None:
         _libc.prctl(_PR_SET_PDEATHSIG, number)
-        if os.getppid() != parent:
+        if os.getppid() != parent:  # the parent died between fork and prctl
             os.kill(os.getpid(), number)
         if ignored_signal:
             signal.signal(ignored_signal, signal.SIG_IGN)
@@ -43,8 +42,7 @@ def die_with_parent(
 
 
 def find_host_pid(parent: int, pid: int, proc: Path = Path("/proc")) -> int:
-    """The number here of a child that knows itself by the number `pid`, in a container with numbers of its own; 0 when
-    it has ended."""
+    """Returns the host PID of the child of `parent` whose PID inside its container is `pid`, or 0 if it has exited."""
     with contextlib.suppress(OSError):
         for child in (proc / str(parent) / "task" / str(parent) / "children").read_text().split():
             with contextlib.suppress(OSError):
@@ -55,23 +53,24 @@ def find_host_pid(parent: int, pid: int, proc: Path = Path("/proc")) -> int:
 
 
 FILES_PER_AGENT, BASE_FILES = 4, 256
-"""Open files for each agent (its connection, the process that stands for its step, a log that is being opened), and for
-all else."""
+"""File descriptors needed for each agent (its connection, its job step's process, a log), and for everything else."""
 
 
 def raise_open_file_limit(agents: int) -> None:
-    """Let this process open as many files as so many agents need, if that may be. No more than that: the programs that
-    it starts have the same limit, and some of them go through all numbers below it."""
+    """Raises the soft limit on open files enough to serve this many agents, up to the hard limit.
+
+    It goes no higher, because child processes inherit the limit and some iterate over all possible descriptors.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = FILES_PER_AGENT * agents + BASE_FILES
-    most = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-    if soft != resource.RLIM_INFINITY and most > soft:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+    needed = FILES_PER_AGENT * agents + BASE_FILES
+    limit = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
+    if soft != resource.RLIM_INFINITY and limit > soft:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
 
 
 def open_log(path: Path) -> BinaryIO:
-    """The log of a process, to append to; /dev/null when it cannot be opened. What a process writes is not
-    worth the process: on a full disk it runs without a log."""
+    """Opens a log for appending. Falls back to /dev/null, so that a full disk does not prevent a process from
+    starting."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         return open(path, "ab")
@@ -80,7 +79,7 @@ def open_log(path: Path) -> BinaryIO:
 
 
 def has_signal_handler(pid: int, number: int) -> bool:
-    """Has this process a handler for the signal?"""
+    """Returns whether a process has installed a handler for the signal."""
     with contextlib.suppress(OSError, ValueError, IndexError):
         mask = Path(f"/proc/{pid}/status").read_text().partition("SigCgt:")[2].split()[0]
         return bool(int(mask, 16) >> (number - 1) & 1)
@@ -88,7 +87,7 @@ def has_signal_handler(pid: int, number: int) -> bool:
 
 
 def signal_name(number: int) -> str:
-    """SIGKILL for 9; real-time signals have no names."""
+    """Returns a name such as SIGKILL, or `signal N` for an unnamed real-time signal."""
     try:
         return signal.Signals(number).name
     except ValueError:

@@ -1,8 +1,8 @@
-"""The command a user gave: the argv of a rank made of it, launchers in front of it, and what its zygote imports ahead.
+"""Turns the user's command into the argv of a rank.
 
-titan ARGS            our torchtitan adapter: `python -m slurm_ft.train.titan ARGS`
-python ... x.py       the same Python, with our bootstrap in front of the program
-anything else         as it is; it is supervised, but nothing inside it is observed
+titan ARGS            runs the torchtitan adapter, `python -m slurm_ft.train.titan ARGS`
+python ... x.py       runs in the same interpreter, wrapped in train/bootstrap.py
+anything else         runs unchanged: it is supervised, but not instrumented
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _PROGRAM_FLAGS = frozenset("cm")
 
 
 def expand_titan(command: Sequence[str], python: str) -> tuple[str, ...]:
-    """The command with `titan` spelt out."""
+    """Returns the command with a leading `titan` replaced by `python -m slurm_ft.train.titan`."""
     if command and command[0] == "titan":
         return (python, "-m", "slurm_ft.train.titan", *command[1:])
     return tuple(command)
@@ -31,30 +31,30 @@ def is_python(program: str) -> bool:
 
 
 def program_index(command: Sequence[str]) -> int | None:
-    """Where the program starts in a Python command line: at `-c`, `-m` or the script.
+    """Returns the index of `-c`, `-m` or the script in a Python command line.
 
-    None when it has none, as in `python --version`, or when it is read from standard input.
+    Returns None if there is no program, as in `python --version`, or if it is read from stdin.
     """
     index = 1
     while index < len(command):
-        word = command[index]
-        if word == "-" or word.startswith("--"):
+        arg = command[index]
+        if arg == "-" or arg.startswith("--"):
             return None
-        if not word.startswith("-"):
+        if not arg.startswith("-"):
             return index
-        for position, letter in enumerate(word[1:], 1):
+        for position, letter in enumerate(arg[1:], 1):
             if letter in _PROGRAM_FLAGS:
-                # `-um mod` holds flags before the letter: only a lone `-m` or `-c` can be handed on.
-                return index if position == 1 and len(word) == 2 else None
+                # The bootstrap accepts only a separate `-m` or `-c`, not combined flags as in `-um mod`.
+                return index if position == 1 and len(arg) == 2 else None
             if letter in _FLAGS_WITH_VALUE:
-                index += position == len(word) - 1
+                index += position == len(arg) - 1
                 break
         index += 1
     return None
 
 
 def rank_argv(command: Sequence[str], python: str, bootstrap: str = BOOTSTRAP) -> tuple[str, ...]:
-    """The argv of a rank. `python` is the Python that slurm-ft itself runs on."""
+    """Returns the argv of a rank. `python` is the interpreter to use for `titan`."""
     command = expand_titan(command, python)
     index = program_index(command) if is_python(command[0]) else None
     if index is None:

@@ -1,3 +1,5 @@
+"""Keeps slurm-ft's long-running processes alive when their output cannot be written."""
+
 from __future__ import annotations
 
 import contextlib
@@ -8,7 +10,7 @@ from slurm_ft.storage import protect_output
 
 
 class _ErrorIgnoringStream:
-    """A text stream whose errors of writing are passed over: its file may be on a full disk."""
+    """Wraps a text stream and ignores errors from `write` and `flush`."""
 
     def __init__(self, stream: Any) -> None:
         self._stream = stream
@@ -27,6 +29,6 @@ class _ErrorIgnoringStream:
 
 
 def ignore_stdio_errors() -> None:
-    """For a process that has more to do than to speak: let no print of it fail from now on."""
+    """Ignores write errors on stdout and stderr, such as a full disk, for the rest of this process."""
     protect_output()
     sys.stdout, sys.stderr = _ErrorIgnoringStream(sys.stdout), _ErrorIgnoringStream(sys.stderr)

@@ -23,14 +23,15 @@ PERMANENT = frozenset({
     errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EEXIST, errno.ELOOP, errno.ENAMETOOLONG, errno.EACCES, errno.EPERM,
     errno.EINVAL, errno.EROFS, errno.ENOSPC, errno.EDQUOT, errno.EFBIG,
 })  # fmt: skip
-"""Errors that need the user. Any other may pass: NFS and Lustre hand on network errors of every kind."""
+"""Errors that retrying cannot fix. All others count as transient, as NFS and Lustre surface all kinds of network
+errors."""
 TIMEOUT = 900.0
 FIRST_PAUSE, LONGEST_PAUSE = 0.1, 2.0
 TAIL_BYTES = 1 << 20
 
 
 def is_transient(error: BaseException) -> bool:
-    """Returns whether this error, or the OSError that it was raised for, may pass."""
+    """Returns whether this error, or the OSError that caused it, is worth retrying."""
     cause = error if isinstance(error, OSError) else error.__context__
     return isinstance(cause, OSError) and cause.errno is not None and cause.errno not in PERMANENT
 
@@ -52,7 +53,7 @@ def retry(call: Callable[..., T], *args: Any, timeout: float = TIMEOUT) -> T:
 
 
 def protect_output() -> None:
-    """Where stdout and stderr go to a file, have a failed write reopen it instead of raising into the program."""
+    """Makes a failed write to stdout or stderr reopen the file instead of raising. Applies only to regular files."""
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, AttributeError):
             if stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
@@ -94,7 +95,7 @@ class LineFile:
         retry(self._open)
 
     def flush(self) -> None:
-        """Write what is pending. Raises OSError, and can then be called again."""
+        """Writes the pending data. Raises OSError, after which it is safe to call again."""
         try:
             descriptor = self._open() if self._descriptor is None else self._descriptor
             assert self._offset is not None
@@ -116,12 +117,12 @@ class LineFile:
         self._descriptor = descriptor = os.open(self._path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
         size = os.fstat(descriptor).st_size
         offset = size if self._offset is None else min(size, self._offset)
-        found, wanted = os.pread(descriptor, size - offset, offset), bytes(self._tail) + self.pending
-        if offset == self._offset and wanted.startswith(found):
-            self._tail, self.pending = bytearray(found), wanted[len(found) :]
+        on_disk, expected = os.pread(descriptor, size - offset, offset), bytes(self._tail) + self.pending
+        if offset == self._offset and expected.startswith(on_disk):
+            self._tail, self.pending = bytearray(on_disk), expected[len(on_disk) :]
         else:  # the first opening, a hole, or lines of another writer
             newline = b"\n" if size and os.pread(descriptor, 1, size - 1) != b"\n" else b""
-            self._offset, self._tail, self.pending = size, bytearray(), newline + _missing(wanted, found)
+            self._offset, self._tail, self.pending = size, bytearray(), newline + _missing(expected, on_disk)
         return descriptor
 
     def close(self) -> None:
@@ -131,9 +132,9 @@ class LineFile:
                 os.close(descriptor)
 
 
-def _missing(wanted: bytes, found: bytes) -> bytes:
-    counts, lines = Counter(found.splitlines()), []
-    for line in wanted.splitlines():
+def _missing(expected: bytes, on_disk: bytes) -> bytes:
+    counts, lines = Counter(on_disk.splitlines()), []
+    for line in expected.splitlines():
         counts[line] -= 1
         if counts[line] < 0:
             lines.append(line + b"\n")

@@ -1,1 +1,1 @@
-"""The agent: our process on each host of a replica. It owns that host's ranks."""
+"""The agent: the process on each node of a replica that starts, monitors and stops the node's ranks."""

@@ -1,4 +1,4 @@
-"""Combines what the ranks of one host report about a checkpoint into one message for the controller."""
+"""Combines what the ranks of one node report about a checkpoint into one message for the controller."""
 
 from __future__ import annotations
 
@@ -7,10 +7,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from slurm_ft.core.checkpoints import MAX_OPEN, UNREPORTED
-from slurm_ft.protocol import (
-    CheckpointReport,
-    Packet,
-)
+from slurm_ft.protocol import CheckpointReport, Packet
 
 ANNOUNCE_AFTER = 1.0
 """Seconds before a requested write is announced. Replicas that leave the write to another one finish sooner, and so
@@ -26,12 +23,13 @@ class _Write:
 
 
 class HostWrites:
-    """The recent checkpoints of one attempt. `ranks` are all ranks of the host, and `able` those that take requests."""
+    """Tracks the recent checkpoint writes of one attempt. `ranks` are all ranks on the node, and `savers` are those
+    that accept checkpoint requests."""
 
     def __init__(
-        self, attempt: int, ranks: Collection[int], able: Collection[int], send: Callable[[CheckpointReport], None]
+        self, attempt: int, ranks: Collection[int], savers: Collection[int], send: Callable[[CheckpointReport], None]
     ) -> None:
-        self._attempt, self._ranks, self._able, self._send = attempt, ranks, able, send
+        self._attempt, self._ranks, self._savers, self._send = attempt, ranks, savers, send
         self._writes: dict[str, _Write] = {}
 
     def handle_packet(self, rank: int, packet: Packet) -> None:
@@ -62,14 +60,14 @@ class HostWrites:
             if write.results and not write.ended:
                 self._end(write)
 
-    def repeat(self) -> None:
-        """Reports everything again: a new controller does not know which hosts have finished."""
+    def resend(self) -> None:
+        """Resends all reports, because a new controller does not know which nodes have finished."""
         for write in self._writes.values():
             if write.sent:
                 self._send({**write.sent, "age": time.monotonic() - write.first["m"]})
 
     def _missing(self, write: _Write) -> set[int]:
-        return set(self._ranks if write.first["all_ranks"] else self._able) - write.results.keys()
+        return set(self._ranks if write.first["all_ranks"] else self._savers) - write.results.keys()
 
     def _end(self, write: _Write) -> None:
         write.ended = True

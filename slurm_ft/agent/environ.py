@@ -1,12 +1,14 @@
-"""The environment of a rank, and what of a shell's crosses into a job. Pure, but for `submission_environment`.
+"""Builds the environment variables of a rank.
 
-A rank's has three layers, later ones win: defaults where the surroundings have no value; torchrun's names and ours,
-which must be right; what the run's spec sets. torchft's own variables count as defaults, so a value that the user
-exported wins. Programs look for their place in the words of the launcher that they know, so a rank finds it in those of
-torchrun and in those of srun. A replica is one start of either: the words speak of it alone.
+From lowest to highest precedence:
 
-sbatch hands the shell's environment on, and an outer job, rank or torchrun leaves variables behind that would speak of
-the new job and be wrong: RULES drop them. `slurm-ft env` shows all.
+1. Defaults, including torchft's variables.
+2. The agent's environment, and so whatever the user exported.
+3. The variables that identify the rank: torchrun's, srun's and slurm-ft's.
+4. The user's overrides from the run spec (`--env`).
+
+Programs read their rank from either torchrun's or srun's variables, so both are set. They describe a single replica, as
+if it had been launched on its own.
 """
 
 from __future__ import annotations
@@ -22,15 +24,16 @@ from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.hostlist import compress
 
 WRAPPER_DIR = str(Path(__file__).with_name("bin"))
-"""The folder of what a rank is to find before Slurm's own: an srun that does not take the rank's place for options."""
+"""Prepended to a rank's PATH. It holds an srun wrapper that keeps the rank's SLURM_* variables from acting as
+options."""
 
 
 @dataclass(frozen=True)
 class RankContext:
-    """One rank's place in the run.
+    """The identity and settings of one rank, from which its environment is built.
 
-    `first_host` is the address of the replica's first host; `nodes` are the names of all, where they are Slurm's.
-    `tracked_as` is the run's name for experiment trackers, and no other run's.
+    `first_host` is the address of the replica's first node. `nodes` lists the replica's node names, and is empty
+    without Slurm. `tracked_as` is the run's unique name in experiment trackers.
     """
 
     run: str
@@ -68,132 +71,139 @@ class RankContext:
 
 
 def rank_environment(
-    surroundings: Mapping[str, str], place: RankContext, chosen: Mapping[str, str], hosts: Iterable[str] = ()
+    environ: Mapping[str, str], context: RankContext, overrides: Mapping[str, str], hosts: Iterable[str] = ()
 ) -> dict[str, str]:
-    """The environment of one rank; `hosts` are names and addresses that no web proxy may be asked for."""
-    certain = _torchrun(place) | _srun(place, surroundings) | _slurm_ft(place)
-    if job_signals.checkpoint_signal(surroundings):
-        del certain["TORCHELASTIC_RUN_ID"]  # Lightning sees a torchrun in it, and then leaves the job's signal alone
-    result = _defaults(place) | _trackers(place) | dict(surroundings) | certain | dict(chosen)
+    """Returns the environment of one rank. `hosts` are names and addresses to add to `no_proxy`."""
+    identity = _torchrun(context) | _srun(context, environ) | _slurm_ft(context)
+    if job_signals.checkpoint_signal(environ):
+        del identity["TORCHELASTIC_RUN_ID"]  # Lightning would assume torchrun and ignore the job's signal
+    result = _defaults(context) | _trackers(context) | dict(environ) | identity | dict(overrides)
     return result | _no_proxy(result, hosts)
 
 
-def _defaults(place: RankContext) -> dict[str, str]:
+def _defaults(context: RankContext) -> dict[str, str]:
     defaults = {
-        # torchrun's default too: ranks that share cores slow each other down with more.
+        # As in torchrun: with more threads, ranks that share cores slow each other down.
         "OMP_NUM_THREADS": "1",
         "PYTHONUNBUFFERED": "1",
-        # torch asks a nameserver for the name of each address that it connects to, at every quorum change; one
-        # lost question costs 5 s by default.
+        # torch does a reverse DNS lookup for each connection, at every quorum change. A lost query costs 5 s by
+        # default.
         "RES_OPTIONS": "timeout:1 attempts:3",
-        # torch asks the kernel for large pages: it then takes back the memory of a rank that died 2 to 6 times as
-        # fast, and until it has, nobody knows of the death (docs/performance.md).
+        # With huge pages the kernel frees a dead rank's memory 2 to 6 times faster, and the exit is only detected after
+        # that (docs/performance.md).
         "THP_MEM_ALLOC_ENABLE": "1",
-        # torchft's Rust half logs five lines a step at its default level.
+        # torchft's Rust code logs five lines per sync step at its default level.
         "RUST_LOG": "warn",
-        env.REPLICA_GROUP_ID: str(place.replica),
-        env.NUM_REPLICA_GROUPS: str(place.replicas),
+        env.REPLICA_GROUP_ID: str(context.replica),
+        env.NUM_REPLICA_GROUPS: str(context.replicas),
     }
-    if place.scratch:
-        defaults[env.SCRATCH] = place.scratch
-    if place.lighthouse:
-        defaults[env.LIGHTHOUSE] = place.lighthouse
-        # With torchft's default of 0, each rank dies when the Lighthouse is away for a moment.
-        defaults[env.QUORUM_RETRIES] = str(place.quorum_retries)
+    if context.scratch:
+        defaults[env.SCRATCH] = context.scratch
+    if context.lighthouse:
+        defaults[env.LIGHTHOUSE] = context.lighthouse
+        # With torchft's default of 0 retries, a brief Lighthouse outage crashes every rank.
+        defaults[env.QUORUM_RETRIES] = str(context.quorum_retries)
     return defaults
 
 
-def _trackers(place: RankContext) -> dict[str, str]:
-    """What has W&B and TensorBoard show all attempts of a rank as one. Each rank has its own, since two processes that
-    write one run at once spoil it; in most programs rank 0 alone does."""
-    replica = f" replica {place.replica}" if place.replicas > 1 else ""
-    rank = f" rank {place.rank}" if place.rank else ""
-    folder = f"replica_{place.replica}" + (f"_rank_{place.rank}" if place.rank else "")
+def _trackers(context: RankContext) -> dict[str, str]:
+    """Returns the variables that make W&B and TensorBoard show all attempts of a rank as one run.
+
+    Each rank gets its own ID, because concurrent writers corrupt a run. In most programs only rank 0 logs.
+    """
+    replica = f" replica {context.replica}" if context.replicas > 1 else ""
+    rank = f" rank {context.rank}" if context.rank else ""
+    folder = f"replica_{context.replica}" + (f"_rank_{context.rank}" if context.rank else "")
     return {
-        env.WANDB_ID: f"{place.tracked_as}-{place.replica}-{place.rank}",
+        env.WANDB_ID: f"{context.tracked_as}-{context.replica}-{context.rank}",
         env.WANDB_RESUME: "allow",
-        "WANDB_NAME": f"{Path(place.run).name}{replica}{rank}",
-        env.TENSORBOARD: str(Path(place.run, "tensorboard", folder)),
-        **({"WANDB_RUN_GROUP": place.tracked_as} if place.replicas > 1 else {}),
+        "WANDB_NAME": f"{Path(context.run).name}{replica}{rank}",
+        env.TENSORBOARD: str(Path(context.run, "tensorboard", folder)),
+        **({"WANDB_RUN_GROUP": context.tracked_as} if context.replicas > 1 else {}),
     }
 
 
-def _torchrun(place: RankContext) -> dict[str, str]:
-    """What torchrun sets. The replica's store is rank 0's and no agent's: torch would otherwise open none for a
-    program that names a port or an address of its own."""
+def _torchrun(context: RankContext) -> dict[str, str]:
+    """Returns the variables that torchrun sets.
+
+    Rank 0 hosts the TCPStore. With an agent store, torch would not start one for a program that picks its own port or
+    address.
+    """
     return {
-        "RANK": str(place.rank),
-        "LOCAL_RANK": str(place.local_rank),
-        "WORLD_SIZE": str(place.ranks),
-        "LOCAL_WORLD_SIZE": str(place.ranks_per_host),
-        "GROUP_RANK": str(place.host_index),
-        "GROUP_WORLD_SIZE": str(place.hosts),
-        "NODE_RANK": str(place.host_index),  # the same in the words of Composer and Lightning
+        "RANK": str(context.rank),
+        "LOCAL_RANK": str(context.local_rank),
+        "WORLD_SIZE": str(context.ranks),
+        "LOCAL_WORLD_SIZE": str(context.ranks_per_host),
+        "GROUP_RANK": str(context.host_index),
+        "GROUP_WORLD_SIZE": str(context.hosts),
+        "NODE_RANK": str(context.host_index),  # Composer's and Lightning's name for GROUP_RANK
         "ROLE_NAME": "default",
-        "ROLE_RANK": str(place.rank),
-        "ROLE_WORLD_SIZE": str(place.ranks),
-        "MASTER_ADDR": place.first_host,
-        "MASTER_PORT": str(place.port),
-        "TORCHELASTIC_RUN_ID": f"{Path(place.run).name}.{place.replica}",
-        "TORCHELASTIC_RESTART_COUNT": str(max(0, place.attempt - 1)),
-        "TORCHELASTIC_MAX_RESTARTS": str(place.restarts),
+        "ROLE_RANK": str(context.rank),
+        "ROLE_WORLD_SIZE": str(context.ranks),
+        "MASTER_ADDR": context.first_host,
+        "MASTER_PORT": str(context.port),
+        "TORCHELASTIC_RUN_ID": f"{Path(context.run).name}.{context.replica}",
+        "TORCHELASTIC_RESTART_COUNT": str(max(0, context.attempt - 1)),
+        "TORCHELASTIC_MAX_RESTARTS": str(context.restarts),
         "TORCHELASTIC_USE_AGENT_STORE": "False",
     }
 
 
-def _srun(place: RankContext, surroundings: Mapping[str, str]) -> dict[str, str]:
-    """What a plain srun of this replica would set, with a task for each rank. Slurm itself knows one task on each host:
-    the agent. On one machine without Slurm the numbers are the same, and there is no list of nodes."""
-    hosts, ranks, per_host = str(place.hosts), str(place.ranks), str(place.ranks_per_host)
-    tasks = f"{per_host}(x{hosts})" if place.hosts > 1 else per_host
-    first = place.host_index * place.ranks_per_host
-    numbers = {
-        "SLURM_PROCID": str(place.rank),
-        "SLURM_LOCALID": str(place.local_rank),
-        "SLURM_NODEID": str(place.host_index),
-        "SLURM_GTIDS": ",".join(map(str, range(first, first + place.ranks_per_host))),
+def _srun(context: RankContext, environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables that srun would set if it launched the replica with one task per rank.
+
+    Slurm's real values describe one task per node, the agent. Without Slurm, the node lists are omitted.
+    """
+    hosts, ranks, per_host = str(context.hosts), str(context.ranks), str(context.ranks_per_host)
+    tasks = f"{per_host}(x{hosts})" if context.hosts > 1 else per_host
+    first = context.host_index * context.ranks_per_host
+    variables = {
+        "SLURM_PROCID": str(context.rank),
+        "SLURM_LOCALID": str(context.local_rank),
+        "SLURM_NODEID": str(context.host_index),
+        "SLURM_GTIDS": ",".join(map(str, range(first, first + context.ranks_per_host))),
         **dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_STEP_NUM_TASKS"), ranks),
         **dict.fromkeys(("SLURM_JOB_NUM_NODES", "SLURM_NNODES", "SLURM_STEP_NUM_NODES"), hosts),
         **dict.fromkeys(("SLURM_TASKS_PER_NODE", "SLURM_STEP_TASKS_PER_NODE"), tasks),
         "SLURM_NTASKS_PER_NODE": per_host,
     }
-    if not place.nodes:
-        return numbers
-    if cpus := surroundings.get("SLURM_CPUS_PER_TASK", ""):
-        numbers["SLURM_CPUS_PER_TASK"] = str(max(1, int(cpus) // place.ranks_per_host))
-    if gpus := surroundings.get("SLURM_GPUS_ON_NODE", ""):
-        numbers["SLURM_GPUS_PER_NODE"] = gpus
-    if name := surroundings.get(env.JOB_NAME, ""):
-        numbers["SLURM_JOB_NAME"] = name
+    if not context.nodes:
+        return variables
+    if cpus := environ.get("SLURM_CPUS_PER_TASK", ""):
+        variables["SLURM_CPUS_PER_TASK"] = str(max(1, int(cpus) // context.ranks_per_host))
+    if gpus := environ.get("SLURM_GPUS_ON_NODE", ""):
+        variables["SLURM_GPUS_PER_NODE"] = gpus
+    if name := environ.get(env.JOB_NAME, ""):
+        variables["SLURM_JOB_NAME"] = name
     names = ("SLURM_JOB_NODELIST", "SLURM_NODELIST", "SLURM_STEP_NODELIST")
-    path, job = surroundings.get("PATH", os.defpath), surroundings.get("SLURM_JOB_ID", "")
-    found = {**numbers, **dict.fromkeys(names, compress(place.nodes))}
-    return found | {env.JOB: job, "PATH": f"{WRAPPER_DIR}:{path}"}
+    path, job = environ.get("PATH", os.defpath), environ.get("SLURM_JOB_ID", "")
+    result = {**variables, **dict.fromkeys(names, compress(context.nodes))}
+    return result | {env.JOB: job, "PATH": f"{WRAPPER_DIR}:{path}"}
 
 
-def _slurm_ft(place: RankContext) -> dict[str, str]:
+def _slurm_ft(context: RankContext) -> dict[str, str]:
     return {
-        env.RUN: place.run,
-        env.REPLICA: str(place.replica),
-        env.ATTEMPT: str(place.attempt),
-        env.HOST: place.host,
-        env.MIN_REPLICAS: str(place.min_replicas),
-        env.SOCKET: place.socket,
+        env.RUN: context.run,
+        env.REPLICA: str(context.replica),
+        env.ATTEMPT: str(context.attempt),
+        env.HOST: context.host,
+        env.MIN_REPLICAS: str(context.min_replicas),
+        env.SOCKET: context.socket,
         env.BOOTSTRAP: BOOTSTRAP,
-        env.TIMEOUTS: place.timeouts,
-        env.SAVES: place.saves,
-        env.ERROR_FILE: place.error_file,
-        # Also without a keeper: a run within a run must not find the outer one's.
-        env.KEEPER: place.keeper,
-        env.KEEPER_MODE: place.keeper_mode,
+        env.TIMEOUTS: context.timeouts,
+        env.SAVES: context.saves,
+        env.ERROR_FILE: context.error_file,
+        # Set even without a keeper, so that a nested run does not use the outer run's.
+        env.KEEPER: context.keeper,
+        env.KEEPER_MODE: context.keeper_mode,
     }
 
 
 def _no_proxy(result: Mapping[str, str], hosts: Iterable[str]) -> dict[str, str]:
-    """torchft speaks HTTP between hosts; a site's web proxy must not get in between.
+    """Returns `no_proxy` settings that keep torchft's HTTP traffic between nodes away from a web proxy.
 
-    Exact names only: not every client understands address ranges here. Both spellings get all: a client that
-    reads the small one first must not miss what the user has in the capital one.
+    Hosts are listed individually, because not every client supports address ranges. Both spellings get the full list,
+    so that the lowercase one does not hide the user's uppercase one.
     """
     both = f"{result.get('no_proxy', '')},{result.get('NO_PROXY', '')}"
     present = [item.strip() for item in both.split(",") if item.strip()]

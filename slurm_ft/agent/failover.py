@@ -1,10 +1,11 @@
-"""An agent's way to start a head on its own host, when the run has lost the one it had.
+"""Head failover: an agent starts a new head on its own node when the run has lost its head.
 
-An agent tries when it has heard no controller for `head_timeout` and the lease in the run folder, which is renewed
-every second, has not been for half of that. One that is cut off itself sees the lease renewed, or cannot see it. The
-agents take turns, by their place in the run, the dead head's own host last: one alone wins the claim, and the
-turns only keep the others from trying at the same moment. A new claim is a renewal: when its owner brings no head up,
-the lease goes stale once more, and the next agent has its turn.
+An agent claims the lease once the controller has been silent for `head_timeout` and the lease, normally renewed every
+second, has been unchanged for half that time. A partitioned agent never claims it: it either sees the renewals or
+cannot read the lease.
+
+Claims are atomic, so only one agent wins. To avoid contention, agents are staggered by index, with the failed head's
+node last. If the winner fails to start a head, the lease goes stale again and another claim follows.
 """
 
 from __future__ import annotations
@@ -34,143 +35,146 @@ from slurm_ft.staging.layout import shared_path
 
 STAGGER = 0.5
 MAX_STAGGER = 10.0
-"""Seconds that nobody waits longer for his turn, in a run of any size."""
+"""Upper limit in seconds of the delay that an agent gets from its index, however large the run is."""
 MAX_TRIES = 2
 
 
 def stale_after(head_timeout: float) -> float:
-    """Seconds without a renewal after which nobody holds the lease any more, for an agent of the run."""
+    """Returns the seconds without a renewal after which agents consider the lease expired."""
     return max(head_timeout / 2, 3 * RENEW)
 
 
 class Election:
-    """One agent's part in it. `place` is its place in the run, from 0; `host` its host."""
+    """Decides when an agent should claim the lease. `index` is its position among all agents of the run."""
 
-    def __init__(self, place: int, host: str, head_timeout: float) -> None:
-        self._place, self._host, self._head_timeout = place, host, head_timeout
+    def __init__(self, index: int, host: str, head_timeout: float) -> None:
+        self._index, self._host, self._head_timeout = index, host, head_timeout
         self._watch = LeaseWatch()
         self.tries = 0
 
-    def should_claim(self, now: float, silence: float, seen: Claim | None) -> bool:
-        """Shall we claim the epoch after `seen` now? `silence` is since when no controller has been heard;
-        `seen` is None when the lease cannot be read."""
-        unchanged = self._watch.unchanged(now, seen)
-        if seen is None or seen.ended is not None or self.tries >= MAX_TRIES:
+    def should_claim(self, now: float, silence: float, current: Claim | None) -> bool:
+        """Returns whether to claim the epoch after `current` now.
+
+        `silence` is the seconds since the controller's last message. `current` is None if the lease is unreadable.
+        """
+        unchanged = self._watch.unchanged(now, current)
+        if current is None or current.ended is not None or self.tries >= MAX_TRIES:
             return False
-        turn = min(self._place * STAGGER, MAX_STAGGER) + (MAX_STAGGER if seen.host == self._host else 0.0)
-        return silence >= self._head_timeout + turn and unchanged >= stale_after(self._head_timeout) + turn
+        delay = min(self._index * STAGGER, MAX_STAGGER) + (MAX_STAGGER if current.host == self._host else 0.0)
+        return silence >= self._head_timeout + delay and unchanged >= stale_after(self._head_timeout) + delay
 
 
 POLL_INTERVAL = 0.5
 CHECK_LEASE_AFTER = 2.0
-"""Seconds of silence after which the lease is looked at: two of the controller's answers are missing."""
+"""Seconds of controller silence (two missed heartbeat replies) before the agent starts polling the lease."""
 START_POLL_INTERVAL = 0.1
 START_TIMEOUT = 30.0
-"""Seconds for a new head to take over the claim that was made for it."""
+"""Seconds that a new head has to take over the agent's claim."""
 
 
 class HeadFailover:
-    """Watches over the head of a run for one agent. The head gets a step of its own in the job, or in a run without
-    Slurm a process. The srun client that starts it is ended as soon as the head is up: it runs inside our replica's
-    step, and the head must not end with that.
+    """Monitors the head on behalf of one agent, and starts a replacement when it fails.
 
-    `silence` gives the seconds since a controller was heard, `address` what other hosts reach this one by;
-    `learnt` hears of the newest epoch in the lease.
+    The new head gets its own job step, or its own process without Slurm. Its srun client is detached once the head is
+    up, because the client runs inside this replica's job step and the head must outlive that.
+
+    `silence` returns the seconds since the controller's last message, and `address` returns this node's address.
+    `on_epoch` is called with the lease's newest epoch.
     """
 
     def __init__(
         self,
         paths: RunPaths,
         spec: RunSpec,
-        place: int,
+        index: int,
         host: str,
         silence: Callable[[], float],
         address: Callable[[], str],
-        learnt: Callable[[int], None],
+        on_epoch: Callable[[int], None],
     ) -> None:
         self._address = address
         self._paths, self._spec, self._host = paths, spec, host
-        self._silence, self._learnt = silence, learnt
+        self._silence, self._on_epoch = silence, on_epoch
         self._resigned = False
-        self._election = Election(place, host, spec.policy.head_timeout)
+        self._election = Election(index, host, spec.policy.head_timeout)
 
     async def watch(self) -> None:
         while not self._resigned:
             await asyncio.sleep(POLL_INTERVAL)
             if self._silence() < CHECK_LEASE_AFTER:
                 continue
-            seen = await asyncio.to_thread(self._newest)
-            if seen is not None:
-                self._learnt(seen.epoch)
-            if self._election.should_claim(time.monotonic(), self._silence(), seen) and not self._resigned:
-                assert seen is not None
-                await self._take_over(seen)
+            current = await asyncio.to_thread(self._read_lease)
+            if current is not None:
+                self._on_epoch(current.epoch)
+            if self._election.should_claim(time.monotonic(), self._silence(), current) and not self._resigned:
+                assert current is not None
+                await self._take_over(current)
 
-    def _newest(self) -> Claim | None:
+    def _read_lease(self) -> Claim | None:
         try:
             return leases.newest(self._paths.lease)
         except OSError:
             return None
 
-    async def _take_over(self, seen: Claim) -> None:
+    async def _take_over(self, current: Claim) -> None:
         silence = self._silence()
-        claim = self._claim(seen, silence)
-        if not await asyncio.to_thread(self._taken, claim):
+        claim = self._next_claim(current, silence)
+        if not await asyncio.to_thread(self._try_claim, claim):
             return
         self._election.tries += 1
-        self._learnt(claim.epoch)
+        self._on_epoch(claim.epoch)
         _log(f"no head for {silence:.0f} s; starting one on {self._host} (epoch {claim.epoch})")
         try:
-            argv, environment = self._command(claim.epoch)
+            argv, environment = self._head_command(claim.epoch)
             process = start_detached(argv, environment, self._paths.head_log)
         except (OSError, SlurmFTError) as error:
-            _log(f"a head cannot be started here: {error} (try {self._election.tries} of {MAX_TRIES})")
+            _log(f"cannot start a head on this node: {error} (try {self._election.tries} of {MAX_TRIES})")
             return
         if not await self._is_up(claim, process):
-            _log(f"the head on {self._host} did not come up (try {self._election.tries} of {MAX_TRIES})")
+            _log(f"the head on {self._host} failed to start (try {self._election.tries} of {MAX_TRIES})")
         if self._spec.cluster != "local":
             detach_srun(process.pid)
             await asyncio.to_thread(process.wait)
 
-    def _claim(self, seen: Claim, silence: float) -> Claim:
-        return Claim(seen.epoch + 1, self._host, leases.machine(), os.getpid(), seen.job_id, time.time(), silence,
-                     seen.host)  # fmt: skip
+    def _next_claim(self, current: Claim, silence: float) -> Claim:
+        return Claim(current.epoch + 1, self._host, leases.machine(), os.getpid(), current.job_id, time.time(), silence,
+                     current.host)  # fmt: skip
 
-    def _taken(self, claim: Claim) -> bool:
+    def _try_claim(self, claim: Claim) -> bool:
         try:
             return leases.take(self._paths.lease, claim)
         except OSError as error:
-            _log(f"the lease cannot be claimed: {error}")
+            _log(f"cannot claim the lease: {error}")
             return False
 
-    def _command(self, epoch: int) -> tuple[list[str], dict[str, str]]:
+    def _head_command(self, epoch: int) -> tuple[list[str], dict[str, str]]:
         address = self._address()
         options = [f"--run-dir={self._paths.root}", f"--epoch={epoch}", f"--host={self._host}", f"--address={address}"]
-        python = shared_path(sys.executable, os.environ)  # it starts steps on hosts that do not have our copy
+        python = shared_path(sys.executable, os.environ)  # other nodes may lack the staged environment
         argv = [python, "-m", "slurm_ft.submit.takeover", *options]
         if self._spec.cluster == "kubernetes":
             from slurm_ft.launch.kubernetes.head_pod import head_argv as head_pod_argv
 
             return head_pod_argv(self._paths, epoch, self._host), dict(os.environ)
         if self._spec.cluster == "local":
-            # Without our step's mark, by which what is left of the step is found and killed.
+            # Cleanup of this job step kills all processes that have this variable.
             return argv, {name: value for name, value in os.environ.items() if name != env.STEP}
         allocation = dataclasses.replace(Session.read(self._paths).allocation, options=tuple(self._spec.host.srun_args))
         return head_argv(self._host, epoch, allocation, argv), step_environment(os.environ, str(self._paths.root))
 
     async def _is_up(self, claim: Claim, process: subprocess.Popen[bytes]) -> bool:
-        """Has the head that we have started taken our claim over? Until then the claim is renewed: a head that
-        is slow to start is not deposed by the next agent."""
-        give_up = time.monotonic() + START_TIMEOUT
+        """Waits for the new head to take over the claim, and returns whether it did. Renews the claim meanwhile, so
+        that another agent does not depose a head that starts slowly."""
+        deadline = time.monotonic() + START_TIMEOUT
         renewed = time.monotonic()
-        while process.poll() is None and time.monotonic() < give_up:
+        while process.poll() is None and time.monotonic() < deadline:
             await asyncio.sleep(START_POLL_INTERVAL)
-            seen = await asyncio.to_thread(self._newest)
-            if seen is not None and (seen.epoch, seen.pid) != (claim.epoch, claim.pid):
-                return seen.epoch == claim.epoch
-            if seen is not None and time.monotonic() - renewed >= leases.RENEW:
+            current = await asyncio.to_thread(self._read_lease)
+            if current is not None and (current.epoch, current.pid) != (claim.epoch, claim.pid):
+                return current.epoch == claim.epoch
+            if current is not None and time.monotonic() - renewed >= leases.RENEW:
                 renewed = time.monotonic()
-                await asyncio.to_thread(self._renew, seen)
+                await asyncio.to_thread(self._renew, current)
         return False
 
     def _renew(self, claim: Claim) -> None:
@@ -178,28 +182,30 @@ class HeadFailover:
             lease.renew()
 
     async def give_up(self) -> None:
-        """Nobody has brought a head up: write down that the run ends, and release its allocation, once. Not when the
-        lease is renewed: then it is we alone that hear no controller, and somebody looks after the run. From now on
-        we do not stand ourselves: our ranks are gone."""
+        """Ends the run and releases its allocation, after no agent has managed to start a head.
+
+        Does neither if the lease is still being renewed, since then only this agent is partitioned. In both cases this
+        agent, whose ranks are already stopped, withdraws from the election.
+        """
         self._resigned = True
-        seen = await asyncio.to_thread(self._newest)
-        if seen is None or seen.ended is not None:
+        current = await asyncio.to_thread(self._read_lease)
+        if current is None or current.ended is not None:
             return
         await asyncio.sleep(stale_after(self._spec.policy.head_timeout))
-        if await asyncio.to_thread(self._newest) != seen:
+        if await asyncio.to_thread(self._read_lease) != current:
             return
-        claim = self._claim(seen, self._silence())
-        if await asyncio.to_thread(self._taken, claim):
+        claim = self._next_claim(current, self._silence())
+        if await asyncio.to_thread(self._try_claim, claim):
             await asyncio.to_thread(_release, self._paths, self._spec, claim)
 
 
 def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:
-    why = f"no host could take over from the head on {claim.before or 'the head host'}"
+    reason = f"no node could take over from the head on {claim.before or 'the head node'}"
     log, clock = EventLog(paths.events), Clock()
     clock.not_before(last_timestamp(paths.events))
     started = {"host": claim.host, "pid": claim.pid, "before": claim.before, "silence": claim.silence, "age": 0.0}
     log.append(Event(clock(), Kind.HEAD_STARTED, None, started, claim.epoch))
-    log.append(Event(clock(), Kind.RUN_ENDED, None, {"code": EXIT_TRY_AGAIN, "why": why}, claim.epoch))
+    log.append(Event(clock(), Kind.RUN_ENDED, None, {"code": EXIT_TRY_AGAIN, "why": reason}, claim.epoch))
     log.close()
     leases.Lease(paths.lease, claim).release(EXIT_TRY_AGAIN)
     if spec.cluster != "slurm":
@@ -207,11 +213,11 @@ def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:
     job = claim.job_id
     with contextlib.suppress(SlurmFTError, OSError):
         job = Session.read(paths).allocation.slurm_id
-    _log(f"{why}; releasing job {job}")
-    while isinstance(answer := SlurmClient().cancel(job), Unreachable):
-        _log(f"job {job} cannot be released yet: {answer.reason}")
+    _log(f"{reason}; releasing job {job}")
+    while isinstance(result := SlurmClient().cancel(job), Unreachable):
+        _log(f"cannot cancel job {job}, retrying in 30 s: {result.reason}")
         time.sleep(30)
 
 
-def _log(words: str) -> None:
-    print(f"slurm-ft agent: {words}", file=sys.stderr, flush=True)
+def _log(message: str) -> None:
+    print(f"slurm-ft agent: {message}", file=sys.stderr, flush=True)

@@ -1,3 +1,5 @@
+"""Detects launchers such as torchrun in the user's command. slurm-ft starts the ranks itself, so they are redundant."""
+
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -8,7 +10,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.rank_command import is_python, program_index
 
 PER_NODE_LAUNCHERS = frozenset({"torchrun", "accelerate", "deepspeed", "composer"})
-"""These start the processes of their own host: one on each host is as it should be."""
+"""Launchers that start only local processes, so running one on each node is valid."""
 
 MULTI_NODE_LAUNCHERS = frozenset({"srun", "mpirun", "mpiexec", "orterun"})
 
@@ -22,7 +24,7 @@ LAUNCHER_MODULES = {
 
 
 def detect_launcher(command: Sequence[str]) -> str:
-    """The launcher that this command is, by the name that it is known by; '' for any other program."""
+    """Returns the name of the launcher that the command runs, or '' if it runs another program."""
     name = Path(command[0]).name if command else ""
     if name == "accelerate" and command[1:2] != ("launch",):
         return ""
@@ -34,34 +36,34 @@ def detect_launcher(command: Sequence[str]) -> str:
 
 
 def strip_launcher(command: Sequence[str]) -> tuple[str, ...]:
-    """The program that a launcher would start, as a command of its own; () where it cannot be told from the options."""
+    """Returns the command that a launcher would run, or () if its arguments do not reveal it."""
     rest = command[1:]
     if is_python(command[0]):
         rest = command[2 + command.index("-m") :]
-    for index, word in enumerate(rest):
-        if is_python(word):
+    for index, arg in enumerate(rest):
+        if is_python(arg):
             return tuple(rest[index:])
-        if word in ("-m", "--module"):
-            # torchrun's is a flag, and more of its options may stand between it and the name.
-            names = (at for at in range(index + 1, len(rest)) if not rest[at].startswith("-"))
-            start = next(names, None)
+        if arg in ("-m", "--module"):
+            # torchrun's -m is a flag, so other options may come between it and the module name.
+            positions = (position for position in range(index + 1, len(rest)) if not rest[position].startswith("-"))
+            start = next(positions, None)
             return ("python", "-m", *rest[start:]) if start is not None else ()
-        if word.endswith(".py") and not word.startswith("-"):
+        if arg.endswith(".py") and not arg.startswith("-"):
             return ("python", *rest[index:])
     return ()
 
 
 def check_launcher(replica: ReplicaSpec) -> None:
-    """Raises UsageError, with the corrected command, for a launcher that each rank would start: N x N processes, as N
-    trainings on the same GPUs."""
+    """Raises UsageError if every rank would run a launcher, which would start N trainings on the same GPUs. The hint
+    contains the corrected command."""
     command = tuple(replica.command)
     name = detect_launcher(command)
-    alone = replica.ranks_per_host == 1 and (replica.hosts == 1 or name in PER_NODE_LAUNCHERS)
-    if not name or alone:
+    allowed = replica.ranks_per_host == 1 and (replica.hosts == 1 or name in PER_NODE_LAUNCHERS)
+    if not name or allowed:
         return
     program = " ".join(strip_launcher(command)) or "python train.py"
-    kept = ", or keep it with --ranks-per-node 1" if name in PER_NODE_LAUNCHERS else ""
+    alternative = ", or keep the launcher with --ranks-per-node 1" if name in PER_NODE_LAUNCHERS else ""
     raise UsageError(
-        f"slurm-ft starts the {replica.ranks} ranks of a replica, and each would be a `{name}` of its own",
-        f"write `-- {program}`{kept}",
+        f"slurm-ft starts the {replica.ranks} ranks of a replica itself, so each rank would run its own `{name}`",
+        f"write `-- {program}`{alternative}",
     )

@@ -1,3 +1,5 @@
+"""A local TCP proxy that gives ranks a fixed address for the Lighthouse, which may restart or move."""
+
 from __future__ import annotations
 
 import asyncio
@@ -14,92 +16,93 @@ ADDRESS_READ_TIMEOUT = 1.0
 
 RESTART_TIMEOUT = 30.0
 POLL_INTERVAL = 0.05
-"""Seconds between two looks at the address of a Lighthouse that is being started again."""
+"""Seconds between reads of the address file while the Lighthouse restarts."""
 CONNECT_TIMEOUT = 5.0
-"""Seconds within which a Lighthouse that is there answers a connection."""
+"""Seconds to wait for the Lighthouse to accept a connection."""
 MAX_DELIVERY_DELAY = 0.25
 """Seconds that a rank may take to read a reply that was forwarded to it."""
 
 
 class LighthouseProxy:
-    """Carries bytes from a loopback port to the Lighthouse of the day.
+    """Forwards connections from a loopback port to the current Lighthouse.
 
-    The Lighthouse's address is read anew for each connection, so it can move while the address that the
-    ranks were given stays the same. When it cannot be read in time, the last one known is used. While it is
-    empty a Lighthouse is being started again, and who asks for it is kept waiting for up to HOLD seconds.
+    The address file is read for each connection, with the last known address as a fallback. An empty file means that
+    the Lighthouse is restarting, and new connections then wait for up to RESTART_TIMEOUT seconds.
 
-    While it is `fenced` the ranks of a host that was cut off are kept from the Lighthouse: their replica may have
-    been started elsewhere meanwhile, and when the network heals they must not come between.
+    While `fenced` is set, nothing is forwarded. The replica of a partitioned node may have been restarted elsewhere, so
+    its old ranks must not rejoin when the network recovers.
     """
 
     def __init__(self, address_file: Path) -> None:
         self._address_file = address_file
         self._server: asyncio.Server | None = None
         self._files = IOThread("lighthouse")
-        self._last = ""
+        self._last_address = ""
         self._tasks: dict[asyncio.Task[None], str] = {}
-        """What carries bytes, and the address it leads to, '' as long as there is none."""
+        """Maps each forwarding task to its Lighthouse address, or to '' until that is known."""
         self._replied: dict[str, float] = {}  # when each Lighthouse last sent data
         self.fenced = False
 
     async def start(self) -> str:
-        """Listen; gives the address for the ranks, or '' when the run has no Lighthouse."""
+        """Starts listening. Returns the URL for the ranks, or '' if the run has no Lighthouse."""
         if not retry(self._address_file.exists):
             return ""
-        self._last = retry(self._address_file.read_text).strip()
-        self._server = await asyncio.start_server(self._carry, "127.0.0.1", 0)
+        self._last_address = retry(self._address_file.read_text).strip()
+        self._server = await asyncio.start_server(self._forward, "127.0.0.1", 0)
         return f"http://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
 
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
         self._tasks[task] = ""
-        ends = [writer]
+        writers = [writer]
 
-        def replied() -> None:
+        def on_reply() -> None:
             self._replied[address] = time.monotonic()
 
         try:
-            far_reader, far_writer = await self._connect()
-            ends.append(far_writer)
+            upstream_reader, upstream_writer = await self._connect()
+            writers.append(upstream_writer)
             address = self._tasks[task]
-            await asyncio.gather(_pump(reader, far_writer), _pump(far_reader, writer, replied))
+            await asyncio.gather(_pump(reader, upstream_writer), _pump(upstream_reader, writer, on_reply))
         except (OSError, ValueError, asyncio.CancelledError):
-            pass  # the rank sees a closed connection and dials again
+            pass  # the rank sees a closed connection and reconnects
         finally:
             del self._tasks[task]
-            for end in ends:
-                end.close()
+            for stream in writers:
+                stream.close()
 
     async def _address(self) -> str:
         with contextlib.suppress(OSError):  # including TimeoutError
             if self._files.busy_for < ADDRESS_READ_TIMEOUT:
-                self._last = await asyncio.wait_for(self._files.do(self._address_file.read_text), ADDRESS_READ_TIMEOUT)
-        return self._last.strip()
+                self._last_address = await asyncio.wait_for(
+                    self._files.do(self._address_file.read_text), ADDRESS_READ_TIMEOUT
+                )
+        return self._last_address.strip()
 
-    async def _connect(self, within: float = CONNECT_TIMEOUT) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """A connection to the Lighthouse. Raises OSError when there is none to be had."""
+    async def _connect(self, timeout: float = CONNECT_TIMEOUT) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Connects to the Lighthouse. Raises OSError if it is unreachable or this node is fenced."""
         async with asyncio.timeout(RESTART_TIMEOUT):
             while not (address := await self._address()):
                 await asyncio.sleep(POLL_INTERVAL)
         if self.fenced:
-            raise ConnectionError("this host is cut off")
+            raise ConnectionError("this node is fenced")
         if (task := asyncio.current_task()) in self._tasks:
             self._tasks[task] = address
         target = urlsplit(address)
-        return await asyncio.wait_for(asyncio.open_connection(target.hostname, target.port), within)
+        return await asyncio.wait_for(asyncio.open_connection(target.hostname, target.port), timeout)
 
-    async def reaches(self, within: float = CONNECT_TIMEOUT) -> bool:
-        """Can the Lighthouse be reached from here? One that is being started again is not out of reach."""
+    async def is_reachable(self, timeout: float = CONNECT_TIMEOUT) -> bool:
+        """Returns whether the Lighthouse's node is reachable. A restarting Lighthouse counts as reachable."""
         try:
             if await self._address():
-                _, writer = await self._connect(within)
+                _, writer = await self._connect(timeout)
                 writer.close()
                 with contextlib.suppress(OSError):
                     await writer.wait_closed()
             return True
         except ConnectionRefusedError:
-            return True  # its host is there
+            return True  # the node responded
         except (OSError, ValueError):
             return False
 
@@ -111,15 +114,15 @@ class LighthouseProxy:
         )
 
     def fence(self) -> None:
-        """Carry nothing any more: what is on its way is dropped, and new connections are closed."""
+        """Closes all connections, dropping data in flight, and rejects new ones."""
         self.fenced = True
         self._drop(*self._tasks)
 
-    async def follow(self) -> None:
-        """The Lighthouse has moved: close what leads elsewhere, so that ranks dial again and reach it. When the last
-        one's host is gone or stands still, nothing else may tell them for minutes."""
+    async def drop_stale_connections(self) -> None:
+        """Closes the connections to previous Lighthouses, so that ranks reconnect to the current one. Ranks could
+        otherwise wait minutes on a dead or frozen node."""
         address = await self._address()
-        self._drop(*(task for task, leads_to in self._tasks.items() if leads_to not in ("", address)))
+        self._drop(*(task for task, target in self._tasks.items() if target not in ("", address)))
 
     def _drop(self, *tasks: asyncio.Task[None]) -> None:
         for task in tasks:

@@ -1,4 +1,4 @@
-"""Addresses and ports of this host, and the way of its ranks to the Lighthouse."""
+"""Finds free ports and this node's address."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from slurm_ft.peer_stream import address_towards
 
 PORTS = range(20_000, 32_000)
-"""Below the kernel's ephemeral range, so that no outgoing connection takes a port we chose."""
+"""Ports for rendezvous. They are below the kernel's ephemeral range, so outgoing connections cannot take them."""
 
 
 def free_port(host: str = "") -> int:
-    """A port that is free now, from PORTS. Nothing reserves it: a rank that finds it taken fails and the
-    next attempt gets another."""
+    """Returns a currently free port from PORTS. It is not reserved: if another process takes it first, the attempt
+    fails and the next one gets a new port."""
     start = int.from_bytes(os.urandom(4), "big")
     for offset in range(len(PORTS)):
         port = PORTS[(start + offset * 7) % len(PORTS)]
@@ -27,29 +27,29 @@ def free_port(host: str = "") -> int:
 
 
 def reachable_address(name: str, others: Sequence[str]) -> str:
-    """An address of this host that the `others` reach, where `name` stands for it.
+    """Resolves `name`, a name of this node, to an address that the nodes in `others` can reach.
 
-    Debian lets a host's own name stand for 127.0.1.1: then it is the address from which we would talk to one of the
-    others. An address instead of a name is taken as it is, and so is what it stands for where nobody knows the
-    others. Raises OSError when there is none.
+    Debian resolves a node's own name to 127.0.1.1. In that case the source address of the route to another node is
+    used. A literal IP address is returned unchanged, and a local one is accepted if none of `others` resolves. Raises
+    OSError if there is no usable address.
     """
-    found = [str(item[4][0]) for item in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)]
-    if name in found:
-        return found[0]
-    towards = []
+    resolved = [str(item[4][0]) for item in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)]
+    if name in resolved:
+        return resolved[0]
+    routed = []
     for other in others:
         with contextlib.suppress(OSError):
-            far = str(socket.getaddrinfo(other, None, type=socket.SOCK_STREAM)[0][4][0])
-            towards.append(address_towards(f"udp://[{far}]:9" if ":" in far else f"udp://{far}:9"))
-    for address in found + towards:
+            remote = str(socket.getaddrinfo(other, None, type=socket.SOCK_STREAM)[0][4][0])
+            routed.append(address_towards(f"udp://[{remote}]:9" if ":" in remote else f"udp://{remote}:9"))
+    for address in resolved + routed:
         if not is_local_only(address):
             return address
-    if not towards:
-        return found[0]
-    raise OSError(f"it stands for {found[0]} here, which no other host reaches")
+    if not routed:
+        return resolved[0]
+    raise OSError(f"the name resolves to {resolved[0]}, which other nodes cannot reach")
 
 
 def is_local_only(address: str) -> bool:
-    """Does this address lead nowhere but to the host itself, or to its link?"""
-    plain = ipaddress.ip_address(address.partition("%")[0])
-    return plain.is_loopback or plain.is_link_local
+    """Returns whether an address is loopback or link-local."""
+    ip = ipaddress.ip_address(address.partition("%")[0])
+    return ip.is_loopback or ip.is_link_local

@@ -1,12 +1,11 @@
-"""What an agent hears from its ranks and tells the controller, where it is kept until it is acknowledged.
+"""Exactly-once delivery of an agent's reports to the controller.
 
-The ledger must know of every commit, also of those whose news was under way when the controller's host died. So each
-piece of news has a number `n`, from 1 on for each agent. A controller writes down the next number alone, and the number
-goes into the log with it; in its answers to signs of life it says how far it has come. One that sees a gap, or does not
-know the agent, asks `who`, and is told all again from there. So nothing is lost and nothing is written twice, whichever
-controller writes it.
+The event log must contain every commit, including those in flight when the controller's node died. Each report
+therefore has a sequence number `n`, starting at 1 for each agent. The controller logs reports strictly in sequence,
+along with that number, and acknowledges them in its heartbeat replies. If it sees a gap or an unknown agent, it sends
+`who`, and the agent resends all unacknowledged reports.
 
-Commits that wait for the next sign of life, or the next other news, are told as one (core/commits.py).
+Consecutive commits are batched (core/commits.py) until the next heartbeat or the next report of another type.
 """
 
 from __future__ import annotations
@@ -17,13 +16,10 @@ from collections.abc import Callable
 from typing import cast
 
 from slurm_ft.core.commits import Commits
-from slurm_ft.protocol import (
-    CommitRange,
-    Report,
-)
+from slurm_ft.protocol import CommitRange, Report
 
 MAX_MESSAGES = 100_000
-"""Messages that are kept. A run without a controller for so long that there are more loses the oldest."""
+"""Maximum number of unacknowledged messages. Beyond this, the oldest are dropped."""
 
 
 class Outbox:
@@ -31,30 +27,32 @@ class Outbox:
 
     def __init__(self, send: Callable[[Report], None]) -> None:
         self._send = send
-        self._kept: deque[tuple[float, Report]] = deque(maxlen=MAX_MESSAGES)
-        self._open: tuple[Commits, int, int] | None = None
-        self._usual = 0.0
+        self._unacknowledged: deque[tuple[float, Report]] = deque(maxlen=MAX_MESSAGES)
+        self._batch: tuple[Commits, int, int] | None = None
+        self._step_seconds = 0.0
         self.last = self.lost = 0
-        """The number of the newest message, and how many old ones had to go."""
+        """The sequence number of the newest message, and the count of messages dropped because the outbox was full."""
 
     @property
     def first(self) -> int:
-        """The number of the oldest message that can be told again."""
-        return int(self._kept[0][1]["n"]) if self._kept else self.last + 1
+        """The sequence number of the oldest message that can still be resent."""
+        return int(self._unacknowledged[0][1]["n"]) if self._unacknowledged else self.last + 1
 
     def add_commits(self, commits: Commits, attempt: int, votes: int) -> None:
-        """Tell these commits, at the latest at the next `flush`. `votes` is how many the attempt has had with them."""
-        together = self._open[0].joined(commits, self._usual) if self._open and self._open[1] == attempt else None
-        if together is None:
+        """Adds commits to the current batch. `votes` is the attempt's total number of commit votes, including these."""
+        merged = (
+            self._batch[0].joined(commits, self._step_seconds) if self._batch and self._batch[1] == attempt else None
+        )
+        if merged is None:
             self.flush()
         else:
-            self._usual = together.step_seconds
-        self._open = together or commits, attempt, votes
+            self._step_seconds = merged.step_seconds
+        self._batch = merged or commits, attempt, votes
 
     def flush(self) -> None:
-        """Tell the commits that wait."""
-        if self._open:
-            (commits, attempt, votes), self._open = self._open, None
+        """Sends the current batch of commits, if any."""
+        if self._batch:
+            (commits, attempt, votes), self._batch = self._batch, None
             self.send(
                 {
                     "type": "commits",
@@ -72,19 +70,19 @@ class Outbox:
         self.last += 1
         numbered = message.copy()
         numbered["n"] = self.last
-        self.lost += len(self._kept) == self._kept.maxlen
-        self._kept.append((time.monotonic(), numbered))
+        self.lost += len(self._unacknowledged) == self._unacknowledged.maxlen
+        self._unacknowledged.append((time.monotonic(), numbered))
         self._send(numbered)
 
     def acknowledge(self, n: int) -> None:
-        while self._kept and self._kept[0][1]["n"] <= n:
-            self._kept.popleft()
+        while self._unacknowledged and self._unacknowledged[0][1]["n"] <= n:
+            self._unacknowledged.popleft()
 
     def resend(self) -> None:
-        """Send all that is kept. The `age` of what it tells has grown meanwhile."""
+        """Resends all unacknowledged messages, adding the time that each has waited to its `age`."""
         now = time.monotonic()
-        for told, message in self._kept:
+        for sent_at, message in self._unacknowledged:
             resent = message.copy()
             if "age" in resent:
-                resent["age"] += now - told
+                resent["age"] += now - sent_at
             self._send(resent)

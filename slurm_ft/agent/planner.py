@@ -1,3 +1,5 @@
+"""Computes the argv, environment, log file and CPU affinity of each rank on a node."""
+
 from __future__ import annotations
 
 import contextlib
@@ -29,6 +31,8 @@ from slurm_ft.staging.layout import StagedEnvironment
 
 @dataclass(frozen=True)
 class RankPlan:
+    """Everything needed to start one rank."""
+
     rank: int
     local_rank: int
     argv: Sequence[str]
@@ -39,10 +43,10 @@ class RankPlan:
 
 @dataclass(frozen=True)
 class Planner:
-    """The host with this `index` among the `hosts` of a replica.
+    """Plans the ranks of the node `hosts[index]` of a replica.
 
-    `socket` is where its ranks report, `lighthouse` the address that they are told, `platform` that of its GPUs
-    (rocm, cuda, or '' without any), and `gpus` how many were found.
+    `socket` and `lighthouse` are the addresses that the ranks connect to. `platform` is 'rocm', 'cuda', or '' on a node
+    without GPUs. `gpus` is the number of GPUs on the node.
     """
 
     paths: RunPaths
@@ -56,70 +60,76 @@ class Planner:
     gpus: int
 
     def preload(self) -> ZygoteSpec | None:
-        """The zygote for this run's command, if it is to have one. In a container all ranks are forked from one."""
+        """Returns how to start the zygote, or None if none is needed. Ranks in a container always need one."""
         replica = self.spec.replica
         modules = modules_to_preload(replica.command, host_has_gpu()) if replica.zygote else ()
         if not modules and not replica.image:
             return None
-        # Whatever asks for a GPU while it is imported must ask in a way that leaves the fork usable.
+        # A module that checks for GPUs on import must not initialize CUDA, which would break forked ranks.
         environment = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1", **self._environment(0, 0, "", 0)}
-        del environment[env.SOCKET]  # the zygote is no rank and has nothing to report
-        inside = self._container() if replica.image else None
-        return ZygoteSpec(self._copy.command(replica.command), modules, environment, replica.environment, inside)
+        del environment[env.SOCKET]  # the zygote must not report as a rank
+        container = self._container() if replica.image else None
+        return ZygoteSpec(self._staged.command(replica.command), modules, environment, replica.environment, container)
 
     def _container(self) -> Container:
-        """Named after the replica, so that an older one goes; an agent that stands by has none yet."""
+        """Prepares the container. Its name derives from the replica, so that it replaces a stale container of that
+        replica. A standby agent has no replica yet and uses its PID."""
         host = self.hosts[self.index]
-        whose = f"{self.paths.root}#{host}#{self.replica if self.socket else f'standby {os.getpid()}'}"
-        name = f"slurm-ft-{hashlib.sha256(whose.encode()).hexdigest()[:12]}"
+        key = f"{self.paths.root}#{host}#{self.replica if self.socket else f'standby {os.getpid()}'}"
+        name = f"slurm-ft-{hashlib.sha256(key.encode()).hexdigest()[:12]}"
         return prepare_container(self.spec, self.paths, host, name, self.platform)
 
     def plans(
-        self, attempt: int, first_host: str, port: int, kept: bool = True, fencing: bool = False
+        self, attempt: int, first_host: str, port: int, use_keeper: bool = True, fencing: bool = False
     ) -> list[RankPlan]:
-        """One for each rank of this host. The ranks of all hosts meet at `port` of `first_host`. Without `kept` they do
-        not go on from what the keeper holds."""
+        """Returns a plan for each rank on this node.
+
+        The replica's ranks rendezvous at `first_host:port`. If `use_keeper` is False, they do not resume from the
+        keeper's state.
+        """
         replica = self.spec.replica
-        devices = [visibility(os.environ, local, replica.ranks_per_host, self.platform).device
-                   for local in range(replica.ranks_per_host)]  # fmt: skip
+        devices = [visibility(os.environ, local_rank, replica.ranks_per_host, self.platform).device
+                   for local_rank in range(replica.ranks_per_host)]  # fmt: skip
         gpu_cpus = parse_cpus(self.spec.host.gpu_cpus)
         numbers = gpu_numbers(step_mask(os.environ, self.platform), self.gpus, len(gpu_cpus))
         cpus = rank_cpus(sorted(os.sched_getaffinity(0)), devices, gpu_cpus, numbers)
-        argv = rank_argv(self._copy.command(replica.command), sys.executable)
+        argv = rank_argv(self._staged.command(replica.command), sys.executable)
         plans = []
-        for local in range(replica.ranks_per_host):
-            rank = self.index * replica.ranks_per_host + local
+        for local_rank in range(replica.ranks_per_host):
+            rank = self.index * replica.ranks_per_host + local_rank
             log = self.paths.rank_log(self.replica, attempt, rank)
-            environment = self._environment(attempt, local, first_host, port)
-            if not kept:
+            environment = self._environment(attempt, local_rank, first_host, port)
+            if not use_keeper:
                 environment |= {env.KEEPER: "", env.KEEPER_MODE: "off"}
             # The user's own Lighthouse may also serve replicas that are not ours.
             if fencing and self.lighthouse and environment.get(env.LIGHTHOUSE) == self.lighthouse:
                 environment[env.MAJORITY] = str(self.spec.replicas // 2 + 1)
-            plans.append(RankPlan(rank, local, argv, environment, log, cpus[local]))
+            plans.append(RankPlan(rank, local_rank, argv, environment, log, cpus[local_rank]))
         return plans
 
     @functools.cached_property
-    def _copy(self) -> StagedEnvironment:
-        """This host's copy of the Python environment."""
-        return StagedEnvironment.found(os.environ) if self.spec.stage else StagedEnvironment()
+    def _staged(self) -> StagedEnvironment:
+        """The staged Python environment on this node."""
+        return StagedEnvironment.from_environ(os.environ) if self.spec.stage else StagedEnvironment()
 
     @functools.cached_property
     def _tracked_as(self) -> str:
-        """The run folder's name, and when its first head began: another run in a folder of this name is another one for
-        experiment trackers too, and a later job of this run is not."""
-        began = 0.0
-        with contextlib.suppress(OSError):
-            began = lease.read(self.paths.lease, 1).at
-        name = re.sub(r"[^A-Za-z0-9_.-]", "_", self.paths.root.name)[:40]
-        return f"{name}-{hashlib.sha256(repr(began).encode()).hexdigest()[:8]}"
+        """The run's name in experiment trackers: the run folder's name plus a hash of the first head's start time.
 
-    def _environment(self, attempt: int, local: int, first_host: str, port: int) -> dict[str, str]:
-        """The environment of one rank of an attempt; that of attempt 0 is the zygote's."""
+        It stays the same across the jobs of a run, and differs between runs whose folders have the same name.
+        """
+        started_at = 0.0
+        with contextlib.suppress(OSError):
+            started_at = lease.read(self.paths.lease, 1).at
+        name = re.sub(r"[^A-Za-z0-9_.-]", "_", self.paths.root.name)[:40]
+        return f"{name}-{hashlib.sha256(repr(started_at).encode()).hexdigest()[:8]}"
+
+    def _environment(self, attempt: int, local_rank: int, first_host: str, port: int) -> dict[str, str]:
+        """Returns the environment of one rank. Attempt 0 denotes the zygote."""
         replica = self.spec.replica
         host = self.hosts[self.index]
-        rank = self.index * replica.ranks_per_host + local
-        place = RankContext(
+        rank = self.index * replica.ranks_per_host + local_rank
+        context = RankContext(
             run=str(self.paths.root),
             replica=self.replica,
             replicas=self.spec.replicas,
@@ -127,7 +137,7 @@ class Planner:
             saves=json.dumps({"every": self.spec.policy.save_every, "keep": self.spec.policy.keep_saves}),
             attempt=attempt,
             rank=rank,
-            local_rank=local,
+            local_rank=local_rank,
             ranks=replica.ranks,
             ranks_per_host=replica.ranks_per_host,
             first_host=first_host,
@@ -145,7 +155,7 @@ class Planner:
             restarts=self.spec.policy.in_place.restarts + self.spec.policy.step.restarts,
             tracked_as=self._tracked_as,
         )
-        seen = visibility(os.environ, local, replica.ranks_per_host, self.platform)
-        surroundings, known = apply_visibility(os.environ, seen), [*self.hosts, first_host]
-        environment = self._copy.environment(rank_environment(surroundings, place, replica.environment, known))
+        visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
+        environ, no_proxy_hosts = apply_visibility(os.environ, visible), [*self.hosts, first_host]
+        environment = self._staged.environment(rank_environment(environ, context, replica.environment, no_proxy_hosts))
         return drop_host_variables(environment, replica.environment) if replica.image else environment

@@ -1,3 +1,5 @@
+"""Chooses the modules that the zygote imports before it forks ranks."""
+
 from __future__ import annotations
 
 import ast
@@ -9,7 +11,7 @@ from slurm_ft.train import titan
 
 FORK_SAFE_PACKAGES = frozenset({"torch", "torchft", "numpy", "datasets", "tokenizers"})
 DYNAMO_MODULE = "torch._dynamo"
-"""Imported by torch itself at the first optimizer step, where it costs as much again."""
+"""torch imports this lazily at the first optimizer step, which takes as long as importing torch itself."""
 
 REPLICATED_MODULE = "slurm_ft.train.replicated"
 LOCAL_SGD_MODULE = "slurm_ft.train.local_sgd"
@@ -22,8 +24,10 @@ def host_has_gpu() -> bool:
 
 
 def modules_to_preload(command: Sequence[str], gpu: bool) -> tuple[str, ...]:
-    """The modules to import ahead for this command; none means that it has no use for a zygote. Of a script, what it
-    imports at its top level counts, as far as it is known to be slow and safe to import before a fork."""
+    """Returns the modules to preload for a command, or () if a zygote would not help.
+
+    For a script, these are its top-level imports that are known to be slow and fork-safe.
+    """
     if command[0] == "titan":
         return titan.PRELOAD if gpu else titan.PRELOAD_WITHOUT_GPU
     index = program_index(command) if is_python(command[0]) else None
@@ -33,18 +37,18 @@ def modules_to_preload(command: Sequence[str], gpu: bool) -> tuple[str, ...]:
         source = Path(command[index]).read_bytes()
         tree = ast.parse(source)
     except (OSError, SyntaxError, ValueError):
-        return ()  # the rank will say what is wrong with it
+        return ()  # the rank reports the error when it runs the script
     imported = list(_imports(tree.body))
-    found = [name for name in imported if name.partition(".")[0] in FORK_SAFE_PACKAGES]
-    packages = {name.partition(".")[0] for name in found}
-    if any(name.startswith("slurm_ft.train") for name in imported) and "torch" in found:
-        # Behind `keep` stands torch's DTensor, which is slow too, and behind the optimizer also torchft.
-        found.append(REPLICATED_MODULE if b"ReplicatedOptimizer" in source else "slurm_ft.train.kept")
-    if "torchft" in packages:  # the bootstrap imports these after it, to mend it
-        found.append(LOCAL_SGD_MODULE if "torchft.local_sgd" in found else "slurm_ft.train.ft")
+    modules = [name for name in imported if name.partition(".")[0] in FORK_SAFE_PACKAGES]
+    packages = {name.partition(".")[0] for name in modules}
+    if any(name.startswith("slurm_ft.train") for name in imported) and "torch" in modules:
+        # `keep` imports DTensor, and ReplicatedOptimizer also imports torchft. Both are slow.
+        modules.append(REPLICATED_MODULE if b"ReplicatedOptimizer" in source else "slurm_ft.train.kept")
+    if "torchft" in packages:  # the bootstrap imports these modules to patch torchft
+        modules.append(LOCAL_SGD_MODULE if "torchft.local_sgd" in modules else "slurm_ft.train.ft")
     if packages & {"torch", "torchft"}:
-        found.append(DYNAMO_MODULE)
-    return tuple(dict.fromkeys(found))
+        modules.append(DYNAMO_MODULE)
+    return tuple(dict.fromkeys(modules))
 
 
 def _imports(body: Sequence[ast.stmt]) -> Iterator[str]:

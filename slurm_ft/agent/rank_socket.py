@@ -1,3 +1,5 @@
+"""The Unix socket between an agent and its ranks. The ranks' side is slurm_ft.train.progress."""
+
 from __future__ import annotations
 
 import asyncio
@@ -11,25 +13,22 @@ import socket
 import struct
 from collections.abc import Callable
 
-from slurm_ft.protocol import (
-    Packet,
-    RankCommand,
-)
+from slurm_ft.protocol import Packet, RankCommand
 from slurm_ft.train.progress import MAX_QUEUED_PACKETS, PACKET_BYTES
 
 
 class RankSocket:
-    """The socket on which ranks report (see slurm_ft.train.progress).
+    """Receives packets from ranks and sends them commands.
 
-    It is in the abstract namespace, so there is no file to leave behind; only processes of the same user
-    are let in. A program that a rank starts may report too, as the rank that it has inherited; what is sent to a
-    rank goes to the one that came first, which is the rank itself.
+    The socket is in the abstract namespace, so it leaves no file behind, and it accepts only processes of the same
+    user. A rank's subprocess may also connect, under the rank number that it inherited. Commands go to the oldest
+    connection with that number, which is the rank itself.
     """
 
     def __init__(self, on_packet: Callable[[int, Packet], None]) -> None:
         self.name = f"@slurm-ft-{secrets.token_hex(12)}"
         self._on_packet = on_packet
-        self._connections: dict[int, list[socket.socket]] = {}  # of each rank, the oldest first
+        self._connections: dict[int, list[socket.socket]] = {}  # by rank, oldest first
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         self._socket.bind("\0" + self.name[1:])
         self._socket.listen(128)
@@ -39,36 +38,39 @@ class RankSocket:
         connection, _ = self._socket.accept()
         connection.setblocking(False)
         credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-        _, user, _ = struct.unpack("3i", credentials)
-        if user != os.getuid():
+        _, uid, _ = struct.unpack("3i", credentials)
+        if uid != os.getuid():
             connection.close()
             return
         asyncio.get_running_loop().add_reader(connection, self._read, connection, {"rank": -1})
 
-    def _read(self, connection: socket.socket, who: dict[str, int]) -> None:
+    def _read(self, connection: socket.socket, sender: dict[str, int]) -> None:
         try:
             data = connection.recv(PACKET_BYTES)
             packet = json.loads(data) if data else None
         except BlockingIOError:
             return
         except ConnectionResetError:  # reported once, ahead of the packets that are still queued
-            self._read(connection, who)
+            self._read(connection, sender)
             return
         except (OSError, ValueError):
             packet = None
         hello = isinstance(packet, dict) and packet.get("type") == "hello"
         if not isinstance(packet, dict) or (hello and not isinstance(packet.get("rank"), int)):
-            self._drop(connection, who["rank"])
+            self._drop(connection, sender["rank"])
         elif hello:
-            who["rank"] = packet["rank"]
-            self._connections.setdefault(who["rank"], []).append(connection)
+            sender["rank"] = packet["rank"]
+            self._connections.setdefault(sender["rank"], []).append(connection)
         elif packet.get("type") == "crashed":
-            asyncio.get_running_loop().call_later(packet["grace"], self._if_connected, connection, who["rank"], packet)
+            asyncio.get_running_loop().call_later(
+                packet["grace"], self._deliver_if_connected, connection, sender["rank"], packet
+            )
         else:
-            self._on_packet(who["rank"], packet)
+            self._on_packet(sender["rank"], packet)
 
-    def _if_connected(self, connection: socket.socket, rank: int, packet: Packet) -> None:
-        """Once the process has exited, its exit code counts, or that of the script which started it."""
+    def _deliver_if_connected(self, connection: socket.socket, rank: int, packet: Packet) -> None:
+        """Delivers a crash report only if the process is still connected. Otherwise its exit code, or that of its
+        wrapper script, decides whether the rank failed."""
         if connection.fileno() >= 0:
             self._on_packet(rank, packet)
 
@@ -85,15 +87,15 @@ class RankSocket:
     def _drop(self, connection: socket.socket, rank: int) -> None:
         asyncio.get_running_loop().remove_reader(connection)
         connection.close()
-        left = [other for other in self._connections.pop(rank, []) if other is not connection]
-        if left:
-            self._connections[rank] = left
+        remaining = [other for other in self._connections.pop(rank, []) if other is not connection]
+        if remaining:
+            self._connections[rank] = remaining
 
     def ranks(self) -> list[int]:
         return sorted(self._connections)
 
     def send(self, rank: int, packet: RankCommand) -> bool:
-        """Send a packet to a rank; False when it is not connected (its program is not observed)."""
+        """Sends a command to a rank. Returns False if it is not connected, as with a program that is not Python."""
         if rank not in self._connections:
             return False
         try:
@@ -103,7 +105,7 @@ class RankSocket:
         return True
 
     def broadcast(self, packet: RankCommand) -> None:
-        """Send a packet to every connected process, including those that a rank has started."""
+        """Sends a command to every connected process, including the ranks' subprocesses."""
         for connection in itertools.chain(*self._connections.values()):
             with contextlib.suppress(OSError):
                 connection.send(json.dumps(packet).encode())

@@ -1,9 +1,8 @@
-"""The ranks of one host: what they are started with (`Planner`), how they are watched and ended (`Ranks`).
+"""Starts, monitors and stops the rank processes of one node.
 
-A rank is started as a process of its own, or forked from a zygote (zygote.py) where its command has one. It leads a
-process group of its own and dies with its parent (PR_SET_PDEATHSIG), so a killed agent leaves no rank behind. When a
-rank has ended, its process group is killed before the leader is reaped: until then no other process can have got its
-number, so data-loader workers go and nobody else is hit.
+A rank is either spawned directly or forked from the zygote. It leads its own process group and dies with its parent
+(PR_SET_PDEATHSIG), so a killed agent leaves no ranks behind. When a rank exits, its process group is killed to remove
+data loader workers. That happens before the rank is reaped, while its PID cannot have been reused.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from slurm_ft.syscalls import ProcessHandle
 
 @dataclass(frozen=True)
 class Exit:
-    """How a rank ended: `code` is its exit code, or -n for signal n; `at` is on the monotonic clock."""
+    """A rank's exit. `code` is the exit code, or -N for signal N. `at` is a monotonic timestamp."""
 
     rank: int
     code: int
@@ -40,13 +39,13 @@ class Exit:
         return signal_name(-self.code) if self.code < 0 else None
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         name = self.signal_name
         return f"rank {self.rank} was killed by {name}" if name else f"rank {self.rank} exited with code {self.code}"
 
 
 class _Rank:
-    """A rank that was asked for. One that a zygote forks has no number until the zygote tells it."""
+    """A running or requested rank. The PID of a forked rank is 0 until the zygote reports it."""
 
     def __init__(self, plan: RankPlan, process: subprocess.Popen[bytes] | None = None) -> None:
         self.plan = plan
@@ -56,50 +55,50 @@ class _Rank:
         self.reported = False
         self.handle: ProcessHandle | None = None
         if process is not None:
-            self.born(process.pid)
+            self.attach(process.pid)
 
-    def born(self, pid: int) -> None:
+    def attach(self, pid: int) -> None:
         self.pid = pid
-        with contextlib.suppress(ProcessLookupError):  # it has ended already; its end is on the way
+        with contextlib.suppress(ProcessLookupError):  # it has exited; the zygote will report that
             self.handle = ProcessHandle(pid) if pid else None
 
-    def signal(self, number: int) -> bool:
-        """False when there is no process: it is not forked yet, or it has just ended."""
-        return self.handle is not None and self.handle.send_signal(number)
+    def signal(self, signum: int) -> bool:
+        """Sends a signal. Returns False if the rank has not been forked yet or has just exited."""
+        return self.handle is not None and self.handle.send_signal(signum)
 
     def fileno(self) -> int:
-        """Readable once the process has exited."""
+        """Returns a descriptor that becomes readable when the process exits."""
         assert self.handle is not None
         return self.handle.fileno()
 
 
 NOT_STARTED = 127
-"""The exit code of a rank whose program is not there, as a shell gives it."""
+"""The exit code of a rank whose program was not found, as in a shell."""
 
 
-def record_start_failure(plan: RankPlan, words: str) -> None:
-    """Say in a rank's place why it has ended."""
+def record_start_failure(plan: RankPlan, message: str) -> None:
+    """Writes the reason why a rank could not start to its log and its error file."""
     with contextlib.suppress(OSError), open_log(plan.log) as log:
-        log.write(f"slurm-ft: {words}\n".encode())
-    if place := plan.environment.get(env.ERROR_FILE):
+        log.write(f"slurm-ft: {message}\n".encode())
+    if error_file := plan.environment.get(env.ERROR_FILE):
         with contextlib.suppress(OSError):
-            write_json(Path(place), {"message": {"message": words, "extraInfo": {}}})
+            write_json(Path(error_file), {"message": {"message": message, "extraInfo": {}}})
 
 
 class Ranks:
-    """The ranks of this host's current attempt. `on_exit` is told of each end, in the order of ending.
+    """The ranks of the current attempt on this node. `on_exit` is called for each rank, in order of exit.
 
-    With `preload` ranks are forked from a zygote, which is started now and again when it has died.
+    With `zygote_spec`, ranks are forked from a zygote, which starts immediately and is restarted if it dies.
     """
 
-    def __init__(self, on_exit: Callable[[Exit], None], preload: ZygoteSpec | None = None) -> None:
+    def __init__(self, on_exit: Callable[[Exit], None], zygote_spec: ZygoteSpec | None = None) -> None:
         self.on_exit = on_exit
         self._ranks: dict[int, _Rank] = {}
         self._empty = asyncio.Event()
         self._empty.set()
         self._clearing = False
-        self._preload = preload
-        self._forker = self._new_forker()
+        self._zygote_spec = zygote_spec
+        self._zygote = self._start_zygote()
 
     def __bool__(self) -> bool:
         return bool(self._ranks)
@@ -110,27 +109,27 @@ class Ranks:
 
     @property
     def pids(self) -> dict[int, int]:
-        """The process of each rank; of one that is not forked yet there is none."""
+        """The PID of each rank, omitting those that have not been forked yet."""
         return {number: rank.pid for number, rank in self._ranks.items() if rank.pid}
 
-    def _new_forker(self) -> ZygoteClient | None:
-        if self._preload is None:
+    def _start_zygote(self) -> ZygoteClient | None:
+        if self._zygote_spec is None:
             return None
         try:
-            return ZygoteClient(self._preload, self._forked, self._fork_ended, self._forker_gone)
+            return ZygoteClient(self._zygote_spec, self._on_forked, self._on_forked_exit, self._on_zygote_exit)
         except OSError:
-            self._preload = None  # its Python cannot be started: the ranks themselves will say why
+            self._zygote_spec = None  # spawn the ranks directly, so that their logs show the error
             return None
 
     def start(self, plans: Sequence[RankPlan]) -> None:
-        """Start all. A rank whose program cannot be started ends at once with code 127 (or 126)."""
+        """Starts the ranks. One whose program cannot be executed is reported immediately with code 127 or 126."""
         self._clearing = False
-        self._forker = self._forker or self._new_forker()
+        self._zygote = self._zygote or self._start_zygote()
         for plan in plans:
             try:
-                if self._forker is not None:
+                if self._zygote is not None:
                     self._add(_Rank(plan))
-                    self._forker.fork(plan.rank, plan.environment, str(plan.log), sorted(plan.cpus))
+                    self._zygote.fork(plan.rank, plan.environment, str(plan.log), sorted(plan.cpus))
                 else:
                     self._spawn(plan)
             except OSError as error:
@@ -153,14 +152,14 @@ class Ranks:
                 ),
             )
         rank = self._add(_Rank(plan, process))
-        asyncio.get_running_loop().add_reader(rank, self._ended, rank, process)
+        asyncio.get_running_loop().add_reader(rank, self._on_spawned_exit, rank, process)
 
     def _add(self, rank: _Rank) -> _Rank:
         self._ranks[rank.plan.rank] = rank
         self._empty.clear()
         return rank
 
-    def _ended(self, rank: _Rank, process: subprocess.Popen[bytes]) -> None:
+    def _on_spawned_exit(self, rank: _Rank, process: subprocess.Popen[bytes]) -> None:
         at = time.monotonic()
         asyncio.get_running_loop().remove_reader(rank)
         with contextlib.suppress(ProcessLookupError):
@@ -176,7 +175,7 @@ class Ranks:
         self._report(rank, code, at)
 
     def crashed(self, number: int, code: int, at: float) -> None:
-        """Report a rank whose main thread failed at time `at` as ended. Its process is cleared with the others."""
+        """Reports a rank whose main thread failed at time `at` as exited. `clear` kills its process later."""
         if (rank := self._ranks.get(number)) and rank.started < at:
             self._report(rank, code, at)
 
@@ -185,67 +184,70 @@ class Ranks:
             rank.reported = True
             self.on_exit(Exit(rank.plan.rank, code, at))
 
-    def _forked(self, number: int, pid: int) -> None:
-        self._ranks[number].born(pid)
+    def _on_forked(self, number: int, pid: int) -> None:
+        self._ranks[number].attach(pid)
         if self._clearing:
             self._ranks[number].signal(signal.SIGTERM)
 
-    def _fork_ended(self, number: int, code: int, at: float) -> None:
+    def _on_forked_exit(self, number: int, code: int, at: float) -> None:
         self._remove(self._ranks[number], code, at)
 
-    def _forker_gone(self) -> None:
-        """The zygote has died, and its ranks with it, by the signal they get at their parent's death. Nobody
-        reaps them for us now: their groups are killed, and each is over when its process is."""
-        why = self._forker.why if self._forker is not None else ""
-        self._forker = None
+    def _on_zygote_exit(self) -> None:
+        """Handles the zygote's death, which also kills its ranks through PR_SET_PDEATHSIG.
+
+        The zygote can no longer report them, so this kills their process groups and watches for their exit directly.
+        """
+        error = self._zygote.error if self._zygote is not None else ""
+        self._zygote = None
         for rank in [rank for rank in self._ranks.values() if rank.process is None]:
             if rank.handle is None:
-                if why:
-                    record_start_failure(rank.plan, f"the container has not come up: {why}")
-                self._remove(rank, NOT_STARTED if why else -signal.SIGKILL, time.monotonic())
+                if error:
+                    record_start_failure(rank.plan, f"the container failed to start: {error}")
+                self._remove(rank, NOT_STARTED if error else -signal.SIGKILL, time.monotonic())
                 continue
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(rank.pid, signal.SIGKILL)
-            asyncio.get_running_loop().add_reader(rank, self._orphan_ended, rank)
+            asyncio.get_running_loop().add_reader(rank, self._on_orphan_exit, rank)
 
-    def _orphan_ended(self, rank: _Rank) -> None:
+    def _on_orphan_exit(self, rank: _Rank) -> None:
         asyncio.get_running_loop().remove_reader(rank)
         self._remove(rank, -signal.SIGKILL, time.monotonic())
 
     def close(self) -> None:
-        if self._forker is not None:
-            self._forker.close()
-            self._forker = None
+        if self._zygote is not None:
+            self._zygote.close()
+            self._zygote = None
 
-    def signal(self, number: int, rank: int | None = None) -> bool:
-        """Send a signal to one rank or to all; False when it has reached none."""
-        sent = [item.signal(number) for n, item in self._ranks.items() if rank in (None, n)]
+    def signal(self, signum: int, rank: int | None = None) -> bool:
+        """Sends a signal to one rank, or to all by default. Returns whether any rank received it."""
+        sent = [item.signal(signum) for n, item in self._ranks.items() if rank in (None, n)]
         return any(sent)
 
-    def interrupt(self, number: int, rank: int) -> None:
-        """Have the main thread of a rank handle a signal, even if the rank is stopped.
+    def interrupt(self, signum: int, rank: int) -> None:
+        """Makes the main thread of a rank handle a signal, even if the rank is stopped.
 
         After SIGCONT, whichever thread wakes first takes a signal sent to the process. faulthandler would then read the
         main thread's stack while it changes, and can crash.
         """
         item = self._ranks.get(rank)
         if item is not None and item.signal(0):
-            if not signal_main_thread(item.pid, number):
-                item.signal(number)
+            if not signal_main_thread(item.pid, signum):
+                item.signal(signum)
             item.signal(signal.SIGCONT)
 
     async def clear(self, grace: float) -> None:
-        """End all ranks: TERM, up to `grace` seconds, KILL. Returns when they are gone; tells nobody."""
+        """Stops all ranks with SIGTERM, then SIGKILL after `grace` seconds, and waits for them. Does not call
+        `on_exit`."""
         self._clearing = True
         if not self._ranks:
             return
         self.signal(signal.SIGTERM)
-        # A stopped process takes its TERM only when it is let go on.
+        # A stopped process handles SIGTERM only after SIGCONT.
         self.signal(signal.SIGCONT)
         try:
             await asyncio.wait_for(self._empty.wait(), grace)
         except TimeoutError:
             self.signal(signal.SIGKILL)
-            if self._forker is not None and any(rank.handle is None for rank in self._ranks.values()):
-                self._forker.kill()  # it is still importing: what it would fork later must not come
+            if self._zygote is not None and any(rank.handle is None for rank in self._ranks.values()):
+                self._zygote.kill()  # it is still importing, and would fork the requested ranks later
             await self._empty.wait()

@@ -1,3 +1,5 @@
+"""Dumps the stacks of hung ranks with py-spy."""
+
 from __future__ import annotations
 
 import asyncio
@@ -9,12 +11,14 @@ from pathlib import Path
 from slurm_ft.processes import open_log
 
 PYSPY_TIMEOUT = 3.0
-"""Seconds for py-spy to look at all ranks of a host, side by side."""
+"""Seconds for py-spy to dump all ranks of a node, in parallel."""
 
 
 async def dump_stacks(ranks: Mapping[int, Path], program: str | None = None) -> None:
-    """Append the stacks of these processes (pid -> log), native code included. Does nothing without py-spy, which needs
-    the right to trace a process of the same user; some systems give it to root alone."""
+    """Appends the stacks of each process to its log. `ranks` maps PIDs to log files.
+
+    Does nothing if py-spy is not installed. py-spy needs ptrace permission, which some systems grant only to root.
+    """
     program = program or shutil.which("py-spy")
     if program is None:
         return

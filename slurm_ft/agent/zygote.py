@@ -1,14 +1,14 @@
-"""The zygote: a Python with the program's heavy imports done, from which a host's ranks are forked.
+"""The zygote: a fork server that imports the program's slow modules once and then forks a node's ranks.
 
     python FLAGS zygote.py SOCKET-FD BOOTSTRAP MODULE,MODULE,... PROGRAM ARGS
-    python -I -S zygote.py SOCKET-FD BOOTSTRAP '' COMMAND ARGS                    in a container: starts the command
+    python -I -S zygote.py SOCKET-FD BOOTSTRAP '' COMMAND ARGS       (in a container: forks and execs COMMAND)
 
-Importing torch costs seconds, on a busy host tens of seconds, and a restarted rank's peers train on meanwhile. A forked
-rank has it at once, runs the bootstrap on the program as one that was started afresh does, and ends as a Python ends.
+Importing torch takes seconds, or tens of seconds on a busy node, which would delay every restart. A forked rank skips
+the imports, but otherwise runs and exits like a fresh interpreter.
 
-The zygote imports and never computes: one multi-threaded operation, one backward pass or one touch of a GPU before the
-fork, and a rank would hang or fail. It reaps: it kills the process group of a rank that has ended before its number can
-be given away. It ends with the agent, and its ranks with it. Standard library alone: it is run by its path.
+The zygote must never compute: a multithreaded operation, a backward pass or any GPU access before the fork makes ranks
+hang or crash. It kills an exited rank's process group before reaping the rank, while the PID cannot be reused. It exits
+with the agent, and its ranks die with it. This file is run by path and uses only the standard library.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ def _preload(modules: list[str]) -> None:
     for name in modules:
         try:
             importlib.import_module(name)
-        except Exception as error:  # the program will meet it too, and say so in its own log
-            print(f"slurm-ft zygote: {name} is not preloaded: {error}", file=sys.stderr)
+        except Exception as error:  # the program will hit the same error and log it
+            print(f"slurm-ft zygote: cannot preload {name}: {error}", file=sys.stderr)
     gc.collect()
-    gc.freeze()  # the collector must not touch, and so copy, what all ranks share
+    gc.freeze()  # a collection would write to the shared pages and force each rank to copy them
     gc.enable()
 
 
@@ -60,21 +60,23 @@ class _Zygote:
     def __init__(self, agent: socket.socket) -> None:
         self._agent = agent
         self._ranks: dict[int, int] = {}
-        # The agent has us ignore what warns the job's steps of the time limit; ranks do too, until they ask for it.
-        self._unheard = [n for n in (signal.SIGUSR1, signal.SIGUSR2) if signal.getsignal(n) is signal.SIG_IGN]
-        for number in _IGNORED:
-            signal.signal(number, signal.SIG_IGN)  # the agent ends ranks one by one, and us by its own end
-        self._woken, self._wake = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-        signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
-        signal.signal(signal.SIGCHLD, lambda number, frame: None)
+        # The agent starts the zygote with Slurm's time limit signal ignored. Ranks keep ignoring it until they install
+        # a handler.
+        self._keep_ignored = [n for n in (signal.SIGUSR1, signal.SIGUSR2) if signal.getsignal(n) is signal.SIG_IGN]
+        for signum in _IGNORED:
+            signal.signal(signum, signal.SIG_IGN)  # the agent signals ranks directly; the zygote exits with it
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda signum, frame: None)
 
     def serve(self) -> dict[str, Any] | None:
-        """Fork as asked. Returns the request in a child that is to become a rank, None when the agent is gone."""
+        """Serves fork requests. Returns the request in each forked child, and None in the zygote when the agent
+        exits."""
         while True:
-            ready, _, _ = select.select([self._agent, self._woken], [], [])
-            if self._woken in ready:
+            ready, _, _ = select.select([self._agent, self._wakeup_reader], [], [])
+            if self._wakeup_reader in ready:
                 with contextlib.suppress(BlockingIOError):
-                    self._woken.recv(4096)
+                    self._wakeup_reader.recv(4096)
                 self._reap()
             if self._agent in ready:
                 packet = self._agent.recv(PACKET_BYTES)
@@ -85,25 +87,25 @@ class _Zygote:
                     return request  # type: ignore[no-any-return]
 
     def _fork(self, request: dict[str, Any]) -> bool:
-        """True in the child."""
+        """Forks a rank. Returns True in the child and False in the zygote."""
         zygote = os.getpid()
-        # A signal that comes before the child has its default actions back waits until then.
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, _IGNORED)
+        # Block signals until the child has restored the default handlers, so that none is lost.
+        old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _IGNORED)
         pid = os.fork()
         if pid:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
             self._ranks[pid] = request["rank"]
-            self._tell({"rank": request["rank"], "pid": pid})
+            self._send({"rank": request["rank"], "pid": pid})
             return False
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != zygote:
             os._exit(128 + signal.SIGKILL)
         signal.set_wakeup_fd(-1)
-        for number in {*_IGNORED, signal.SIGCHLD}.difference(self._unheard):
-            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
-        for end in (self._agent, self._woken, self._wake):
-            end.close()
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        for signum in {*_IGNORED, signal.SIGCHLD}.difference(self._keep_ignored):
+            signal.signal(signum, signal.default_int_handler if signum == signal.SIGINT else signal.SIG_DFL)
+        for sock in (self._agent, self._wakeup_reader, self._wakeup_writer):
+            sock.close()
+        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
         return True
 
     def _reap(self) -> None:
@@ -115,26 +117,26 @@ class _Zygote:
                 os.killpg(pid, signal.SIGKILL)
             _, status = os.waitpid(pid, 0)
             del self._ranks[pid]
-            self._tell({"rank": rank, "pid": pid, "code": os.waitstatus_to_exitcode(status), "at": at})
+            self._send({"rank": rank, "pid": pid, "code": os.waitstatus_to_exitcode(status), "at": at})
         if os.getpid() == 1:
             self._reap_orphans()
 
     def _reap_orphans(self) -> None:
-        """The first process of a container is the parent of all that have lost theirs."""
+        """Reaps orphaned processes, which the zygote inherits when it is PID 1 of a container."""
         with contextlib.suppress(ChildProcessError):
-            while (found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
-                if found.si_pid in self._ranks:  # it has just ended, and is next
+            while (child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) is not None:
+                if child.si_pid in self._ranks:  # a rank that has just exited: leave it to the next _reap
                     os.kill(1, signal.SIGCHLD)
                     return
-                os.waitpid(found.si_pid, 0)
+                os.waitpid(child.si_pid, 0)
 
-    def _tell(self, message: dict[str, Any]) -> None:
+    def _send(self, message: dict[str, Any]) -> None:
         with contextlib.suppress(OSError):
             self._agent.send(json.dumps(message).encode())
 
 
 def _open_log(path: str) -> int:
-    """The log, or /dev/null when it cannot be opened: on a full disk a rank runs without a log."""
+    """Opens a log for appending. Falls back to /dev/null, so that a full disk does not stop the rank."""
     try:
         os.makedirs(os.path.dirname(path), exist_ok=True)
         return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
@@ -142,8 +144,9 @@ def _open_log(path: str) -> int:
         return os.open(os.devnull, os.O_WRONLY)
 
 
-def _become_rank(request: dict[str, Any]) -> None:
-    """Take on what is this rank's own: group, log, CPUs, environment, seeds (torch's default seed is a constant)."""
+def _set_up_rank(request: dict[str, Any]) -> None:
+    """Sets the rank's process group, log, CPU affinity and environment, and reseeds `random` and numpy. torch needs
+    no reseeding, because its default seed is a constant."""
     os.setpgid(0, 0)
     log = _open_log(request["log"])
     os.dup2(log, 1)
@@ -152,7 +155,7 @@ def _become_rank(request: dict[str, Any]) -> None:
     with contextlib.suppress(OSError):
         os.sched_setaffinity(0, request["cpus"])
     os.environ.update(request["environment"])
-    atexit.register(gc.unfreeze)  # or extension modules complain at the end of leaks that are none
+    atexit.register(gc.unfreeze)  # otherwise extension modules report false leaks at exit
 
     random.seed()
     numpy = sys.modules.get("numpy")
@@ -160,10 +163,10 @@ def _become_rank(request: dict[str, Any]) -> None:
         numpy.random.seed()
 
 
-def _become_program(command: list[str]) -> None:
-    """Start a rank's program afresh. One that cannot be started ends with the code that a shell gives it."""
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python has them ignored
-        signal.signal(number, signal.SIG_DFL)
+def _exec_program(command: list[str]) -> None:
+    """Execs the rank's command. On failure, exits with code 127 or 126, like a shell."""
+    for signum in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and exec would preserve that
+        signal.signal(signum, signal.SIG_DFL)
     try:
         os.execvpe(command[0], command, os.environ)
     except OSError as error:
@@ -172,15 +175,15 @@ def _become_program(command: list[str]) -> None:
 
 
 def main() -> None:
-    """In the zygote: serve, and leave when the agent is gone. In a rank: run the program."""
+    """Serves fork requests in the zygote, and runs the program in each forked rank."""
     descriptor, bootstrap_path, modules, *program = sys.argv[1:]
     agent = socket.socket(fileno=int(descriptor))
     agent.set_inheritable(False)
     if not modules:
         request = _Zygote(agent).serve()
         if request is not None:
-            _become_rank(request)
-            _become_program(program)
+            _set_up_rank(request)
+            _exec_program(program)
         return
     bootstrap = _load("_slurm_ft_bootstrap", bootstrap_path)
     bootstrap.OWN_FILES.add(__file__)
@@ -189,11 +192,11 @@ def main() -> None:
     _preload(modules.split(","))
     request = _Zygote(agent).serve()
     if request is not None:
-        _become_rank(request)
+        _set_up_rank(request)
         sys.argv = [bootstrap_path, *program]
         bootstrap.main()
 
 
 if __name__ == "__main__":
-    # The program takes over this very namespace, so what outlives it must live in another.
+    # The program replaces the contents of __main__, so this code must run under another module name.
     _load("_slurm_ft_zygote", os.path.abspath(__file__)).main()

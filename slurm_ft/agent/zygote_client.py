@@ -1,4 +1,4 @@
-"""The agent's end of a zygote (zygote.py): a process of its own here, or the first one of a container."""
+"""Starts a zygote (zygote.py), as a child process or inside a container, and asks it to fork ranks."""
 
 from __future__ import annotations
 
@@ -23,88 +23,89 @@ PACKET_BYTES = 60_000
 
 
 class ZygoteSpec(NamedTuple):
-    """What a zygote is made of: the command, the modules to import ahead, the environment, of which the user has
-    `chosen` a part, and the container that it runs in, if in any."""
+    """How to start a zygote. `modules` are imported before any fork. `overrides` is the part of `environment` that
+    the user set explicitly, which takes precedence over a container image's variables."""
 
     command: Sequence[str]
     modules: Sequence[str]
     environment: Mapping[str, str]
-    chosen: Mapping[str, str] = {}
+    overrides: Mapping[str, str] = {}
     container: Container | None = None
 
 
 class ZygoteClient:
-    """One zygote. It is started at once and forks as soon as its imports are done.
+    """Starts one zygote, which serves fork requests once its imports have finished.
 
-    `on_pid(rank, pid)` tells that a rank was forked, `on_exit(rank, code, at)` how it ended, and `on_gone()`
-    that the zygote itself is gone, and all its ranks with it. `why` says then what has kept a container from coming up.
+    `on_pid(rank, pid)` is called when a rank has been forked, and `on_exit(rank, code, at)` when it has exited.
+    `on_gone()` is called when the zygote has died along with its ranks. If its container failed to start, `error` holds
+    the reason.
     """
 
     def __init__(
         self,
-        preload: ZygoteSpec,
+        spec: ZygoteSpec,
         on_pid: Callable[[int, int], None],
         on_exit: Callable[[int, int, float], None],
         on_gone: Callable[[], None],
     ) -> None:
-        self._environment = dict(preload.environment)
+        self._environment = dict(spec.environment)
         self._on_pid, self._on_exit, self._on_gone = on_pid, on_exit, on_gone
         self._socket: socket.socket | None = None
-        self._waiting: list[bytes] = []  # for the container to come up
-        self.why = ""
+        self._queued: list[bytes] = []  # requests queued while the container starts
+        self.error = ""
         self._process: subprocess.Popen[bytes] | ContainerProcess
-        if preload.container is None:
-            self._start_here(preload)
+        if spec.container is None:
+            self._spawn(spec)
         else:
-            inherited, own = split_by_precedence(self._environment, preload.chosen)
-            python, argv = runtimes.container_argv(preload.command, preload.modules)
-            order = ExecRequest(argv, inherited, own)
-            self._process = ContainerProcess(preload.container, python, order, self._enter, self._stays_away)
+            defaults, forced = split_by_precedence(self._environment, spec.overrides)
+            python, argv = runtimes.container_argv(spec.command, spec.modules)
+            request = ExecRequest(argv, defaults, forced)
+            self._process = ContainerProcess(spec.container, python, request, self._on_connected, self._on_start_failed)
 
-    def _start_here(self, preload: ZygoteSpec) -> None:
-        near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with far:
+    def _spawn(self, spec: ZygoteSpec) -> None:
+        parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with child_end:
             self._process = subprocess.Popen(
-                zygote_argv(preload.command, preload.modules, far.fileno()),
+                zygote_argv(spec.command, spec.modules, child_end.fileno()),
                 env=self._environment,
                 stdin=subprocess.DEVNULL,
                 process_group=0,
-                pass_fds=(far.fileno(),),
+                pass_fds=(child_end.fileno(),),
                 preexec_fn=die_with_parent(os.getpid(), ignored_signal=job_signals.step_warning_signal(os.environ)),
             )
-        self._enter(near)
+        self._on_connected(parent_end)
 
-    def _enter(self, connection: socket.socket) -> None:
-        """The zygote can be spoken to."""
+    def _on_connected(self, connection: socket.socket) -> None:
+        """Starts reading from the zygote and sends the queued fork requests."""
         self._socket = connection
         connection.setblocking(False)
         asyncio.get_running_loop().add_reader(connection, self._read)
-        for request in self._waiting:
+        for request in self._queued:
             connection.send(request)
-        self._waiting.clear()
+        self._queued.clear()
 
-    def _stays_away(self, why: str) -> None:
-        self.why = why
+    def _on_start_failed(self, error: str) -> None:
+        self.error = error
         self.close()
         self._on_gone()
 
     def fork(self, rank: int, environment: Mapping[str, str], log: str, cpus: Sequence[int]) -> None:
-        """Ask for a rank. Only what differs from the zygote's own environment is sent.
+        """Requests a new rank, sending only the variables that differ from the zygote's.
 
-        Raises OSError when the zygote is gone.
+        Raises OSError if the zygote has died.
         """
         changed = {name: value for name, value in environment.items() if self._environment.get(name) != value}
         request = json.dumps({"rank": rank, "environment": changed, "log": log, "cpus": list(cpus)}).encode()
         if self._socket is None:
-            self._waiting.append(request)
+            self._queued.append(request)
         else:
             self._socket.send(request)
 
     def kill(self) -> None:
-        """End the zygote, and with it every rank it has forked or was about to fork."""
+        """Kills the zygote, which also kills its ranks and cancels pending fork requests."""
         self._process.kill()
-        if self._socket is None:  # nobody else would tell of its end
-            asyncio.get_running_loop().call_soon(self._stays_away, "")
+        if self._socket is None:  # without a connection, no EOF will signal the exit
+            asyncio.get_running_loop().call_soon(self._on_start_failed, "")
 
     def close(self) -> None:
         if self._socket is not None:
@@ -135,7 +136,7 @@ class ZygoteClient:
 
 
 def zygote_argv(command: Sequence[str], modules: Sequence[str], descriptor: int) -> list[str]:
-    """The zygote's command line: the program's own Python and flags, then the zygote, then the program."""
+    """Returns the zygote's argv, which uses the interpreter and interpreter flags of `command`."""
     argv = expand_titan(command, sys.executable)
     index = program_index(argv)
     assert index is not None, "only a Python program has a zygote"

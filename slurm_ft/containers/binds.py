@@ -1,4 +1,4 @@
-"""What a container has of its host."""
+"""Chooses the host paths to bind-mount into a container."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.rank_command import is_python, program_index
 
 DEVICES = {"rocm": ("/dev/kfd", "/dev/dri"), "cuda": ("nvidia.com/gpu=all",)}
-"""The GPUs of each platform as Podman takes them: AMD's devices, and NVIDIA's by the Container Device Interface."""
+"""Podman's `--device` values for each GPU platform: device files for AMD, a Container Device Interface name for
+NVIDIA."""
 
 
 class Bind(NamedTuple):
-    """A file or folder of the host's, and where it is in the container."""
+    """A bind mount of the host path `source` at `target` in the container."""
 
     source: str
     target: str
@@ -24,7 +25,7 @@ class Bind(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Bind:
-        """SRC[:DEST[:ro|rw]], as all runtimes write it (core/spec.py has looked at it)."""
+        """Parses SRC[:DEST[:ro|rw]], which the run spec has already validated."""
         source, *rest = text.split(":")
         return cls(source, rest[0] if rest else source, rest[1:] == ["ro"])
 
@@ -32,26 +33,30 @@ class Bind(NamedTuple):
         return f"{self.source}:{self.target}" + ":ro" * self.read_only
 
 
-def collect_binds(spec: RunSpec, root: Path, folder: Path, scratch: str = "") -> list[Bind]:
-    """What the container has of the host, at the same path: the run folder, the working folder, that of the script, the
-    site's scratch folder, /tmp (the keeper's socket is there) and slurm_ft; then what the user names."""
+def collect_binds(spec: RunSpec, root: Path, cwd: Path, scratch: str = "") -> list[Bind]:
+    """Returns the default bind mounts, followed by the user's.
+
+    The defaults keep their host paths: the run folder, the working directory, the script's directory, the scratch
+    directory, /tmp (for the keeper's socket) and the slurm_ft package.
+    """
     command = spec.replica.command
     index = program_index(command) if command and is_python(command[0]) else 0
-    script = folder / command[index] if index is not None and command else folder / "none"
-    places = [Path("/tmp"), root, folder, *([script.parent] if script.is_file() else []), Path(scratch or root)]
-    named = [Bind.parse(text) for text in spec.replica.binds]
-    taken = {"/", *(bind.target for bind in named)}
-    wanted = [os.path.normpath(place) for place in places if place.exists() and os.path.normpath(place) not in taken]
-    binds = [Bind(place, place) for place in dict.fromkeys(wanted) if not _is_nested(place, wanted)]
+    script = cwd / command[index] if index is not None and command else cwd / "none"
+    candidates = [Path("/tmp"), root, cwd, *([script.parent] if script.is_file() else []), Path(scratch or root)]
+    user_binds = [Bind.parse(text) for text in spec.replica.binds]
+    taken = {"/", *(bind.target for bind in user_binds)}
+    defaults = [os.path.normpath(path) for path in candidates if path.exists() and os.path.normpath(path) not in taken]
+    binds = [Bind(path, path) for path in dict.fromkeys(defaults) if not _is_nested(path, defaults)]
     package = os.path.dirname(os.path.abspath(slurm_ft.__file__))
-    return [*binds, Bind(package, package, True), *named]
+    return [*binds, Bind(package, package, True), *user_binds]
 
 
-def _is_nested(place: str, others: Sequence[str]) -> bool:
-    """Is this place in one of the others?"""
-    return any(place != other and Path(place).is_relative_to(other) for other in others)
+def _is_nested(path: str, others: Sequence[str]) -> bool:
+    """Returns whether `path` is strictly inside one of `others`."""
+    return any(path != other and Path(path).is_relative_to(other) for other in others)
 
 
 def check_sources(binds: Sequence[Bind]) -> str:
-    """The first of these that this host has not, in words."""
-    return next((f"this host has no `{bind.source}` to bind" for bind in binds if not Path(bind.source).exists()), "")
+    """Returns an error message for the first bind source that does not exist, or ''."""
+    missing = [bind.source for bind in binds if not Path(bind.source).exists()]
+    return f"bind source `{missing[0]}` does not exist on this node" if missing else ""

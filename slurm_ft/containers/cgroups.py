@@ -12,7 +12,7 @@ from pathlib import Path
 
 
 def adopt(pid: int) -> None:
-    """Give a process the cgroups and the CPU affinity of this one. Raises OSError."""
+    """Gives a process the cgroups and CPU affinity of the calling process. Raises OSError."""
     current = _cgroups(pid)
     for controllers, path in _cgroups(os.getpid()).items():
         if current.get(controllers) != path:  # a rootless runtime usually cannot leave the step's cgroup

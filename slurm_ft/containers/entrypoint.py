@@ -1,11 +1,10 @@
-"""The first process in a container of ours: it calls the agent, which stays outside, and becomes what it is told to be.
+"""The first process in a container: connects to the agent outside and execs the command that it receives.
 
     python3 -I -S entrypoint.py @SOCKET
 
-So each runtime is asked for one thing alone, to start this file with the image's own Python, and whatever else a
-process needs comes by the socket: its command line, its environment, which may hold secrets, and the socket itself,
-by which it hears of the agent's end. Standard library alone, and written for old Pythons: that one is too old is the
-agent's to say.
+A container runtime only has to start this file with the image's Python. The argv and the environment, which may hold
+secrets, arrive over the socket. The command inherits the socket and uses it to detect the agent's exit. This file uses
+only the standard library and old syntax, so that the agent can report a Python that is too old.
 """
 
 import json
@@ -18,7 +17,7 @@ MAX_PACKET_BYTES = 1 << 20
 
 
 def collect_info() -> "dict[str, object]":
-    """What tells whether ranks can run here: the Python, and which /dev/shm and whose files it sees."""
+    """Returns this process's Python version, /dev/shm device (`shm`) and mount namespace (`files`)."""
     try:
         shm = os.stat("/dev/shm").st_dev
     except OSError:
@@ -31,23 +30,23 @@ def main() -> None:
     try:
         agent.connect("\0" + sys.argv[1][1:])
     except OSError:
-        sys.exit("slurm-ft: the container hides the host's network")
+        sys.exit("slurm-ft: the container does not share the host's network")
     agent.send(json.dumps(collect_info()).encode())
     packet = agent.recv(MAX_PACKET_BYTES)
-    if not packet:  # we were only to be looked at, or are not fit
+    if not packet:  # this was only a probe, or the agent rejected the container
         return
-    order = json.loads(packet.decode())
+    request = json.loads(packet.decode())
     try:
-        os.chdir(order["folder"])
+        os.chdir(request["folder"])
     except OSError as error:
-        sys.exit(f"slurm-ft: the container has no folder `{order['folder']}`: {error.strerror}")
-    if order["deaf_to"]:
-        signal.signal(order["deaf_to"], signal.SIG_IGN)
-    environment = dict(order["inherited"])
-    environment.update(os.environ)  # the image's own
-    environment.update(order["own"])
+        sys.exit(f"slurm-ft: cannot change to `{request['folder']}` in the container: {error.strerror}")
+    if request["deaf_to"]:  # the signal to ignore: Slurm's time limit warning
+        signal.signal(request["deaf_to"], signal.SIG_IGN)
+    environment = dict(request["inherited"])
+    environment.update(os.environ)  # the image's variables
+    environment.update(request["own"])
     agent.set_inheritable(True)
-    argv = [str(agent.fileno()) if word is None else word for word in order["argv"]]
+    argv = [str(agent.fileno()) if arg is None else arg for arg in request["argv"]]
     os.execvpe(argv[0], argv, environment)
 
 

@@ -1,3 +1,5 @@
+"""Decides which environment variables enter a container, and whether they override the image's."""
+
 from __future__ import annotations
 
 import itertools
@@ -12,21 +14,21 @@ HOST_ONLY = re.compile(
     r"MODULE\w*|LOADEDMODULES|_LMFILES_\w*|_*LMOD_\w+|BASH_\w+(%%)?|SHELL|PWD|OLDPWD|TMPDIR|HOSTNAME|"
     r"SSL_CERT_\w+|REQUESTS_CA_BUNDLE|CURL_CA_BUNDLE"
 )
-"""Variables that speak of the host's programs and files: in the container they would be wrong."""
+"""Variables that refer to the host's programs and files, and would be wrong in a container."""
 SET_BY_AGENT = frozenset(item.name for item in env.VARIABLES if item.set_by in ("agent", "srun"))
-"""Those that no image can know better."""
+"""Variables that the agent sets for a rank. They always override the image's values."""
 
 
-def drop_host_variables(environment: Mapping[str, str], chosen: Mapping[str, str]) -> dict[str, str]:
-    """What of a rank's environment is right in a container, too. What the user has `chosen` is."""
-    return {name: value for name, value in environment.items() if name in chosen or not HOST_ONLY.fullmatch(name)}
+def drop_host_variables(environment: Mapping[str, str], overrides: Mapping[str, str]) -> dict[str, str]:
+    """Returns the environment without HOST_ONLY variables, except those in the user's `overrides`."""
+    return {name: value for name, value in environment.items() if name in overrides or not HOST_ONLY.fullmatch(name)}
 
 
 def split_by_precedence(
-    environment: Mapping[str, str], chosen: Mapping[str, str]
+    environment: Mapping[str, str], overrides: Mapping[str, str]
 ) -> tuple[dict[str, str], dict[str, str]]:
-    """The variables that the image's own win over, and those that win over the image's."""
+    """Splits an environment into the variables that the image may override and those that override the image."""
     masks = itertools.chain(*MASKS.values())
-    ours = {*SET_BY_AGENT, *masks, *chosen, "no_proxy", "NO_PROXY"}
-    own = {name: value for name, value in environment.items() if name in ours or name.startswith("SLURM_")}
-    return {name: value for name, value in environment.items() if name not in own}, own
+    forced_names = {*SET_BY_AGENT, *masks, *overrides, "no_proxy", "NO_PROXY"}
+    forced = {name: value for name, value in environment.items() if name in forced_names or name.startswith("SLURM_")}
+    return {name: value for name, value in environment.items() if name not in forced}, forced

@@ -1,3 +1,5 @@
+"""Test-starts a run's container, so that an unusable image is reported before any rank starts."""
+
 from __future__ import annotations
 
 import asyncio
@@ -13,37 +15,37 @@ from slurm_ft.gpus import all_gpus
 from slurm_ft.paths import RunPaths
 
 PROBE_TIMEOUT = 20.0
-"""Seconds for a container to come up before a run begins; less than a run on this machine has to start
-(submit/local_run.py). An image that has to be fetched may take longer, and the ranks wait for it."""
+"""Seconds to wait for the test container. Must be less than the startup timeout of a local run
+(submit/local_run.py). A timeout is not an error, because pulling an image can take longer."""
 
 
 def check_container(spec: RunSpec, paths: RunPaths, host: str) -> None:
-    """Try a run's container on this host before there are ranks. Raises UsageError where none could run in it."""
+    """Test-starts the run's container on this node, if it has one. Raises UsageError if ranks cannot run in it."""
     if spec.replica.image:
         platform = next((gpu.platform for gpu in all_gpus()), "")
-        inside = runtimes.prepare_container(spec, paths, host, f"slurm-ft-look-{os.getpid()}", platform)
+        container = runtimes.prepare_container(spec, paths, host, f"slurm-ft-probe-{os.getpid()}", platform)
         python, _ = runtimes.container_argv(spec.replica.command, ())
-        asyncio.run(probe_container(inside, python))
+        asyncio.run(probe_container(container, python))
 
 
-async def probe_container(inside: Container, python: str) -> None:
-    answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+async def probe_container(container: Container, python: str) -> None:
+    result: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
-    def enter(connection: socket.socket) -> None:
+    def on_ready(connection: socket.socket) -> None:
         connection.close()
-        answer.set_result("")
+        result.set_result("")
 
-    def fail(why: str) -> None:
-        if not answer.done():
-            answer.set_result(why)
+    def on_error(reason: str) -> None:
+        if not result.done():
+            result.set_result(reason)
 
-    entrance = ContainerProcess(inside, python, None, enter, fail)
+    process = ContainerProcess(container, python, None, on_ready, on_error)
     try:
-        why = await asyncio.wait_for(answer, PROBE_TIMEOUT)
+        reason = await asyncio.wait_for(result, PROBE_TIMEOUT)
     except TimeoutError:
         return
     finally:
-        entrance.kill()
-        entrance.wait()
-    if why:
-        raise UsageError(f"no rank can run in this container: {why}", "see docs/containers.md")
+        process.kill()
+        process.wait()
+    if reason:
+        raise UsageError(f"cannot run ranks in this container: {reason}", "see docs/containers.md")

@@ -1,6 +1,6 @@
-"""Starts a container and lets its first process in (entrypoint.py): it calls on a socket of this agent's own.
+"""Starts a container and performs the handshake with its first process (entrypoint.py).
 
-What the runtime prints goes on to where we print. Where no process calls, its last words say why.
+The runtime's output is copied to stderr. If the entrypoint never connects, the end of that output explains why.
 """
 
 from __future__ import annotations
@@ -29,55 +29,61 @@ from slurm_ft.syscalls import ProcessHandle
 
 ENTRYPOINT = str(Path(__file__).with_name("entrypoint.py"))
 OUTPUT_TAIL_CHARS = 4000
-"""Characters of what was printed last."""
+"""Characters of the runtime's most recent output to keep for error messages."""
 
 
 @dataclass(frozen=True)
 class ExecRequest:
-    """What the first process is to become. In `argv`, None stands for the number of its socket to us."""
+    """The command for the entrypoint to exec.
+
+    None in `argv` stands for the descriptor of its socket. The image's variables override `inherited`, and `own`
+    overrides the image's. The field names are sent as JSON keys.
+    """
 
     argv: Sequence[str | None]
     inherited: Mapping[str, str] = field(default_factory=dict)
     own: Mapping[str, str] = field(default_factory=dict)
 
-    def packet(self) -> bytes:
-        deaf_to = job_signals.step_warning_signal(os.environ)
-        return json.dumps({**self.__dict__, "folder": os.getcwd(), "deaf_to": deaf_to}).encode()
+    def serialize(self) -> bytes:
+        ignored_signal = job_signals.step_warning_signal(os.environ)
+        return json.dumps({**self.__dict__, "folder": os.getcwd(), "deaf_to": ignored_signal}).encode()
 
 
 class ContainerProcess:
-    """`enter(connection)` is called when the first process is there, `fail(why)` when it will not come. Both are called
-    by the loop, later."""
+    """A container started by this process. The event loop calls `on_ready(connection)` after the handshake, or
+    `on_error(reason)` if the container fails to start."""
 
     def __init__(
-        self, inside: Container, python: str, order: ExecRequest | None, enter: Callable[[socket.socket], None],
-        fail: Callable[[str], None],
+        self, container: Container, python: str, request: ExecRequest | None, on_ready: Callable[[socket.socket], None],
+        on_error: Callable[[str], None],
     ) -> None:  # fmt: skip
-        """Without an `order` the container is only looked at."""
-        self._order, self._enter, self._fail = order, enter, fail
-        self._leaves_cgroup = inside.leaves_cgroup
+        """If `request` is None, the container is only probed and runs no command."""
+        self._request, self._on_ready, self._on_error = request, on_ready, on_error
+        self._leaves_cgroup = container.leaves_cgroup
         self.pid = 0
-        """The first process, by its number here."""
-        self._first: ProcessHandle | None = None
-        self._printed = ""
+        """The host PID of the container's first process."""
+        self._entrypoint: ProcessHandle | None = None
+        self._output_tail = ""
         self._process: subprocess.Popen[bytes] | None = None
         self._loop = asyncio.get_running_loop()
-        self._door = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+        self._listener = socket.socket(
+            socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
+        )
         name = f"slurm-ft-{secrets.token_hex(12)}"
-        self._door.bind(f"\0{name}")
-        self._door.listen(1)
-        if inside.why:
-            self._loop.call_soon(self._over, inside.why)
+        self._listener.bind(f"\0{name}")
+        self._listener.listen(1)
+        if container.error:
+            self._loop.call_soon(self._fail, container.error)
             return
         try:
-            self._start(inside, [*inside.prefix, python, "-I", "-S", ENTRYPOINT, f"@{name}"])
+            self._start(container, [*container.prefix, python, "-I", "-S", ENTRYPOINT, f"@{name}"])
         except OSError as error:
-            self._loop.call_soon(self._over, f"`{inside.prefix[0]}` cannot be started: {error.strerror}")
+            self._loop.call_soon(self._fail, f"cannot start `{container.prefix[0]}`: {error.strerror}")
 
-    def _start(self, inside: Container, argv: Sequence[str]) -> None:
+    def _start(self, container: Container, argv: Sequence[str]) -> None:
         self._process = subprocess.Popen(
             argv,
-            env=inside.environment,
+            env=container.environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -85,99 +91,99 @@ class ContainerProcess:
             preexec_fn=die_with_parent(os.getpid(), ignored_signal=job_signals.step_warning_signal(os.environ)),
         )
         assert self._process.stdout is not None
-        self._words = self._process.stdout.fileno()
-        os.set_blocking(self._words, False)
+        self._output_fd = self._process.stdout.fileno()
+        os.set_blocking(self._output_fd, False)
         self._runtime = ProcessHandle(self._process.pid)
-        self._loop.add_reader(self._words, self._read)
-        self._loop.add_reader(self._runtime, self._ended)
-        self._loop.add_reader(self._door, self._accept)
+        self._loop.add_reader(self._output_fd, self._read_output)
+        self._loop.add_reader(self._runtime, self._on_runtime_exit)
+        self._loop.add_reader(self._listener, self._accept)
 
-    def _read(self) -> None:
+    def _read_output(self) -> None:
         try:
-            data = os.read(self._words, 65536)
+            data = os.read(self._output_fd, 65536)
         except BlockingIOError:
             return
         if not data:
-            self._loop.remove_reader(self._words)
+            self._loop.remove_reader(self._output_fd)
         text = data.decode(errors="replace")
-        self._printed = (self._printed + text)[-OUTPUT_TAIL_CHARS:]
-        if self._order is not None:
+        self._output_tail = (self._output_tail + text)[-OUTPUT_TAIL_CHARS:]
+        if self._request is not None:
             sys.stderr.write(text)
             sys.stderr.flush()
 
-    def _ended(self) -> None:
+    def _on_runtime_exit(self) -> None:
         self._loop.remove_reader(self._runtime)
-        if self._first is None:
-            self._read()
+        if self._entrypoint is None:
+            self._read_output()
             assert self._process is not None
-            self._over(explain_start_failure(self._printed, self._process.wait()))
+            self._fail(explain_start_failure(self._output_tail, self._process.wait()))
 
     def _accept(self) -> None:
-        connection, _ = self._door.accept()
+        connection, _ = self._listener.accept()
         credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-        self.pid, user, _ = struct.unpack("3i", credentials)
-        if user != os.getuid():
+        self.pid, uid, _ = struct.unpack("3i", credentials)
+        if uid != os.getuid():
             connection.close()
-            self._over(f"the container runs as user {user}, and this is user {os.getuid()}")
+            self._fail(f"the container runs as UID {uid}, but must run as your UID {os.getuid()}")
             return
         with contextlib.suppress(ProcessLookupError):
-            self._first = ProcessHandle(self.pid)
-        self._close_door()
-        self._loop.add_reader(connection, self._greet, connection)
+            self._entrypoint = ProcessHandle(self.pid)
+        self._close_listener()
+        self._loop.add_reader(connection, self._handshake, connection)
 
-    def _greet(self, connection: socket.socket) -> None:
-        """It has told of itself, and is told what to become."""
+    def _handshake(self, connection: socket.socket) -> None:
+        """Checks the entrypoint's description of the container, and sends it the command to exec."""
         self._loop.remove_reader(connection)
         try:
-            facts = json.loads(connection.recv(MAX_PACKET_BYTES))
-            why = check_compatibility(facts, collect_info()) or self._apply_limits()
-            if not why and self._order is not None:
+            info = json.loads(connection.recv(MAX_PACKET_BYTES))
+            reason = check_compatibility(info, collect_info()) or self._apply_limits()
+            if not reason and self._request is not None:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MAX_PACKET_BYTES)
-                connection.send(self._order.packet())
+                connection.send(self._request.serialize())
         except (OSError, ValueError) as error:
-            why = f"its first process cannot be told what to do: {error}"
-        if why:
+            reason = f"the handshake with the container failed: {error}"
+        if reason:
             connection.close()
-            self._over(why)
+            self._fail(reason)
         else:
-            self._enter(connection)
+            self._on_ready(connection)
 
     def _apply_limits(self) -> str:
-        """Put the container under the job step's limits. Returns why that failed, or ''."""
+        """Puts the container under the job step's resource limits. Returns an error message, or ''."""
         try:
             if self._leaves_cgroup:
                 cgroups.adopt(self.pid)
         except OSError as error:
-            return f"it cannot be moved into the job step's cgroup: {error}"
+            return f"cannot move the container into the job step's cgroup: {error}"
         return ""
 
-    def _over(self, why: str) -> None:
-        self._close_door()
-        self._fail(why)
+    def _fail(self, reason: str) -> None:
+        self._close_listener()
+        self._on_error(reason)
 
-    def _close_door(self) -> None:
-        self._loop.remove_reader(self._door)
-        self._door.close()
+    def _close_listener(self) -> None:
+        self._loop.remove_reader(self._listener)
+        self._listener.close()
 
     def kill(self) -> None:
-        """End the container: its first process, with which it ends, and whoever stands for it here."""
-        if self._first is not None:
-            self._first.send_signal(signal.SIGKILL)
+        """Kills the container's first process, which stops the container, and the runtime's process."""
+        if self._entrypoint is not None:
+            self._entrypoint.send_signal(signal.SIGKILL)
         if self._process is not None:
             self._process.kill()
 
     def wait(self) -> None:
-        """Return when nobody stands for it here any more; give back what it has taken."""
-        if self._door.fileno() >= 0:
-            self._close_door()
+        """Waits for the runtime's process to exit and closes all descriptors."""
+        if self._listener.fileno() >= 0:
+            self._close_listener()
         if self._process is None:
             return
-        self._loop.remove_reader(self._words)
+        self._loop.remove_reader(self._output_fd)
         self._loop.remove_reader(self._runtime)
         self._process.wait()
         assert self._process.stdout is not None
         self._process.stdout.close()
         self._runtime.close()
-        if self._first is not None:
-            self._first.close()
-        self._process = self._first = None
+        if self._entrypoint is not None:
+            self._entrypoint.close()
+        self._process = self._entrypoint = None

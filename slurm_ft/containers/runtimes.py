@@ -1,11 +1,9 @@
-"""The container that a host's ranks run in (`--image`): for each runtime a prefix of a command line.
+"""Builds the command that starts a container with Apptainer, Podman, Pyxis or Slurm's OCI support.
 
-The agent stays on the host. In the container runs the zygote alone (entrypoint.py, zygote.py), from which the
-ranks are forked, so an attempt that follows another needs no new container. slurm-ft need not be in the image: its
-folder is there at the same path as outside, read-only, and nothing of the host's Python is beside it.
+The container runs the zygote, which forks the ranks, so restarts reuse the container. The image does not need slurm-ft:
+the package directory is mounted read-only at its host path, without the rest of the host's Python.
 
-A container shares the host's network, for torch's connections and our sockets, and its /dev/shm. Processes may have
-numbers of their own. Pure, but for `container_of`.
+The container shares the host's network and /dev/shm. It may have its own PID namespace.
 """
 
 from __future__ import annotations
@@ -28,56 +26,65 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.rank_command import BOOTSTRAP, ZYGOTE, expand_titan, is_python, program_index, rank_argv
 
 PROGRAMS = {"apptainer": ("apptainer", "singularity"), "podman": ("podman",), "pyxis": ("srun",), "oci": ("srun",)}
-"""The programs of each runtime; the first that there is counts."""
+"""The executables of each runtime, in order of preference."""
 REMOTE = "docker://"
-"""Begins the name of an image that is fetched from its registry, where the host does not have it."""
+"""Prefix of images that are pulled from a registry if the node does not have them."""
 PYTHON = "python3"
-"""The image's, where the command names none."""
+"""The interpreter to use in the image when the command does not name one."""
 
 FABRIC = "/dev/infiniband"
 GPU_FLAGS = {"rocm": ("--rocm",), "cuda": ("--nv",)}
-"""The same for Apptainer."""
+"""Apptainer's flags for each GPU platform."""
 
 
 @dataclass(frozen=True)
 class Container:
-    """How a program is started in it: this `prefix` before its command line, in this environment. Where it cannot be,
-    `why` says so."""
+    """How to run a command in a container: prepend `prefix` and start it with `environment`. A nonempty `error`
+    explains why the container cannot be started."""
 
     prefix: tuple[str, ...] = ()
     environment: Mapping[str, str] | None = None
-    why: str = ""
+    error: str = ""
     leaves_cgroup: bool = False
-    """Whether the runtime may start it outside the job step's cgroups."""
+    """Whether the runtime may start the container outside the job step's cgroups."""
 
 
-def choose_runtime(image: str, named: str, find: Callable[[str], str | None] = shutil.which) -> tuple[str, str]:
-    """The runtime for an image, and where its program is: the one that is named, else what the image is made for, else
-    what this host has. Raises UsageError where there is none."""
-    if not named and oci_bundle.is_bundle(Path(image)):
-        named = "oci"
-    elif not named and image.endswith(".sqsh"):
-        named = "pyxis"
-    for runtime in (named,) if named else ("apptainer", "podman"):
-        if place := next(filter(None, map(find, PROGRAMS[runtime])), None):
-            return runtime, place
-    lacks = f"no {PROGRAMS[named][0]}" if named else "neither apptainer nor podman"
-    raise UsageError(f"this host has {lacks} to run `{image}` with", "load its module, or name --container-runtime")
+def choose_runtime(image: str, requested: str, find: Callable[[str], str | None] = shutil.which) -> tuple[str, str]:
+    """Returns the runtime for an image and the path of its executable.
+
+    Uses `requested` if set, then the runtime that the image format implies, then the first one installed. Raises
+    UsageError if the executable is missing.
+    """
+    if not requested and oci_bundle.is_bundle(Path(image)):
+        requested = "oci"
+    elif not requested and image.endswith(".sqsh"):
+        requested = "pyxis"
+    for runtime in (requested,) if requested else ("apptainer", "podman"):
+        if path := next(filter(None, map(find, PROGRAMS[runtime])), None):
+            return runtime, path
+    missing = PROGRAMS[requested][0] if requested else "apptainer or podman"
+    raise UsageError(
+        f"cannot find {missing} on this node to run `{image}`",
+        "load the runtime's module, or choose another with --container-runtime",
+    )
 
 
 def apptainer_prefix(program: str, image: str, binds: Sequence[Bind], platform: str) -> tuple[str, ...]:
-    """`--cleanenv`: the environment comes by the agent, which knows what of it is the host's alone."""
-    words = (word for bind in binds for word in ("--bind", str(bind)))
-    return (program, "exec", "--cleanenv", *GPU_FLAGS.get(platform, ()), *words, image)
+    """Returns the `apptainer exec` prefix. It uses `--cleanenv`, because the agent sends a filtered environment."""
+    args = (arg for bind in binds for arg in ("--bind", str(bind)))
+    return (program, "exec", "--cleanenv", *GPU_FLAGS.get(platform, ()), *args, image)
 
 
 def podman_prefix(
-    image: str, binds: Sequence[Bind], platform: str, name: str, has: Callable[[str], bool]
+    image: str, binds: Sequence[Bind], platform: str, name: str, exists: Callable[[str], bool]
 ) -> tuple[str, ...]:
-    """The agent moves the container into the step's cgroups (cgroups.py), so systemd must not manage it. Its root is
-    the user, or the image's user could not write the run folder. It replaces an older container of the same name, left
-    by a power loss or a killed step."""
-    devices = [*DEVICES.get(platform, ()), *([FABRIC] if has(FABRIC) else [])]
+    """Returns the `podman run` prefix.
+
+    The agent moves the container into the job step's cgroups (cgroups.py), so systemd must not manage it. It runs as
+    the container's root, which maps to the user and so can write to the run folder. It replaces a container of the same
+    name left by a power loss or a killed job step.
+    """
+    devices = [*DEVICES.get(platform, ()), *([FABRIC] if exists(FABRIC) else [])]
     pull = "missing" if image.startswith(REMOTE) else "never"
     return (
         "podman", "--cgroup-manager=cgroupfs", "run", "--rm", "--replace", f"--name={name}", f"--pull={pull}",
@@ -92,7 +99,7 @@ def podman_prefix(
 
 
 def pyxis_options(image: str, binds: Sequence[Bind]) -> tuple[str, ...]:
-    """Enroot parts a registry from the rest by `#`, and knows no `docker://`."""
+    """Returns srun's options for Pyxis. Enroot writes image names as `REGISTRY#IMAGE`, without `docker://`."""
     name = image.removeprefix(REMOTE)
     registry, slash, rest = name.partition("/")
     if image.startswith(REMOTE) and slash and ("." in registry or ":" in registry or registry == "localhost"):
@@ -107,28 +114,28 @@ def prepare_container(
     host: str,
     name: str,
     platform: str,
-    surroundings: Mapping[str, str] = os.environ,
+    environ: Mapping[str, str] = os.environ,
     find: Callable[[str], str | None] = shutil.which,
 ) -> Container:
-    """The container of this run on this host; `name` is no other's there."""
-    image, folder = spec.replica.image, Path.cwd()
-    scratch = config.expand_path(spec.host.scratch, surroundings)
+    """Returns how to start the run's container on this node. `name` must be unique on the node."""
+    image, cwd = spec.replica.image, Path.cwd()
+    scratch = config.expand_path(spec.host.scratch, environ)
     try:
         runtime, program = choose_runtime(image, spec.host.container_runtime, find)
-        binds = collect_binds(spec, paths.root, folder, scratch)
-        if why := check_sources(binds):
-            raise UsageError(why)
+        binds = collect_binds(spec, paths.root, cwd, scratch)
+        if problem := check_sources(binds):
+            raise UsageError(problem)
         if runtime == "apptainer":
             return Container(apptainer_prefix(program, image, binds, platform))
         if runtime == "podman":
             return Container(podman_prefix(image, binds, platform, name, os.path.exists), leaves_cgroup=True)
         if runtime == "pyxis":
-            return _job_step_container(spec, paths, host, program, name, pyxis_options(image, binds), surroundings)
-        own = paths.containers / name
-        variables = oci_bundle.create(Path(image).absolute(), own, binds, platform)
-        return _job_step_container(spec, paths, host, program, name, (f"--container={own}",), surroundings, variables)
+            return _job_step_container(spec, paths, host, program, name, pyxis_options(image, binds), environ)
+        bundle = paths.containers / name
+        image_environ = oci_bundle.create(Path(image).absolute(), bundle, binds, platform)
+        return _job_step_container(spec, paths, host, program, name, (f"--container={bundle}",), environ, image_environ)
     except (UsageError, OSError) as error:
-        return Container(why=getattr(error, "message", str(error)))
+        return Container(error=getattr(error, "message", str(error)))
 
 
 def _job_step_container(
@@ -138,29 +145,34 @@ def _job_step_container(
     srun: str,
     name: str,
     options: Sequence[str],
-    surroundings: Mapping[str, str],
-    variables: Mapping[str, str] | None = None,
+    environ: Mapping[str, str],
+    image_environ: Mapping[str, str] | None = None,
 ) -> Container:
-    """A step beside the agent's: Slurm starts containers with steps alone. With a bundle, the variables of srun itself
-    take the place of the image's, so it gets those. Raises UsageError without Slurm."""
+    """Returns a container that runs as a separate job step, which is the only way Slurm starts containers.
+
+    With an OCI bundle, srun's environment replaces the image's, so srun is given `image_environ`. Raises UsageError
+    outside Slurm.
+    """
     if spec.cluster != "slurm":
-        raise UsageError("containers of Slurm's need a Slurm job")
+        raise UsageError("the pyxis and oci container runtimes need a Slurm job")
     allocation = replace(Session.read(paths).allocation, options=tuple(spec.host.srun_args))
     cpus = allocation.cpus_per_host
     argv = srun_argv(
         allocation, name, [host], (), *allocation.gpus, "--unbuffered", *INDEPENDENT_TASKS, *options, cpus=cpus
     )
-    environment = step_environment(surroundings, str(paths.root))
-    if variables is None:
+    environment = step_environment(environ, str(paths.root))
+    if image_environ is None:
         environment = {n: value for n, value in environment.items() if n == "PATH" or not HOST_ONLY.fullmatch(n)}
     else:
-        environment = {n: value for n, value in environment.items() if n.startswith("SLURM_")} | dict(variables)
+        environment = {n: value for n, value in environment.items() if n.startswith("SLURM_")} | dict(image_environ)
     return Container((srun, *argv[1:]), environment)
 
 
 def container_argv(command: Sequence[str], modules: Sequence[str]) -> tuple[str, list[str | None]]:
-    """The image's Python, and the zygote's command line with None for its socket. Where nothing is imported ahead, the
-    zygote starts the ranks' program afresh."""
+    """Returns the image's interpreter and the zygote's argv, in which None stands for the socket descriptor.
+
+    Without modules to preload, the zygote execs the command for each rank.
+    """
     argv = expand_titan(command, PYTHON)
     python = argv[0] if is_python(argv[0]) else PYTHON
     if modules:

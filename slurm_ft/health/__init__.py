@@ -1,1 +1,1 @@
-"""Is a host fit to train? What is looked at, how a look is bounded, and the same on all hosts of a job."""
+"""Health checks that determine whether a node can train, for one node or for all nodes of a job."""

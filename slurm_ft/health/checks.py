@@ -1,3 +1,11 @@
+"""Selects the health checks to run on a node, by area.
+
+node          GPUs present and idle, free space in /dev/shm, resource limits, leftovers of earlier programs
+network       configured interfaces, InfiniBand ports, the RCCL or NCCL network plugin
+storage       the run folder and the scratch directory are writable and have free space
+collectives   an all-reduce across the node's GPUs
+"""
+
 from __future__ import annotations
 
 from functools import partial
@@ -17,39 +25,40 @@ from slurm_ft.health.storage import folder_faults
 
 AREAS = ("node", "network", "storage")
 COLLECTIVES = "collectives"
-"""An area that takes seconds, and memory of the GPUs."""
+"""An area that is checked only on request, because it takes seconds and allocates GPU memory."""
 
 
-def select_checks(wanted: NodeRequirements, areas: frozenset[str]) -> dict[str, Check]:
-    found: dict[str, Check] = {}
+def select_checks(requirements: NodeRequirements, areas: frozenset[str]) -> dict[str, Check]:
+    """Returns the checks in these areas, keyed by the name used in messages."""
+    checks: dict[str, Check] = {}
     if "node" in areas:
-        found |= {
-            "GPUs": partial(gpu_faults, wanted),
-            "/dev/shm": partial(shm_faults, wanted),
-            "limits": partial(limit_faults, wanted),
-            "left-over processes": partial(process_faults, wanted),
-            "left-over shared memory": partial(stale_faults, wanted),
+        checks |= {
+            "GPUs": partial(gpu_faults, requirements),
+            "/dev/shm": partial(shm_faults, requirements),
+            "limits": partial(limit_faults, requirements),
+            "leftover processes": partial(process_faults, requirements),
+            "leftover shared memory": partial(stale_faults, requirements),
         }
-    if "node" in areas and wanted.state:
-        found["memory for a keeper"] = partial(memory_faults, wanted)
+    if "node" in areas and requirements.state:
+        checks["memory for a keeper"] = partial(memory_faults, requirements)
     if "network" in areas:
-        found |= {
-            "interfaces": partial(interface_faults, wanted.environ, wanted.root),
-            "InfiniBand": partial(port_faults, wanted.environ, wanted.root),
-            "the network plugin": partial(plugin_faults, wanted.environ),
+        checks |= {
+            "interfaces": partial(interface_faults, requirements.environ, requirements.root),
+            "InfiniBand": partial(port_faults, requirements.environ, requirements.root),
+            "the network plugin": partial(plugin_faults, requirements.environ),
         }
     if "storage" in areas:
-        found |= {
-            f"the {word} folder": partial(folder_faults, place, word)
-            for word, place in (("run", wanted.shared), ("scratch", wanted.scratch))
-            if place
+        checks |= {
+            f"the {label} folder": partial(folder_faults, path, label)
+            for label, path in (("run", requirements.shared), ("scratch", requirements.scratch))
+            if path
         }
     if COLLECTIVES in areas:
-        found["the GPUs together"] = partial(_check_collectives, wanted.gpus)
-    return found
+        checks["GPU collectives"] = partial(_check_collectives, requirements.gpus)
+    return checks
 
 
 def _check_collectives(gpus: int | None) -> list[str]:
-    from slurm_ft.health.collectives import collective_faults  # with the native library, which other checks do without
+    from slurm_ft.health.collectives import collective_faults  # only this check needs the native library
 
     return collective_faults(gpus)

@@ -1,9 +1,8 @@
-"""Do the GPUs of this host compute together, rightly and equally fast? By an all-reduce over them, through RCCL or NCCL
-where the ranks would use it.
+"""Checks that a node's GPUs compute all-reduces correctly and at similar speed, through RCCL or NCCL.
 
-Each GPU has a process of its own. First all add up numbers whose sum is known, then each with one neighbour and with
-the other. A wrong sum reaches all who took part, and all wait for the slowest; so a GPU is at fault when it is so with
-each of its neighbours. Of two GPUs nobody can tell which one it is.
+One process per GPU runs an all-reduce with a known result, first across all GPUs and then with each of its two ring
+neighbors. A wrong or slow GPU affects every group that it is in, so a GPU is blamed only if both of its pairs fail.
+With just two GPUs, the faulty one cannot be identified.
 """
 
 from __future__ import annotations
@@ -23,62 +22,67 @@ from slurm_ft.native import Communicator, Feature, Library, Memory, NativeError
 from slurm_ft.native.report import device_info
 
 SIZE = 16 << 20
-"""Bytes that each GPU adds to the sum."""
+"""Bytes that each GPU contributes to an all-reduce."""
 REPEATS = 5
-"""The fastest of so many counts: others may be busy for a moment."""
+"""Repetitions of each all-reduce. The fastest counts, which filters out noise."""
 SLOW_FACTOR = 3.0
-"""Times what the others take."""
+"""A GPU is slow if it takes this many times as long as the median of the others."""
 SLOW_MESSAGE = "is slow: an all-reduce with it takes more than three times as long as without it"
-"""Without figures: a spare's fault that reads otherwise at each look would be news each time."""
+"""Contains no measurements, because a spare node's fault is reported again whenever its message changes."""
 MIN_DIFFERENCE = 0.0005
-"""Seconds; a smaller difference is none."""
+"""Timing differences below this many seconds are ignored."""
 TIMEOUT = 60.0
-"""Seconds for one operation: who asks for the check ends it sooner."""
+"""Seconds for one collective. The caller's timeout for the whole check usually expires first."""
 PERIOD = 1 << 16
-"""Elements after which the numbers begin again."""
+"""Number of elements after which the test pattern repeats."""
 
 
 @dataclass(frozen=True)
 class AllReduceResult:
-    """One all-reduce of these GPUs, as each of them saw it: was it right, and how many seconds did it take?"""
+    """The correctness and duration of an all-reduce across `gpus`, as measured by one of them."""
 
     gpus: frozenset[int]
-    right: bool
+    correct: bool
     seconds: float
 
 
 def neighbor_rounds(count: int) -> Iterator[list[tuple[int, int]]]:
-    """Pairs of neighbours in a ring of so many, at one time each in one pair at most."""
+    """Yields all pairs of neighbors in a ring of `count` GPUs, in rounds of disjoint pairs."""
     pairs = [(i, (i + 1) % count) for i in range(count)] if count > 2 else []
     for start in (0, 1):
         yield pairs[start : count - count % 2 : 2]
     yield pairs[-1:] if count % 2 else []
 
 
-def find_faulty_gpus(sums: Sequence[AllReduceResult], names: Sequence[str]) -> list[str]:
-    """One sentence for each GPU at fault. `sums` hold one of all GPUs, and one of each pair of neighbours."""
-    pairs = [found for found in sums if len(found.gpus) <= 2]
-    of = {gpu: [pair for pair in pairs if gpu in pair.gpus] for gpu in range(len(names))}
-    wrong = [gpu for gpu, own in of.items() if own and not any(pair.right for pair in own)]
+def find_faulty_gpus(results: Sequence[AllReduceResult], names: Sequence[str]) -> list[str]:
+    """Returns a message for each faulty GPU. `results` covers the full group and every pair of neighbors."""
+    pairs = [result for result in results if len(result.gpus) <= 2]
+    pairs_by_gpu = {gpu: [pair for pair in pairs if gpu in pair.gpus] for gpu in range(len(names))}
+    wrong = [
+        gpu for gpu, gpu_pairs in pairs_by_gpu.items() if gpu_pairs and not any(pair.correct for pair in gpu_pairs)
+    ]
     suspects = [" or GPU ".join(names)] if wrong and len(names) == 2 else [names[gpu] for gpu in wrong]
-    faults = [f"GPU {name} computes wrongly: sums over it are not right" for name in suspects]
-    if not wrong and not all(found.right for found in sums):
-        faults.append(f"the {len(names)} GPUs compute wrong sums together")
-    best = {gpu: min(pair.seconds for pair in own) for gpu, own in of.items() if own}
+    faults = [f"GPU {name} produces wrong all-reduce results" for name in suspects]
+    if not wrong and not all(result.correct for result in results):
+        faults.append(f"the all-reduce across all {len(names)} GPUs produces wrong results")
+    best = {gpu: min(pair.seconds for pair in gpu_pairs) for gpu, gpu_pairs in pairs_by_gpu.items() if gpu_pairs}
     for gpu, seconds in best.items() if len(names) > 2 else ():
-        others = median(other for place, other in best.items() if place != gpu)
+        others = median(other for index, other in best.items() if index != gpu)
         if seconds > SLOW_FACTOR * others and seconds - others > MIN_DIFFERENCE:
             faults.append(f"GPU {names[gpu]} {SLOW_MESSAGE}")
     return faults
 
 
 def collective_faults(expected: int | None = None) -> list[str]:
-    """What is wrong with the GPUs of this host together. Takes 32 MiB of each. Call it in a process that has touched no
-    GPU. `expected`: as many should be there. One that is slow is tried twice: the host may have been busy."""
+    """Runs the all-reduce check, which uses 32 MiB on each GPU, and returns its faults.
+
+    The calling process must not have initialized a GPU. Having no usable GPU is a fault only if `expected` is nonzero.
+    A slow GPU is reported only if a second run confirms it, since the node may have been busy.
+    """
     faults = _run_once(expected)
     slow = {fault for fault in faults if fault.endswith(SLOW_MESSAGE)}
-    gone = slow.difference(_run_once(expected)) if slow else slow
-    return [fault for fault in faults if fault not in gone]
+    unconfirmed = slow.difference(_run_once(expected)) if slow else slow
+    return [fault for fault in faults if fault not in unconfirmed]
 
 
 def _run_once(expected: int | None) -> list[str]:
@@ -86,44 +90,44 @@ def _run_once(expected: int | None) -> list[str]:
     ranks: list[tuple[Any, Connection]] = []
 
     def start(*arguments: Any) -> Connection:
-        ours, theirs = context.Pipe()
-        process = context.Process(target=_run_rank, args=(theirs, *arguments), daemon=True)
+        parent_end, child_end = context.Pipe()
+        process = context.Process(target=_run_rank, args=(child_end, *arguments), daemon=True)
         process.start()
-        theirs.close()
-        ranks.append((process, ours))
-        return ours
+        child_end.close()
+        ranks.append((process, parent_end))
+        return parent_end
 
     try:
-        found = _receive(start(0))
-        if isinstance(found, str):
-            return [f"the GPUs cannot be tried: {found}"] if expected else []
-        names, group = found
+        setup = _receive(start(0))
+        if isinstance(setup, str):
+            return [f"cannot test the GPUs: {setup}"] if expected else []
+        names, group = setup
         for rank in range(1, len(names)):
             start(rank, len(names), group)
-        answers = [_receive(pipe) for _, pipe in ranks]
+        responses = [_receive(pipe) for _, pipe in ranks]
     finally:
         for process, _ in ranks:
             process.kill()
             process.join()
-    if words := [answer for answer in answers if isinstance(answer, str)]:
-        return [f"the {len(names)} GPUs do not work together: {words[0]}"]
-    return find_faulty_gpus(list(itertools.chain(*answers)), names)
+    if errors := [response for response in responses if isinstance(response, str)]:
+        return [f"the all-reduce across {len(names)} GPUs failed: {errors[0]}"]
+    return find_faulty_gpus(list(itertools.chain(*responses)), names)
 
 
 def _receive(pipe: Connection) -> Any:
     try:
         return pipe.recv()
     except EOFError:
-        return "a process of the check has crashed"
+        return "a test process crashed"
 
 
 def _run_rank(pipe: Connection, rank: int, count: int = 0, group: bytes = b"") -> None:
-    """One GPU's process. The first one says which GPUs there are and makes the group, for which it must live on."""
+    """Runs the check on one GPU. Rank 0 also lists the GPUs and creates the group ID, so it must stay alive."""
     try:
         library = native.load()
         if rank == 0:
             if library.platform == "host":
-                pipe.send("there is none that the native library can use")
+                pipe.send("the native library found no usable GPU")
                 return
             if Feature.COLLECTIVES not in library.features:
                 pipe.send("; ".join(library.describe()))
@@ -133,24 +137,24 @@ def _run_rank(pipe: Connection, rank: int, count: int = 0, group: bytes = b"") -
             group = native.unique_id(library)
             pipe.send((names, group))
         pipe.send(run_all_reduces(library, group, rank, count))
-        pipe.poll(None)  # a peer may still need us: who asked ends us all
+        pipe.poll(None)  # peers may still need this process; the parent kills it
     except NativeError as error:
         pipe.send(error.message)
 
 
 def run_all_reduces(library: Library, group: bytes, rank: int, count: int, size: int = SIZE) -> list[AllReduceResult]:
-    """This GPU's part: with all, then with each neighbour where the library can part a group."""
+    """Runs this rank's all-reduces: with all GPUs, then with each neighbor if the library can split communicators."""
     with Communicator.create(library, group, rank, count, device=rank) as comm:
         comm.wait(TIMEOUT)
         with Memory.create(library, 2 * size, device=rank) as memory:
-            found = [_measure(comm, memory, rank, range(count))]
+            results = [_measure(comm, memory, rank, range(count))]
             for pairs in neighbor_rounds(count) if Feature.SPLIT in library.features else ():
-                colours = {gpu: number for number, pair in enumerate(pairs) for gpu in pair}
-                if pairs and (part := comm.split(colours.get(rank, -1), key=rank)):
-                    with part:
-                        part.wait(TIMEOUT)
-                        found.append(_measure(part, memory, rank, pairs[colours[rank]]))
-            return found
+                colors = {gpu: number for number, pair in enumerate(pairs) for gpu in pair}
+                if pairs and (pair_comm := comm.split(colors.get(rank, -1), key=rank)):
+                    with pair_comm:
+                        pair_comm.wait(TIMEOUT)
+                        results.append(_measure(pair_comm, memory, rank, pairs[colors[rank]]))
+            return results
 
 
 def _measure(comm: Communicator, memory: Memory, rank: int, gpus: Iterable[int]) -> AllReduceResult:
@@ -159,15 +163,15 @@ def _measure(comm: Communicator, memory: Memory, rank: int, gpus: Iterable[int])
     source, target = memory.region("int32", 0, half // 4), memory.region("int32", half, half // 4)
     fastest = float("inf")
     for _ in range(REPEATS):
-        begun = time.perf_counter()
+        started = time.perf_counter()
         comm.all_reduce(source, target)
         comm.wait(TIMEOUT)
-        fastest = min(fastest, time.perf_counter() - begun)
-    right = memory.read(half, half) == _test_pattern(sum(gpu + 1 for gpu in gpus), half)
-    return AllReduceResult(gpus, right, fastest)
+        fastest = min(fastest, time.perf_counter() - started)
+    correct = memory.read(half, half) == _test_pattern(sum(gpu + 1 for gpu in gpus), half)
+    return AllReduceResult(gpus, correct, fastest)
 
 
 def _test_pattern(factor: int, size: int) -> bytes:
-    """0, 1, 2 ... times the factor, again and again: so many bytes."""
-    once = array.array("i", range(0, PERIOD * factor, factor)).tobytes()
-    return (once * (size // len(once) + 1))[:size]
+    """Returns `size` bytes of the repeating int32 sequence 0, factor, 2 * factor, ..."""
+    pattern = array.array("i", range(0, PERIOD * factor, factor)).tobytes()
+    return (pattern * (size // len(pattern) + 1))[:size]

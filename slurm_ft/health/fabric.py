@@ -1,5 +1,7 @@
-"""Which provider of libfabric carries a state from one host to another, and how fast: one writes for a moment into the
-memory of the other, as a donor does (slurm_ft/train/transport_fabric.py)."""
+"""Measures which libfabric provider connects two nodes, and its bandwidth.
+
+One node briefly writes into the other's memory, as the libfabric transport does when it heals a replica.
+"""
 
 from __future__ import annotations
 
@@ -15,43 +17,44 @@ from slurm_ft.native.region import Region, region_of
 
 BYTES = 32 << 20
 SECONDS = 0.3
-"""For the measurement. The first use of libfabric takes as long again."""
-LIMIT = 5.0
+"""Duration of the measurement in seconds. Initializing libfabric takes about as long again."""
+WRITE_TIMEOUT = 5.0
 
 
 def receive(connection: socket.socket, node: str) -> None:
-    """Open some memory to the other end of the connection, until it hangs up."""
+    """Exposes a buffer for the peer to write to, until the peer closes the connection."""
     try:
         with Port(node=node) as port:
-            region = _memory()
-            place = port.expose(region.address, BYTES)
-            told = {"provider": port.provider, "address": port.address.hex(), "place": [place.address, place.key]}
-            connection.sendall(json.dumps(told).encode() + b"\n")
+            region = _allocate()
+            exposed = port.expose(region.address, BYTES)
+            info = {"provider": port.provider, "address": port.address.hex(), "place": [exposed.address, exposed.key]}
+            connection.sendall(json.dumps(info).encode() + b"\n")
             connection.recv(1)
     except NativeError as error:
         connection.sendall(json.dumps({"why": error.message}).encode() + b"\n")
 
 
-def measure(answer: str, node: str) -> str:
-    """What a user is told of the way to the host that answered `receive`: a provider and its rate, or why not."""
-    told: dict[str, Any] = json.loads(answer or '{"why": "it hung up"}')
-    if "why" in told:
-        return f"TCP, without libfabric: {told['why']}"
+def measure(response: str, node: str) -> str:
+    """Writes to the peer whose `receive` sent `response`. Returns a description of the provider and bandwidth, or of
+    why transfers would fall back to TCP."""
+    info: dict[str, Any] = json.loads(response or '{"why": "the peer closed the connection"}')
+    if "why" in info:
+        return f"TCP, without libfabric: {info['why']}"
     try:
-        with Port(told["provider"], node) as port:
-            region = _memory()
+        with Port(info["provider"], node) as port:
+            region = _allocate()
             port.lend(region.address, BYTES)
-            peer = port.connect(bytes.fromhex(told["address"]))
-            pieces = [WriteSegment(region.address, BYTES, *told["place"])]
-            port.write(peer, pieces, LIMIT)  # the first one makes the connection
-            begun, count = time.monotonic(), 0
-            while (spent := time.monotonic() - begun) < SECONDS:
-                port.write(peer, pieces, LIMIT)
+            peer = port.connect(bytes.fromhex(info["address"]))
+            segments = [WriteSegment(region.address, BYTES, *info["place"])]
+            port.write(peer, segments, WRITE_TIMEOUT)  # untimed: the first write sets up the connection
+            started, count = time.monotonic(), 0
+            while (elapsed := time.monotonic() - started) < SECONDS:
+                port.write(peer, segments, WRITE_TIMEOUT)
                 count += 1
-            return f"libfabric's {port.provider}, {count * BYTES / spent / 1e9:.1f} GB/s"
+            return f"libfabric's {port.provider}, {count * BYTES / elapsed / 1e9:.1f} GB/s"
     except NativeError as error:
         return f"TCP, without libfabric: {error.message}"
 
 
-def _memory() -> Region:
+def _allocate() -> Region:
     return region_of(mmap.mmap(-1, BYTES))

@@ -1,12 +1,4 @@
-"""The same checks on all hosts of a job, by one srun: `python -m slurm_ft.health.hosts` on each host answers in JSON.
-
-Some things a host can only find out together with the others: is the folder shared, are they reached, whose clock is
-off. Each host writes a token with its address and port into a folder of the check's own. Who sees all tokens sees the
-shared folder. Then each calls the next one of the list, so n hosts make n connections, and both tell their time. The
-port is open for some seconds and answers one who knows the check's word with the time, and nothing else; where it was
-asked for, libfabric is tried over the same connection. What is asked of a host is in a variable and not among its
-arguments, which other users of the host could read.
-"""
+"""Runs the health checks on all nodes of a job with one srun (worker.py), and collects the results."""
 
 from __future__ import annotations
 
@@ -31,79 +23,86 @@ from slurm_ft.health.worker import decode_responses
 from slurm_ft.launch.srun import PROBE_OPTIONS, site_allocation, srun_argv, step_environment
 
 TOTAL_TIMEOUT = 45.0
-"""For all of it: some seconds for srun, the checks, the folder and the calls."""
+"""Seconds for the whole job step: srun's startup, the checks, the shared directory test and the peer probes."""
 SEARCH_PATH_VARIABLES = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "MODULEPATH")
 NOISE = "lacks support for cpu binding"
-"""What srun says where the site binds no CPUs, and what is no fault."""
+"""A harmless srun warning at sites without CPU binding."""
 NEEDS_FOLDER = frozenset({"network", "storage"})
 
 Fault = tuple[str, str]
 
 
 def check_hosts(
-    hosts: Sequence[str], wanted: NodeRequirements, areas: frozenset[str], seconds: float, transport: bool = False
+    hosts: Sequence[str], requirements: NodeRequirements, areas: frozenset[str], seconds: float, transport: bool = False
 ) -> tuple[list[Fault], dict[str, str]]:
-    """(host, fault) for each fault of each host. `seconds` bounds the checks of one host. With `transport` and the area
-    `network` also how a state would travel from each host to the next."""
+    """Checks the nodes, allowing `seconds` for the checks on each.
+
+    Returns the (node, fault) pairs, and for each node a description of the state transport to the next node. The latter
+    is measured only with `transport` and the `network` area.
+    """
     folder = None
-    if areas & NEEDS_FOLDER and wanted.shared:
-        # Not in this process: a file server that does not answer must not hang it.
-        if faults := run_checks({"the run folder": partial(folder_faults, wanted.shared, "run")}, seconds):
-            return [(os.uname().nodename, fault) for fault in faults], {}
-        folder = nearest_existing(Path(wanted.shared)) / f".slurm-ft-check-{secrets.token_hex(8)}"
+    if areas & NEEDS_FOLDER and requirements.shared:
+        # Check in a subprocess first, so that an unresponsive file server cannot hang this process.
+        if problems := run_checks({"the run folder": partial(folder_faults, requirements.shared, "run")}, seconds):
+            return [(os.uname().nodename, fault) for fault in problems], {}
+        folder = nearest_existing(Path(requirements.shared)) / f".slurm-ft-check-{secrets.token_hex(8)}"
         try:
             folder.mkdir(mode=0o700)
         except OSError as error:
-            return [(os.uname().nodename, f"the run folder {wanted.shared} cannot be written: {error.strerror}")], {}
-    order = {
+            return [
+                (os.uname().nodename, f"the run folder {requirements.shared} cannot be written: {error.strerror}")
+            ], {}
+    request = {
         "areas": sorted(areas),
-        "gpus": wanted.gpus,
-        # The tasks have our environment by themselves; here is what the settings add to it.
-        "environ": {name: text for name, text in wanted.environ.items() if name not in os.environ},
-        "shared": wanted.shared,
-        "scratch": wanted.scratch,
-        "state": wanted.state,
-        "copies": wanted.copies,
+        "gpus": requirements.gpus,
+        # Workers inherit this process's environment, so send only what the settings add.
+        "environ": {name: text for name, text in requirements.environ.items() if name not in os.environ},
+        "shared": requirements.shared,
+        "scratch": requirements.scratch,
+        "state": requirements.state,
+        "copies": requirements.copies,
         "folder": str(folder or ""),
         "hosts": list(hosts),
         "folders": search_folders(os.environ),
-        "word": secrets.token_hex(16),
+        "word": secrets.token_hex(16),  # the secret for peer probes
         "seconds": seconds,
         "transport": transport,
     }
     try:
-        answers, words = _run_workers(hosts, order)
+        responses, stderr = _run_workers(hosts, request)
     finally:
         if folder is not None:
             shutil.rmtree(folder, ignore_errors=True)
-    found = collect_faults(hosts, answers, words)
-    if "network" in areas and len(hosts) > 1 and not found and on_slingshot(wanted.environ):
-        vnis = vni_fault(site_allocation(os.environ), hosts)
-        found += [(hosts[0], vnis)] if vnis else []
-    return found, {str(answer["host"]): str(answer["transport"]) for answer in answers if "transport" in answer}
+    faults = collect_faults(hosts, responses, stderr)
+    if "network" in areas and len(hosts) > 1 and not faults and on_slingshot(requirements.environ):
+        vni_problem = vni_fault(site_allocation(os.environ), hosts)
+        faults += [(hosts[0], vni_problem)] if vni_problem else []
+    return faults, {
+        str(response["host"]): str(response["transport"]) for response in responses if "transport" in response
+    }
 
 
 def search_folders(environ: Mapping[str, str]) -> dict[str, str]:
-    """The folders that are here of those in which programs and libraries are looked for, and the variable of each."""
-    found: dict[str, str] = {}
+    """Maps each existing directory in PATH, LD_LIBRARY_PATH and similar variables to the variable that lists it."""
+    folders: dict[str, str] = {}
     for variable in SEARCH_PATH_VARIABLES:
         for folder in environ.get(variable, "").split(":"):
             if folder.startswith("/") and Path(folder).is_dir():
-                found.setdefault(folder, variable)
-    return found
+                folders.setdefault(folder, variable)
+    return folders
 
 
 def worker_command(
-    hosts: Sequence[str], order: Mapping[str, Any], surroundings: Mapping[str, str]
+    hosts: Sequence[str], request: Mapping[str, Any], environ: Mapping[str, str]
 ) -> tuple[list[str], dict[str, str]]:
     argv = [sys.executable, "-m", "slurm_ft.health.worker"]
-    environ = {**step_environment(surroundings, ""), env.CHECK: json.dumps(order)}
-    allocation = site_allocation(surroundings)
-    return srun_argv(allocation, "sft-check", hosts, argv, *allocation.gpus, *PROBE_OPTIONS), environ
+    worker_environ = {**step_environment(environ, ""), env.CHECK: json.dumps(request)}
+    allocation = site_allocation(environ)
+    return srun_argv(allocation, "sft-check", hosts, argv, *allocation.gpus, *PROBE_OPTIONS), worker_environ
 
 
-def _run_workers(hosts: Sequence[str], order: Mapping[str, Any]) -> tuple[list[dict[str, Any]], str]:
-    argv, environ = worker_command(hosts, order, os.environ)
+def _run_workers(hosts: Sequence[str], request: Mapping[str, Any]) -> tuple[list[dict[str, Any]], str]:
+    argv, environ = worker_command(hosts, request, os.environ)
     try:
         process = subprocess.Popen(
             argv,
@@ -115,38 +114,38 @@ def _run_workers(hosts: Sequence[str], order: Mapping[str, Any]) -> tuple[list[d
             errors="replace",
         )
     except OSError as error:
-        return [], f"srun cannot be started: {error.strerror}"
+        return [], f"cannot start srun: {error.strerror}"
     try:
-        out, words = process.communicate(timeout=TOTAL_TIMEOUT)
+        stdout, stderr = process.communicate(timeout=TOTAL_TIMEOUT)
     except subprocess.TimeoutExpired:
-        process.terminate()  # srun hands it on to its tasks; Slurm ends the step after a minute in any case
+        process.terminate()  # srun forwards the signal; the job step also has a time limit of one minute
         try:
-            out, words = process.communicate(timeout=5)
+            stdout, stderr = process.communicate(timeout=5)
         except subprocess.TimeoutExpired:
             process.kill()
-            out, words = process.communicate()
-    return decode_responses(out), words
+            stdout, stderr = process.communicate()
+    return decode_responses(stdout), stderr
 
 
-def collect_faults(hosts: Sequence[str], answers: Sequence[Mapping[str, Any]], words: str) -> list[Fault]:
-    """Put together what the hosts have answered, in the order of `hosts`. `words` are srun's own. Pure."""
-    by_host = {str(answer["host"]): answer for answer in answers}
-    clocks = clock_faults(hosts, {host: answer["ahead"] for host, answer in by_host.items() if "ahead" in answer})
-    found: list[Fault] = []
+def collect_faults(hosts: Sequence[str], responses: Sequence[Mapping[str, Any]], stderr: str) -> list[Fault]:
+    """Returns the (node, fault) pairs in the order of `hosts`. srun's `stderr` explains missing responses."""
+    by_host = {str(response["host"]): response for response in responses}
+    clocks = clock_faults(hosts, {host: response["ahead"] for host, response in by_host.items() if "ahead" in response})
+    faults: list[Fault] = []
     for host in hosts:
-        answer = by_host.get(host)
-        if answer is None:
-            found.append((host, f"no answer{_srun_error(words, host)}"))
+        response = by_host.get(host)
+        if response is None:
+            faults.append((host, f"no response{_srun_error(stderr, host)}"))
             continue
-        found += [(host, str(fault)) for fault in answer["faults"]]
-        if answer["version"] != __version__:
-            found.append((host, f"slurm-ft there is {answer['version']}, and here {__version__}"))
+        faults += [(host, str(fault)) for fault in response["faults"]]
+        if response["version"] != __version__:
+            faults.append((host, f"has slurm-ft {response['version']}, expected {__version__}"))
         if host in clocks:
-            found.append((host, clocks[host]))
-    return found
+            faults.append((host, clocks[host]))
+    return faults
 
 
-def _srun_error(words: str, host: str) -> str:
-    lines = [line.strip() for line in words.splitlines() if line.strip() and NOISE not in line]
-    about = [line for line in lines if host in line] or [line for line in lines if "error" in line] or lines
-    return f": {about[-1]}" if about else ""
+def _srun_error(stderr: str, host: str) -> str:
+    lines = [line.strip() for line in stderr.splitlines() if line.strip() and NOISE not in line]
+    relevant = [line for line in lines if host in line] or [line for line in lines if "error" in line] or lines
+    return f": {relevant[-1]}" if relevant else ""

@@ -1,3 +1,5 @@
+"""Checks a node's network interfaces, InfiniBand ports and NCCL or RCCL network plugin."""
+
 from __future__ import annotations
 
 import ctypes
@@ -15,58 +17,61 @@ SOCKET = "NCCL_SOCKET_IFNAME"
 GLOO = "GLOO_SOCKET_IFNAME"
 HCA = "NCCL_IB_HCA"
 PLUGIN_SYMBOLS = tuple(f"ncclNetPlugin_v{number}" for number in range(12, 3, -1))
-"""What a network plugin exports, by the version of its interface (NCCL's ext-net)."""
+"""A network plugin exports one of these symbols, depending on its version of NCCL's ext-net interface."""
 
 
 SIOCGIFADDR = 0x8915
-"""SIOCGIFADDR of <linux/sockios.h>: an interface's IPv4 address."""
+"""The ioctl from <linux/sockios.h> that returns an interface's IPv4 address."""
 
 
 def has_rdma(root: Path = Path("/")) -> bool:
-    """Is there a network here that locks memory: InfiniBand, RoCE or Slingshot?"""
+    """Returns whether the node has a network that needs locked memory: InfiniBand, RoCE or Slingshot."""
     return any(any((root / "sys/class" / name).glob("*")) for name in ("infiniband", "cxi", "cxi_user"))
 
 
 def match_names(pattern: str, names: Sequence[str]) -> dict[str, list[str]]:
-    """For each item of a list like NCCL_SOCKET_IFNAME's, the names that it stands for. Items are beginnings of names;
-    `=` before the list means whole names, and `^` all but these, as one item. A name may be DEVICE:PORT. Pure."""
+    """Maps each item of a pattern in NCCL_SOCKET_IFNAME syntax to the names that it matches.
+
+    Items are prefixes, or exact names if the list starts with `=`. A list that starts with `^` is an exclusion and
+    counts as one item. Names may have the form DEVICE:PORT.
+    """
     exclude, pattern = pattern.startswith("^"), pattern.removeprefix("^")
     exact, pattern = pattern.startswith("="), pattern.removeprefix("=")
     items = [item.strip() for item in pattern.split(",") if item.strip()]
 
-    def fits(item: str, name: str) -> bool:
-        wanted, _, number = item.partition(":")
+    def matches(item: str, name: str) -> bool:
+        prefix, _, number = item.partition(":")
         device, _, port = name.partition(":")
-        return (device == wanted if exact else device.startswith(wanted)) and (not number or port in ("", number))
+        return (device == prefix if exact else device.startswith(prefix)) and (not number or port in ("", number))
 
     if exclude:
-        return {f"^{pattern}": [name for name in names if not any(fits(item, name) for item in items)]}
-    return {item: [name for name in names if fits(item, name)] for item in items}
+        return {f"^{pattern}": [name for name in names if not any(matches(item, name) for item in items)]}
+    return {item: [name for name in names if matches(item, name)] for item in items}
 
 
 def interfaces(root: Path = Path("/")) -> dict[str, bool]:
-    """The network interfaces, and whether each is up."""
-    found = {}
+    """Maps each network interface to whether it is up."""
+    is_up = {}
     for path in sorted((root / "sys/class/net").glob("*")):
         if not (path / "operstate").exists():
             continue  # a file such as bonding_masters
         state, carrier = gpus.read_kernel_file(path / "operstate"), gpus.read_kernel_file(path / "carrier")
-        found[path.name] = state == "up" or (state == "unknown" and carrier != "0")
-    return found
+        is_up[path.name] = state == "up" or (state == "unknown" and carrier != "0")
+    return is_up
 
 
 def interface_faults(environ: Mapping[str, str], root: Path = Path("/")) -> list[str]:
-    found = interfaces(root)
+    is_up = interfaces(root)
     faults = []
     for variable in (SOCKET, GLOO):
         text = environ.get(variable, "")
         if variable == GLOO and text.startswith(("^", "=")):
-            faults.append(f"{GLOO} is `{text}`, and gloo understands whole names alone")
+            faults.append(f"{GLOO} is `{text}`, but gloo accepts only exact interface names")
             continue
-        for item, names in match_names(text and f"={text}" if variable == GLOO else text, list(found)).items():
-            down = [name for name in names if not found[name]]
+        for item, names in match_names(text and f"={text}" if variable == GLOO else text, list(is_up)).items():
+            down = [name for name in names if not is_up[name]]
             if not names:
-                faults.append(f"there is no network interface `{item}`, which {variable} names")
+                faults.append(f"network interface `{item}` in {variable} does not exist")
             elif item.startswith("^"):
                 faults += [] if len(down) < len(names) else [f"no interface that {variable} allows is up"]
             else:
@@ -75,7 +80,7 @@ def interface_faults(environ: Mapping[str, str], root: Path = Path("/")) -> list
 
 
 def ports(root: Path = Path("/")) -> dict[str, bool]:
-    """The ports of the InfiniBand devices, as DEVICE:PORT, and whether each is active."""
+    """Maps each InfiniBand port, as DEVICE:PORT, to whether it is active."""
     return {
         f"{port.parent.parent.name}:{port.name}": gpus.read_kernel_file(port / "state").partition(":")[2].strip()
         == "ACTIVE"
@@ -84,39 +89,43 @@ def ports(root: Path = Path("/")) -> dict[str, bool]:
 
 
 def port_faults(environ: Mapping[str, str], root: Path = Path("/")) -> list[str]:
-    """InfiniBand without an active port. NCCL takes the active ones of those that it may use: a host is unfit when
-    there are some and none is active, and also when none is of a device that NCCL_IB_HCA names."""
-    found = ports(root)
+    """Reports missing or inactive InfiniBand ports.
+
+    NCCL skips inactive ports, so one active port is enough, or one for each entry of NCCL_IB_HCA if that is set.
+    """
+    is_up = ports(root)
     if HCA not in environ:
-        return ["no port of any InfiniBand device is active"] if found and not any(found.values()) else []
+        return ["no port of any InfiniBand device is active"] if is_up and not any(is_up.values()) else []
     faults = []
-    for item, names in match_names(environ[HCA], list(found)).items():
-        if any(found[name] for name in names):
+    for item, names in match_names(environ[HCA], list(is_up)).items():
+        if any(is_up[name] for name in names):
             continue
         if item.startswith("^"):
-            faults += [f"no port of an InfiniBand device that {HCA} allows is active"] if found else []
+            faults += [f"no port of an InfiniBand device that {HCA} allows is active"] if is_up else []
         elif not names:
-            faults.append(f"there is no InfiniBand device `{item}`, which {HCA} names")
+            faults.append(f"InfiniBand device `{item}` in {HCA} does not exist")
         else:
             faults.append(f"no port of {item} is active")
     return faults
 
 
 def plugin_faults(environ: Mapping[str, str], load: Callable[[str], object] = ctypes.CDLL) -> list[str]:
-    """A network plugin that is wanted and does not load. It is really loaded: call this in a process of its own,
-    which must have had LD_LIBRARY_PATH from its start."""
-    chosen = requested_plugins(environ)
-    if chosen == ["none"]:
+    """Reports a required network plugin that fails to load.
+
+    This loads the library, so call it in a separate process that was started with the ranks' LD_LIBRARY_PATH.
+    """
+    requested = requested_plugins(environ)
+    if requested == ["none"]:
         return []
-    tried = network_plugins(environ)
-    # Who names some wants one of those; otherwise NCCL and RCCL take the first that there is.
-    tried = tried[: len(chosen)] if chosen else [plugin for plugin in tried if plugin.path]
-    if not tried and any(name.startswith("FI_CXI_") for name in environ):
-        return ["no network plugin of RCCL or NCCL is found: data would go over TCP (is the site's module loaded?)"]
-    reasons = [_plugin_fault(plugin.path or plugin.name, load) for plugin in tried]
+    candidates = network_plugins(environ)
+    # If the user requested plugins, one of them must load. Otherwise NCCL and RCCL use the first that exists.
+    candidates = candidates[: len(requested)] if requested else [plugin for plugin in candidates if plugin.path]
+    if not candidates and any(name.startswith("FI_CXI_") for name in environ):
+        return ["no RCCL or NCCL network plugin was found: data would go over TCP (is the site's module loaded?)"]
+    reasons = [_plugin_fault(plugin.path or plugin.name, load) for plugin in candidates]
     if not reasons or "" in reasons:
         return []
-    return [f"the network plugin {','.join(chosen) or tried[0].name} does not load: {'; '.join(reasons)}"]
+    return [f"the network plugin {','.join(requested) or candidates[0].name} does not load: {'; '.join(reasons)}"]
 
 
 def _plugin_fault(name: str, load: Callable[[str], object]) -> str:
@@ -124,11 +133,11 @@ def _plugin_fault(name: str, load: Callable[[str], object]) -> str:
         library = load(name)
     except OSError as error:
         return str(error)
-    return "" if any(hasattr(library, symbol) for symbol in PLUGIN_SYMBOLS) else f"{name} is no network plugin"
+    return "" if any(hasattr(library, symbol) for symbol in PLUGIN_SYMBOLS) else f"{name} is not a network plugin"
 
 
 def fabric_address(environ: Mapping[str, str], root: Path = Path("/")) -> str:
-    """The IPv4 address of the first fabric interface that is up; '' without one."""
+    """Returns the IPv4 address of the first interface in NCCL_SOCKET_IFNAME that is up, or ''."""
     names = [name for names in match_names(environ.get(SOCKET, ""), list(interfaces(root))).values() for name in names]
     return next((text for name in names if interfaces(root)[name] and (text := _ipv4(name))), "")
 
@@ -136,7 +145,7 @@ def fabric_address(environ: Mapping[str, str], root: Path = Path("/")) -> str:
 def _ipv4(name: str) -> str:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            answer = fcntl.ioctl(probe, SIOCGIFADDR, struct.pack("256s", os.fsencode(name)[:15]))
+            result = fcntl.ioctl(probe, SIOCGIFADDR, struct.pack("256s", os.fsencode(name)[:15]))
         except OSError:
             return ""
-    return socket.inet_ntoa(answer[20:24])
+    return socket.inet_ntoa(result[20:24])

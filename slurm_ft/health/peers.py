@@ -1,3 +1,11 @@
+"""Checks that need several nodes: a shared file system, connectivity and clock skew.
+
+Each node publishes its address and port in a temporary directory. A node that sees all of these files shares the file
+system. It then connects to the next node in the list, so N nodes make N connections, and compares clocks. The port is
+open for a few seconds and responds only to clients that send the check's secret. On request, the same connection sets
+up a libfabric measurement.
+"""
+
 from __future__ import annotations
 
 import contextlib
@@ -12,20 +20,21 @@ from pathlib import Path
 from slurm_ft.health import fabric
 
 VISIBILITY_TIMEOUT = 10.0
-"""Seconds until a file must be seen by the others; NFS keeps what it knows of a folder for 3 s and more."""
+"""Seconds for a new file to become visible on other nodes. NFS caches directories for 3 s or more."""
 CONNECT_TIMEOUT = 3.0
 TRANSPORT_TIMEOUT = 10.0
 SKEW_LIMIT = 2.0
-"""Seconds. Slurm's credentials bear minutes, but logs of several hosts cannot be put in order beyond this."""
+"""Maximum clock skew in seconds. Slurm tolerates minutes, but beyond this the logs of several nodes cannot be
+ordered."""
 
 
 class ProbeServer:
-    """A host's port: answers `word` with the time, and with memory to write to where a `transport` is to be tried."""
+    """Replies to `secret` with the current time. With `transport`, also exposes a buffer for a libfabric test."""
 
-    def __init__(self, address: str, word: str, transport: bool = False) -> None:
-        self._word, self._address, self._transport = word.encode(), address, transport
+    def __init__(self, address: str, secret: str, transport: bool = False) -> None:
+        self._secret, self._address, self._transport = secret.encode(), address, transport
         self._socket = socket.create_server((address, 0))
-        self._called = threading.Event()
+        self._probed = threading.Event()
         self.port: int = self._socket.getsockname()[1]
         threading.Thread(target=self._serve, daemon=True).start()
 
@@ -35,74 +44,78 @@ class ProbeServer:
                 connection, _ = self._socket.accept()
                 with connection:
                     connection.settimeout(CONNECT_TIMEOUT)
-                    if connection.recv(256) == self._word:
+                    if connection.recv(256) == self._secret:
                         connection.sendall(f"{time.time():.6f}\n".encode())
                         if self._transport:
                             connection.settimeout(TRANSPORT_TIMEOUT)
                             fabric.receive(connection, self._address)
-                        self._called.set()
+                        self._probed.set()
 
     def wait(self, seconds: float) -> bool:
-        """Until somebody has called."""
-        return self._called.wait(seconds)
+        """Returns whether a peer has completed its probe within `seconds`."""
+        return self._probed.wait(seconds)
 
 
-def probe_peer(address: str, port: int, word: str, here: str = "") -> tuple[float, str]:
-    """How far ahead of ours the clock of the other is, in seconds; half the round trip is the error. And with our
-    address, `here`, how a state would travel there. Raises OSError."""
-    with socket.create_connection((address, port), CONNECT_TIMEOUT) as connection, connection.makefile() as answers:
+def probe_peer(address: str, port: int, secret: str, local_address: str = "") -> tuple[float, str]:
+    """Connects to another node's ProbeServer. Raises OSError on failure.
+
+    Returns how many seconds its clock is ahead, accurate to half the round trip time, and a description of the
+    transport. The transport is measured only if `local_address` is given.
+    """
+    with socket.create_connection((address, port), CONNECT_TIMEOUT) as connection, connection.makefile() as lines:
         connection.settimeout(CONNECT_TIMEOUT)
-        begun = time.time()
-        connection.sendall(word.encode())
-        answer = answers.readline()
+        started = time.time()
+        connection.sendall(secret.encode())
+        response = lines.readline()
         ended = time.time()
-        if not answer:
-            raise ConnectionError("it hung up")
+        if not response:
+            raise ConnectionError("the peer closed the connection")
         connection.settimeout(TRANSPORT_TIMEOUT)
-        way = fabric.measure(answers.readline(), here) if here else ""
-    return float(answer) - (begun + ended) / 2, way
+        transport = fabric.measure(lines.readline(), local_address) if local_address else ""
+    return float(response) - (started + ended) / 2, transport
 
 
-def publish_endpoint(folder: Path, host: str, facts: Mapping[str, object]) -> None:
-    hidden = folder / f".{host}"
-    hidden.write_text(json.dumps(facts), encoding="utf-8")
-    hidden.rename(folder / host)
+def publish_endpoint(folder: Path, host: str, endpoint: Mapping[str, object]) -> None:
+    temporary = folder / f".{host}"
+    temporary.write_text(json.dumps(endpoint), encoding="utf-8")
+    temporary.rename(folder / host)
 
 
 def wait_for_endpoints(
     folder: Path, hosts: Sequence[str], seconds: float = VISIBILITY_TIMEOUT
 ) -> dict[str, dict[str, object]]:
-    """The tokens of all these hosts, or of those that were seen in time."""
+    """Waits up to `seconds` for all nodes to publish their endpoints. Returns those that appeared."""
     deadline = time.monotonic() + seconds
-    found: dict[str, dict[str, object]] = {}
-    while len(found) < len(hosts):
+    endpoints: dict[str, dict[str, object]] = {}
+    while len(endpoints) < len(hosts):
         with contextlib.suppress(OSError):
-            for path in folder.iterdir():  # listing makes NFS look again
-                if path.name in hosts and path.name not in found:
-                    found[path.name] = json.loads(path.read_text(encoding="utf-8"))
-        if len(found) == len(hosts) or time.monotonic() > deadline:
+            for path in folder.iterdir():  # listing refreshes the NFS cache
+                if path.name in hosts and path.name not in endpoints:
+                    endpoints[path.name] = json.loads(path.read_text(encoding="utf-8"))
+        if len(endpoints) == len(hosts) or time.monotonic() > deadline:
             break
         time.sleep(0.05)
-    return found
+    return endpoints
 
 
 def clock_offsets(hosts: Sequence[str], ahead: Mapping[str, float]) -> dict[str, float]:
-    """By how many seconds each host's clock is ahead of most of them. `ahead[h]`: of h's next one against h.
+    """Returns each node's clock offset from the median, in seconds.
 
-    Pure. A host behind one that could not be asked is left out, since nothing is known of it.
+    `ahead[host]` is the offset of the next node relative to `host`. Nodes after a failed probe are omitted, because
+    their offset is unknown.
     """
     offsets = {hosts[0]: 0.0} if hosts else {}
-    for host, following in itertools.pairwise(hosts):
+    for host, next_host in itertools.pairwise(hosts):
         if host in offsets and host in ahead:
-            offsets[following] = offsets[host] + ahead[host]
-    middle = sorted(offsets.values())[len(offsets) // 2] if offsets else 0.0
-    return {host: offset - middle for host, offset in offsets.items()}
+            offsets[next_host] = offsets[host] + ahead[host]
+    median = sorted(offsets.values())[len(offsets) // 2] if offsets else 0.0
+    return {host: offset - median for host, offset in offsets.items()}
 
 
 def clock_faults(hosts: Sequence[str], ahead: Mapping[str, float]) -> dict[str, str]:
-    """A sentence for each host whose clock is off. Pure."""
+    """Returns a message for each node whose clock is off by more than SKEW_LIMIT."""
     return {
-        host: f"its clock is {abs(offset):.1f} s {'ahead of' if offset > 0 else 'behind'} the others'"
+        host: f"its clock is {abs(offset):.1f} s {'ahead of' if offset > 0 else 'behind'} the other nodes"
         for host, offset in clock_offsets(hosts, ahead).items()
         if abs(offset) > SKEW_LIMIT
     }

@@ -1,3 +1,9 @@
+"""Runs health checks in parallel, each in a forked process, with a timeout.
+
+A `stat` on a dead file server neither returns nor can be killed, so checks cannot run in the caller. A check that times
+out counts as a fault. Its process group gets SIGKILL and is not waited for.
+"""
+
 from __future__ import annotations
 
 import contextlib
@@ -9,38 +15,38 @@ import time
 from collections.abc import Callable, Mapping
 
 Check = Callable[[], list[str]]
-"""Gives one sentence for each fault; none when all is well."""
+"""A health check. It returns one message per fault, or an empty list if the node passes."""
 
 
-def run_checks(checks: Mapping[str, Check], seconds: float) -> list[str]:
-    """All faults of these checks, in their order. Returns `seconds` after the call at the latest."""
-    deadline = time.monotonic() + seconds
+def run_checks(checks: Mapping[str, Check], timeout: float) -> list[str]:
+    """Runs the checks and returns their faults in order, within `timeout` seconds."""
+    deadline = time.monotonic() + timeout
     running = {name: _start(check) for name, check in checks.items()}
-    answers: dict[str, bytes] = dict.fromkeys(checks, b"")
+    results: dict[str, bytes] = dict.fromkeys(checks, b"")
     with selectors.DefaultSelector() as selector:
         for name, (_, pipe) in running.items():
             selector.register(pipe, selectors.EVENT_READ, name)
-        while selector.get_map() and (left := deadline - time.monotonic()) > 0:
-            for key, _ in selector.select(left):
+        while selector.get_map() and (remaining := deadline - time.monotonic()) > 0:
+            for key, _ in selector.select(remaining):
                 block = os.read(key.fd, 65536)
-                answers[key.data] += block
+                results[key.data] += block
                 if not block:
                     selector.unregister(key.fd)
-        late = {key.data for key in selector.get_map().values()}
+        timed_out = {key.data for key in selector.get_map().values()}
     faults: list[str] = []
     for name, (pid, pipe) in running.items():
         os.close(pipe)
         _kill(pid)
         faults += (
-            [f"the check of {name} did not answer within {seconds:g} s"]
-            if name in late
-            else _parse_result(name, answers[name])
+            [f"the check of {name} timed out after {timeout:g} s"]
+            if name in timed_out
+            else _parse_result(name, results[name])
         )
     return faults
 
 
 def _start(check: Check) -> tuple[int, int]:
-    """A process that runs the check: its number, and the pipe on which it answers."""
+    """Forks a process that runs the check. Returns its PID and the pipe that carries its result."""
     read, write = os.pipe()
     pid = os.fork()
     if pid:
@@ -50,28 +56,28 @@ def _start(check: Check) -> tuple[int, int]:
     try:
         os.setpgid(0, 0)
         os.close(read)
-        os.dup2(os.open(os.devnull, os.O_RDWR), 1)  # what a library prints is no answer
+        os.dup2(os.open(os.devnull, os.O_RDWR), 1)  # keep library output out of the caller's report
         try:
-            answer: object = check()
+            result: object = check()
         except Exception as error:
-            answer = [f"{type(error).__name__}: {error}"]
+            result = [f"{type(error).__name__}: {error}"]
         with os.fdopen(write, "wb") as pipe:
-            pipe.write(json.dumps(answer).encode())
+            pipe.write(json.dumps(result).encode())
         code = 0
     finally:
         os._exit(code)
 
 
 def _kill(pid: int) -> None:
-    for kill in (os.killpg, os.kill):  # the group is there only once the child has made it
+    for kill in (os.killpg, os.kill):  # the child may not have created its process group yet
         with contextlib.suppress(ProcessLookupError, PermissionError):
             kill(pid, signal.SIGKILL)
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
 
 
-def _parse_result(name: str, answer: bytes) -> list[str]:
+def _parse_result(name: str, result: bytes) -> list[str]:
     try:
-        return [str(fault) for fault in json.loads(answer)]
+        return [str(fault) for fault in json.loads(result)]
     except ValueError:
         return [f"the check of {name} crashed"]

@@ -1,3 +1,9 @@
+"""Checks that the job steps of a job can reach each other on an HPE Slingshot network.
+
+Slurm's Slingshot plugin isolates each job step with its own virtual network ID (VNI). Replicas are separate job steps,
+so they need a job-wide VNI, which the job must request.
+"""
+
 from __future__ import annotations
 
 import os
@@ -10,29 +16,25 @@ from slurm_ft.launch.base import Allocation
 from slurm_ft.launch.srun import PROBE_OPTIONS, srun_argv, step_environment
 
 STEP_TIMEOUT = 30.0
-HINT = "write #SBATCH --network=job_vni,single_node_vni, or the site's word for a VNI of the whole job"
+HINT = "add #SBATCH --network=job_vni,single_node_vni, or your site's option for a job-wide VNI"
 
 
 def on_slingshot(environ: Mapping[str, str], root: Path = Path("/")) -> bool:
-    """Has this host such a network, or do its settings speak of one?"""
+    """Returns whether this node has Slingshot devices or Slingshot environment variables."""
     return (root / "sys/class/cxi").exists() or any(name.startswith(("SLINGSHOT_", "FI_CXI_")) for name in environ)
 
 
-def compare_vnis(found: Mapping[str, str]) -> str:
-    """Why steps that were given these VNIs do not reach each other, or ''. Pure.
-
-    With HPE's switch plugin each step has a VNI of its own, a number without which the fabric carries nothing. Replicas
-    are steps, so they need the VNI of the whole job, which a job has if it asks for it.
-    """
-    lists = [set(text.split(",")) - {""} for text in found.values()]
-    if not any(lists) or set.intersection(*lists):
+def compare_vnis(vnis: Mapping[str, str]) -> str:
+    """Returns an error message if job steps with these SLINGSHOT_VNIS values share no VNI, otherwise ''."""
+    vni_sets = [set(text.split(",")) - {""} for text in vnis.values()]
+    if not any(vni_sets) or set.intersection(*vni_sets):
         return ""
-    said = ", ".join(f"{host}: {text or 'none'}" for host, text in found.items())
-    return f"two steps of this job share no VNI of Slingshot ({said}), so replicas do not reach each other: {HINT}"
+    details = ", ".join(f"{host}: {text or 'none'}" for host, text in vnis.items())
+    return f"two job steps share no VNI on Slingshot ({details}), so replicas cannot reach each other: {HINT}"
 
 
 def vni_fault(allocation: Allocation, hosts: Sequence[str]) -> str:
-    """Start one step on each of two hosts, and compare their VNIs. '' where Slurm names none."""
+    """Starts a job step on each of two nodes and compares their VNIs. Returns an error message, or ''."""
     environ = step_environment(os.environ, "")
     steps = {
         host: subprocess.Popen(
@@ -41,12 +43,12 @@ def vni_fault(allocation: Allocation, hosts: Sequence[str]) -> str:
         )
         for host in hosts[:2]
     }  # fmt: skip
-    found = {}
+    vnis = {}
     for host, step in steps.items():
         try:
-            found[host] = step.communicate(timeout=STEP_TIMEOUT)[0].strip()
+            vnis[host] = step.communicate(timeout=STEP_TIMEOUT)[0].strip()
         except subprocess.TimeoutExpired:
             step.terminate()
             step.communicate()
-            return f"a step on {host} did not begin within {STEP_TIMEOUT:.0f} s"
-    return compare_vnis(found)
+            return f"a job step on {host} did not start within {STEP_TIMEOUT:.0f} s"
+    return compare_vnis(vnis)

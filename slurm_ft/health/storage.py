@@ -1,3 +1,5 @@
+"""Checks that directories are writable and have free space."""
+
 from __future__ import annotations
 
 import contextlib
@@ -11,31 +13,30 @@ MIN_FREE_INODES = 1000
 
 
 def nearest_existing(folder: Path) -> Path:
-    """The folder, or the nearest one above it that is there: a run makes its own."""
-    return next((place for place in (folder, *folder.parents) if place.is_dir()), folder)
+    """Returns the directory or its closest existing ancestor, since a run folder may not exist yet."""
+    return next((path for path in (folder, *folder.parents) if path.is_dir()), folder)
 
 
-def folder_faults(folder: str, word: str) -> list[str]:
-    """A folder that cannot be written, or has no room. A quota shows only in that the test file cannot be written."""
-    place = nearest_existing(Path(folder))
-    token = place / f".slurm-ft-check-{os.uname().nodename}-{os.getpid()}"
+def folder_faults(folder: str, label: str) -> list[str]:
+    """Reports a directory that is not writable or is low on space or inodes. An exceeded quota shows up as a failed
+    write. `label` names the directory in messages."""
+    path = nearest_existing(Path(folder))
+    test_file = path / f".slurm-ft-check-{os.uname().nodename}-{os.getpid()}"
     try:
-        token.write_bytes(os.urandom(4096))
-        with open(token, "rb") as file:
+        test_file.write_bytes(os.urandom(4096))
+        with open(test_file, "rb") as file:
             os.fsync(file.fileno())
-        about = os.statvfs(place)
+        usage = os.statvfs(path)
     except OSError as error:
-        return [f"the {word} folder {folder} cannot be written: {error.strerror}"]
+        return [f"the {label} folder {folder} cannot be written: {error.strerror}"]
     finally:
         with contextlib.suppress(OSError):
-            token.unlink()
+            test_file.unlink()
     faults = []
-    if (free := about.f_bavail * about.f_frsize) < MIN_FREE_BYTES:
+    if (free := usage.f_bavail * usage.f_frsize) < MIN_FREE_BYTES:
         faults.append(
-            f"the {word} folder {folder} has room for {free / MIB:.0f} MiB, and {MIN_FREE_BYTES / MIB:.0f} are needed"
+            f"the {label} folder {folder} has {free / MIB:.0f} MiB free, but needs {MIN_FREE_BYTES / MIB:.0f} MiB"
         )
-    if about.f_files and about.f_favail < MIN_FREE_INODES:
-        faults.append(
-            f"the {word} folder {folder} has room for {about.f_favail} more files, and {MIN_FREE_INODES} are needed"
-        )
+    if usage.f_files and usage.f_favail < MIN_FREE_INODES:
+        faults.append(f"the {label} folder {folder} has {usage.f_favail} free inodes, but needs {MIN_FREE_INODES}")
     return faults

@@ -1,3 +1,8 @@
+"""Runs the health checks on one node of a job and prints the result as JSON: `python -m slurm_ft.health.worker`.
+
+The request contains a secret, so it comes in an environment variable: other users can read command lines.
+"""
+
 from __future__ import annotations
 
 import contextlib
@@ -27,93 +32,97 @@ from slurm_ft.health.peers import (
 from slurm_ft.health.runner import Check, run_checks
 
 CHUNK_CHARS = 400
-"""Characters of an answer in one line. Slurm tears lines of more than 1024 bytes, and those of other hosts come in
-between; a quote or a backslash in a part takes two."""
+"""Characters of a response per output line. Slurm splits lines longer than 1024 bytes and interleaves them with
+other nodes' output, and JSON escaping can double a chunk's length."""
 
 
-def check_this_host(order: Mapping[str, Any], host: str) -> dict[str, Any]:
-    """Do what the order says, as this host."""
-    begun = time.monotonic()
-    answer: dict[str, Any] = {"host": host, "version": __version__, "python": sys.executable}
-    wanted = NodeRequirements(
-        order["gpus"],
-        order["environ"] | dict(os.environ),
-        order["shared"],
-        order["scratch"],
-        state=order.get("state", 0.0),
-        copies=order.get("copies", 1),
+def check_this_host(request: Mapping[str, Any], host: str) -> dict[str, Any]:
+    """Runs the requested checks and peer probes as node `host`. Returns the response."""
+    started = time.monotonic()
+    response: dict[str, Any] = {"host": host, "version": __version__, "python": sys.executable}
+    requirements = NodeRequirements(
+        request["gpus"],
+        request["environ"] | dict(os.environ),
+        request["shared"],
+        request["scratch"],
+        state=request.get("state", 0.0),
+        copies=request.get("copies", 1),
     )
-    post, faults = None, []
-    folder, hosts = Path(order["folder"]), list(order["hosts"])
-    # Before the processes of the checks are forked: the others wait for it. A fork does not mind the one thread.
-    if order["folder"]:
+    server, faults = None, []
+    folder, hosts = Path(request["folder"]), list(request["hosts"])
+    # Publish the endpoint before running the checks, because other nodes wait for it. The server's single thread does
+    # not affect the forks.
+    if request["folder"]:
         try:
             others = [name for name in hosts if name != host]
-            address = fabric_address(wanted.environ) or reachable_address(socket.gethostname(), others)
+            address = fabric_address(requirements.environ) or reachable_address(socket.gethostname(), others)
         except OSError as error:
             address = ""
-            faults.append(f"this host has no address that the others reach: {error}")
+            faults.append(f"this node has no reachable address: {error}")
         try:
-            post = ProbeServer(address, order["word"], order["transport"]) if address else None
-            if post is not None:
-                publish_endpoint(folder, host, {"address": address, "port": post.port})
+            server = ProbeServer(address, request["word"], request["transport"]) if address else None
+            if server is not None:
+                publish_endpoint(folder, host, {"address": address, "port": server.port})
         except OSError as error:
             faults.append(f"{folder.parent} cannot be written: {error}")
-    looks: dict[str, Check] = {"programs and libraries": partial(search_path_faults, order["folders"])}
-    faults += run_checks(looks | select_checks(wanted, frozenset(order["areas"])), order["seconds"])
-    if post is not None:
-        found = wait_for_endpoints(folder, hosts)
-        faults += [f"{folder.parent} is not shared: what {other} writes is not seen" for other in hosts
-                   if other not in found]  # fmt: skip
-        following = hosts[(hosts.index(host) + 1) % len(hosts)]
-        if "network" in order["areas"] and following in found:
-            token = found[following]
+    extra_checks: dict[str, Check] = {"programs and libraries": partial(search_path_faults, request["folders"])}
+    faults += run_checks(extra_checks | select_checks(requirements, frozenset(request["areas"])), request["seconds"])
+    if server is not None:
+        endpoints = wait_for_endpoints(folder, hosts)
+        faults += [f"{folder.parent} is not shared: files from {other} are not visible" for other in hosts
+                   if other not in endpoints]  # fmt: skip
+        next_host = hosts[(hosts.index(host) + 1) % len(hosts)]
+        if "network" in request["areas"] and next_host in endpoints:
+            endpoint = endpoints[next_host]
             try:
-                here = address if order["transport"] else ""
-                answer["ahead"], way = probe_peer(str(token["address"]), int(str(token["port"])), order["word"], here)
-                answer |= {"transport": f"to {following}: {way}"} if way else {}
+                local_address = address if request["transport"] else ""
+                response["ahead"], transport = probe_peer(
+                    str(endpoint["address"]), int(str(endpoint["port"])), request["word"], local_address
+                )
+                response |= {"transport": f"to {next_host}: {transport}"} if transport else {}
             except OSError as error:
-                faults.append(f"{following} is not reached at {token['address']}: {error}")
-            # The one before us calls when its checks have ended, one of which may hang, and it has seen all tokens.
-            patience = order["seconds"] + VISIBILITY_TIMEOUT + CONNECT_TIMEOUT
-            post.wait(max(0.0, begun + patience - time.monotonic()))
-    return answer | {"faults": faults}
+                faults.append(f"cannot reach {next_host} at {endpoint['address']}: {error}")
+            # The previous node connects only after its own checks, which may time out, and after it has seen all
+            # endpoints.
+            timeout = request["seconds"] + VISIBILITY_TIMEOUT + CONNECT_TIMEOUT
+            server.wait(max(0.0, started + timeout - time.monotonic()))
+    return response | {"faults": faults}
 
 
 def search_path_faults(folders: Mapping[str, str]) -> list[str]:
-    """Folders that are on the host which asks and not here: a module or a mount that is missing."""
-    return [f"there is no {folder}, which {variable} names" for folder, variable in folders.items()
+    """Reports search path directories that the requesting node has and this one lacks, such as a missing mount."""
+    return [f"directory {folder} in {variable} does not exist" for folder, variable in folders.items()
             if not Path(folder).is_dir()]  # fmt: skip
 
 
-def encode_response(answer: Mapping[str, Any]) -> list[str]:
-    """The answer as lines of JSON that say whose they are. `answers_in` joins them. Pure."""
-    text = json.dumps(answer)
+def encode_response(response: Mapping[str, Any]) -> list[str]:
+    """Splits a response into short JSON lines, each labeled with the node's name."""
+    text = json.dumps(response)
     return [
-        json.dumps({"host": answer["host"], "part": text[at : at + CHUNK_CHARS]})
-        for at in range(0, len(text), CHUNK_CHARS)
+        json.dumps({"host": response["host"], "part": text[start : start + CHUNK_CHARS]})
+        for start in range(0, len(text), CHUNK_CHARS)
     ]
 
 
 def main() -> None:
-    order = json.loads(os.environ[env.CHECK])
+    request = json.loads(os.environ[env.CHECK])
     host = os.environ.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0]
-    print("\n".join(encode_response(check_this_host(order, host))), flush=True)
+    print("\n".join(encode_response(check_this_host(request, host))), flush=True)
 
 
 def decode_responses(text: str) -> list[dict[str, Any]]:
-    """The answers of the hosts, whose parts come in order, but for those of other hosts in between. Pure."""
+    """Reassembles the responses of all nodes from their interleaved output lines."""
     texts: dict[str, str] = {}
     for line in text.splitlines():
         with contextlib.suppress(ValueError):
             value = json.loads(line)
             if isinstance(value, dict) and {"host", "part"} <= value.keys():
                 texts[value["host"]] = texts.get(value["host"], "") + value["part"]
-    found = []
-    for whole in texts.values():
-        with contextlib.suppress(ValueError):  # its end has not come
-            found.append(json.loads(whole))
-    return found
+    responses = []
+    for document in texts.values():
+        with contextlib.suppress(ValueError):  # the response is incomplete
+            responses.append(json.loads(document))
+    return responses
 
 
 if __name__ == "__main__":

@@ -1,9 +1,8 @@
-"""Holds one host's copy of the run's Python environment: `python -m slurm_ft.staging.host --run-dir DIR ...`.
+"""Installs and later removes a node's staged environment: `python -m slurm_ft.staging.host --run-dir DIR ...`.
 
-It unpacks the copy, says so or why not in one line, and stays: only a process that is there already can take the copy
-away when the job is cancelled, since Slurm starts no more steps then. It does so when it is told to end, or when nobody
-looks after the run any more, and not before the last process that was started from the copy has ended. What was left by
-one that was killed is cleared by the next on that host.
+The process unpacks the archive, prints one status line and keeps running, because Slurm would not start a cleanup step
+in a canceled job. It removes the copy when it is terminated or the run has ended or lost its head, after the last
+process that uses the copy has exited. If it is killed, the next staging process on the node cleans up.
 """
 
 from __future__ import annotations
@@ -34,49 +33,50 @@ from slurm_ft.stdio import ignore_stdio_errors
 from slurm_ft.syscalls import memfd_create
 
 LOCAL_HOST = "here"
-"""What a host without a name in Slurm calls itself."""
+"""The node name in status lines when running without Slurm."""
 DIGEST = "sha256"
-"""In a complete copy: the digest of its archive."""
+"""The file that marks a staged copy as complete. It contains the archive's SHA-256."""
 BLOCK = 1 << 20
 MAX_SHEBANG_BYTES = 127
-"""Bytes of a script's first line that every Linux reads."""
+"""The longest `#!` line that all Linux versions support."""
 LEASE_POLL_INTERVAL, PROCESS_POLL_INTERVAL = 10.0, 0.2
-"""Seconds between two looks at the run, and at the processes that use the copy."""
+"""Seconds between checks of the run's lease, and between checks for processes that still use the copy."""
 STALE_ARCHIVE_AGE = 3600.0
-"""Seconds after which an archive that was sent is nobody's any more."""
+"""Seconds after which a broadcast archive counts as abandoned and is deleted."""
 EXIT_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 class StagingError(Exception):
-    """There can be no copy; the words say why."""
+    """The environment cannot be staged on this node."""
 
 
 def install(copy: Path, sent: Path | None, archive: Path, sha256: str) -> None:
-    """Make this host's copy from the archive that was sent, or else from the shared one. A copy of an earlier job may
-    be there already. Raises NoCopy, OSError.
+    """Unpacks the environment to `copy`, unless an earlier job left an identical copy there.
+
+    Prefers `sent`, the archive that sbcast delivered, over the shared `archive`. Raises StagingError or OSError.
     """
     if not copy.parent.parent.is_dir():
-        raise StagingError(f"there is no folder {copy.parent.parent}")
+        raise StagingError(f"directory {copy.parent.parent} does not exist")
     make_private_directory(copy)
     with _locked(copy.parent):
         remove_stale(copy)
         with contextlib.suppress(OSError):
             if (copy / DIGEST).read_text() == sha256:
                 return
-        new = Path(tempfile.mkdtemp(dir=copy.parent, prefix=f"{copy.name}."))
+        temporary = Path(tempfile.mkdtemp(dir=copy.parent, prefix=f"{copy.name}."))
         try:
-            _unpack_with_fallback(sent, archive, new, sha256)
-            relocate(new, copy, json.loads((new / FOLDERS).read_text()))
-            (new / DIGEST).write_text(sha256)
+            _unpack_with_fallback(sent, archive, temporary, sha256)
+            relocate(temporary, copy, json.loads((temporary / FOLDERS).read_text()))
+            (temporary / DIGEST).write_text(sha256)
             shutil.rmtree(copy)
-            os.rename(new, copy)
+            os.rename(temporary, copy)
         finally:
-            shutil.rmtree(new, ignore_errors=True)
+            shutil.rmtree(temporary, ignore_errors=True)
 
 
 @contextlib.contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """One process at a time: the hosts of a devcluster share their disk, and runs their hosts."""
+    """Locks a directory exclusively. Several runs may share a node, and devcluster nodes share a disk."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
@@ -86,7 +86,7 @@ def _locked(folder: Path) -> Iterator[None]:
 
 
 def _unpack_with_fallback(sent: Path | None, archive: Path, into: Path, sha256: str) -> None:
-    """What was sent is taken away first, whatever it was: the room may be needed."""
+    """Unpacks `sent`, or `archive` if that fails. Deletes `sent` before the fallback, to free its disk space."""
     if sent is not None:
         try:
             unpack(sent, into, sha256)
@@ -100,22 +100,23 @@ def _unpack_with_fallback(sent: Path | None, archive: Path, into: Path, sha256: 
 
 
 def unpack(archive: Path, into: Path, sha256: str) -> None:
-    """Raises NoCopy where there is no room, or when the archive is not the one with this digest; OSError."""
+    """Extracts an archive. Raises StagingError on insufficient space, a digest mismatch or a tar failure, or
+    OSError."""
     digest = hashlib.sha256()
-    words = memfd_create("words")
-    with open(archive, "rb") as source, open(words, "rb") as said:
+    descriptor = memfd_create("tar-stderr")
+    with open(archive, "rb") as source, open(descriptor, "rb") as stderr:
         size, free = os.fstat(source.fileno()).st_size, shutil.disk_usage(into).free
         if free < size:
-            raise StagingError(f"{into.parent.parent} has {_gb(free)} left, and the environment takes {_gb(size)}")
+            raise StagingError(f"{into.parent.parent} has {_gb(free)} free, but the environment needs {_gb(size)}")
         argv = ["tar", "--extract", "--no-same-owner", f"--directory={into}"]
-        with subprocess.Popen(argv, stdin=subprocess.PIPE, stderr=said) as tar:
+        with subprocess.Popen(argv, stdin=subprocess.PIPE, stderr=stderr) as tar:
             assert tar.stdin is not None
             with contextlib.suppress(BrokenPipeError):
                 while block := source.read(BLOCK):
                     digest.update(block)
                     tar.stdin.write(block)
-        said.seek(0)
-        lines = said.read().decode(errors="replace").splitlines()
+        stderr.seek(0)
+        lines = stderr.read().decode(errors="replace").splitlines()
     if digest.hexdigest() != sha256:
         raise StagingError(f"{archive} is damaged")
     if tar.returncode:
@@ -127,15 +128,15 @@ def _gb(size: int) -> str:
 
 
 def relocate(root: Path, copy: Path, folders: Sequence[str]) -> None:
-    """Have what starts a Python by its whole path start the copy's: scripts, and a virtual environment its base.
+    """Rewrites the absolute interpreter paths in scripts and pyvenv.cfg to point into the staged copy.
 
-    `root` is where the files are now, `copy` where they will be.
+    `root` is the current location of the files, and `copy` their final location.
     """
     names = b"|".join(re.escape(os.fsencode(folder)) for folder in sorted(folders, key=len, reverse=True))
     python = re.compile(rb"(?<=[\s'\"!])(?=(?:" + names + rb")/bin\b)")
     for folder in folders:
-        place = Path(f"{root}{folder}")
-        for file in (place / "pyvenv.cfg", *place.glob("bin/*")):
+        directory = Path(f"{root}{folder}")
+        for file in (directory / "pyvenv.cfg", *directory.glob("bin/*")):
             if file.is_symlink() or not file.is_file():
                 continue
             text = file.read_bytes()
@@ -146,7 +147,7 @@ def relocate(root: Path, copy: Path, folders: Sequence[str]) -> None:
 
 
 def remove_stale(copy: Path) -> None:
-    """Take away what is left of other runs of this user that nobody uses or looks after any more."""
+    """Removes this user's unused copies and abandoned archives from other runs."""
     for other in copy.parent.glob("python-*"):
         if other != copy and not find_processes(str(other)):
             shutil.rmtree(other, ignore_errors=True)
@@ -156,22 +157,22 @@ def remove_stale(copy: Path) -> None:
                 sent.unlink()
 
 
-def find_processes(words: str) -> list[int]:
-    """The other processes that have these words on their command line or in their environment."""
-    name, found = os.fsencode(words), []
+def find_processes(text: str) -> list[int]:
+    """Returns the PIDs of other processes whose command line or environment contains `text`."""
+    name, pids = os.fsencode(text), []
     for process in Path("/proc").iterdir():
         with contextlib.suppress(OSError):
             pid = int(process.name) if process.name.isdigit() else os.getpid()
             if pid != os.getpid() and any(name in (process / file).read_bytes() for file in ("environ", "cmdline")):
-                found.append(pid)
-    return found
+                pids.append(pid)
+    return pids
 
 
 def wait_for_run_end(run: RunPaths, orphan_timeout: float) -> None:
-    """Return when the run is over, or when nobody has looked after it for so long."""
+    """Blocks until the run has ended or its lease has not been renewed for `orphan_timeout` seconds."""
     watch = LeaseWatch()
     while True:
-        claim = None  # a folder that is away counts as a change
+        claim = None  # an unreadable lease restarts the timeout
         with contextlib.suppress(OSError):
             claim = lease.newest(run.lease)
         if claim is not None and claim.ended is not None:
@@ -182,14 +183,14 @@ def wait_for_run_end(run: RunPaths, orphan_timeout: float) -> None:
 
 
 def remove(copy: Path) -> None:
-    """Take the copy away as soon as no process is left that was started from it."""
+    """Waits until no process uses the staged copy, then deletes it."""
     while find_processes(f"{env.COPY}={copy}"):
         time.sleep(PROCESS_POLL_INTERVAL)
     shutil.rmtree(copy, ignore_errors=True)
 
 
 def _on_exit_signal(number: int, frame: object) -> None:
-    _ignore_exit_signals()  # what follows takes its time
+    _ignore_exit_signals()  # a second signal must not interrupt the cleanup
     sys.exit()
 
 
@@ -201,15 +202,15 @@ def _ignore_exit_signals() -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--run-dir", required=True)
-    parser.add_argument("--copy", required=True, type=Path, help="its folder")
+    parser.add_argument("--copy", required=True, type=Path, help="Directory to unpack the environment into.")
     parser.add_argument("--sha256", required=True)
-    parser.add_argument("--sent", type=Path, help="the archive on this host's disk, to be taken away")
+    parser.add_argument("--sent", type=Path, help="Local archive delivered by sbcast. Deleted after use.")
     parser.add_argument("--orphan-timeout", type=float, required=True, metavar="SECONDS")
-    parser.add_argument("archive", type=Path, help="the shared one, for a host to which none was sent")
+    parser.add_argument("archive", type=Path, help="Shared archive, used if --sent is missing or damaged.")
     options = parser.parse_args()
     ignore_stdio_errors()
-    for each in {int(signal.SIGUSR1), int(signal.SIGUSR2), job_signals.step_warning_signal(os.environ)} - {0}:
-        signal.signal(each, signal.SIG_IGN)  # Slurm's word to all steps that the time limit is near
+    for signum in {int(signal.SIGUSR1), int(signal.SIGUSR2), job_signals.step_warning_signal(os.environ)} - {0}:
+        signal.signal(signum, signal.SIG_IGN)  # Slurm sends its time limit warning to all job steps
     for number in EXIT_SIGNALS:
         signal.signal(number, _on_exit_signal)
     host = os.environ.get("SLURMD_NODENAME") or LOCAL_HOST

@@ -1,8 +1,7 @@
-"""`--stage`: a copy of the run's Python environment on each host's own disk. Here is where it is, and how
-processes start from it.
+"""Locates the staged copy of the Python environment on a node, and redirects commands to it.
 
-In the copy each file has its own path: `/home/me/env/bin/python` is `COPY/home/me/env/bin/python`. So a process finds
-it by its name alone, and uses the shared file where there is no copy.
+The copy mirrors absolute paths: `/home/me/env/bin/python` becomes `COPY/home/me/env/bin/python`. A process can
+therefore derive the staged path from the shared one, and fall back to the shared file if there is no copy.
 """
 
 from __future__ import annotations
@@ -17,63 +16,65 @@ from pathlib import Path
 from slurm_ft import config, env
 
 FOLDERS = "folders.json"
-"""In each copy: the folders that it holds."""
+"""The file in each staged copy that lists the directories it contains."""
 
 START_SCRIPT = f'export {env.COPY}="$0"; python="$0$1"; [ -x "$python" ] || python="$1"; shift; exec "$python" "$@"'
-"""Starts a Python from the host's copy where it has one. Its words are the copy's folder and a command line."""
+"""A shell script that runs the staged Python if it exists, otherwise the shared one. `$0` is the staging directory,
+and the arguments are the Python command line."""
 
 SEARCH_PATH_VARIABLES = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
 
 
-def staging_dir(run: str | Path, stage: str, surroundings: Mapping[str, str]) -> str:
-    """The folder of a run's copy, which has the same name on all hosts; '' for a run without one. `stage` may hold ~
-    and $NAME."""
+def staging_dir(run: str | Path, stage: str, environ: Mapping[str, str]) -> str:
+    """Returns the run's staging directory, which is the same on all nodes, or '' if `stage` is empty. Expands ~ and
+    $NAME in `stage`."""
     if not stage:
         return ""
     key = hashlib.sha256(os.fsencode(os.path.abspath(run))).hexdigest()[:16]
-    return f"{config.expand_path(stage, surroundings).rstrip('/')}/slurm-ft-{os.getuid()}/python-{key}"
+    return f"{config.expand_path(stage, environ).rstrip('/')}/slurm-ft-{os.getuid()}/python-{key}"
 
 
-def broadcast_path(copy: str, number: str) -> str:
-    """What an archive is called on its way into a copy. Nobody can guess the number, and put a link of
-    that name there before."""
-    return f"{Path(copy).parent}-{number}.tar"
+def broadcast_path(copy: str, nonce: str) -> str:
+    """Returns the path that sbcast writes the archive to. `nonce` must be unguessable, so that another user cannot
+    plant a symlink there."""
+    return f"{Path(copy).parent}-{nonce}.tar"
 
 
 def start_argv(copy: str, argv: Sequence[str]) -> list[str]:
-    """This command line of a Python, started from the copy on each host that has one."""
+    """Wraps a Python command line so that it runs from the staged copy on nodes that have one."""
     return ["/bin/sh", "-c", START_SCRIPT, copy, *argv] if copy else list(argv)
 
 
 @dataclass(frozen=True)
 class StagedEnvironment:
-    """The copy on this host, with the folders that are in it; without any, everything stays as it is."""
+    """The staged copy at `root`, containing `folders`. The default instance leaves all paths unchanged."""
 
     root: str = ""
     folders: tuple[str, ...] = ()
 
     @staticmethod
-    def found(surroundings: Mapping[str, str]) -> StagedEnvironment:
-        """The copy from which this process was started, or could have been."""
-        root = surroundings.get(env.COPY, "")
+    def from_environ(environ: Mapping[str, str]) -> StagedEnvironment:
+        """Returns the staged copy that START_SCRIPT named in the environment, or an empty one if it does not exist."""
+        root = environ.get(env.COPY, "")
         try:
             return StagedEnvironment(root, tuple(json.loads(Path(root, FOLDERS).read_text())) if root else ())
         except (OSError, ValueError):
             return StagedEnvironment()
 
     def path(self, path: str) -> str:
-        """Where this file or folder is: in the copy, if that holds it."""
+        """Returns the staged location of `path`, or `path` itself if it is not staged."""
         return f"{self.root}{path}" if is_below(path, self.folders) else path
 
     def command(self, command: Sequence[str]) -> tuple[str, ...]:
-        """The command with its program from the copy. A program without a folder is found through PATH."""
+        """Returns the command with its executable replaced by the staged one. A bare name is left to the PATH
+        lookup."""
         program, *rest = command
-        whole = os.path.abspath(program)
-        found = self.path(whole) if "/" in program else whole
-        return (program if found == whole else found, *rest)
+        absolute = os.path.abspath(program)
+        staged = self.path(absolute) if "/" in program else absolute
+        return (program if staged == absolute else staged, *rest)
 
     def environment(self, environment: Mapping[str, str]) -> dict[str, str]:
-        """The environment with the copy's folders in the places of those that it holds."""
+        """Returns the environment with its search paths redirected to the staged directories."""
         changed = {
             name: ":".join(map(self.path, environment[name].split(":")))
             for name in SEARCH_PATH_VARIABLES
@@ -82,11 +83,11 @@ class StagedEnvironment:
         return {**environment, **changed}
 
 
-def shared_path(path: str, surroundings: Mapping[str, str]) -> str:
-    """The name by which all hosts know a file that may be in this host's copy."""
-    return path.removeprefix(surroundings.get(env.COPY, ""))
+def shared_path(path: str, environ: Mapping[str, str]) -> str:
+    """Converts a path in this node's staged copy back to the shared path, which is valid on all nodes."""
+    return path.removeprefix(environ.get(env.COPY, ""))
 
 
 def is_below(path: str, folders: Collection[str]) -> bool:
-    """Is this one of the folders, or in one?"""
+    """Returns whether `path` is one of `folders` or inside one."""
     return any(path == folder or path.startswith(f"{folder}/") for folder in folders)

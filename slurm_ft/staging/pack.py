@@ -1,12 +1,11 @@
-"""Packs Python environments into one file: `python -m slurm_ft.staging.pack --into DIR PYTHON...`.
+"""Packs Python environments into a tar archive: `python -m slurm_ft.staging.pack --into DIR PYTHON...`.
 
-Prints what there is, as JSON. The file is a tar archive with its SHA-256 beside it. It is kept, so that the next run,
-or the same one in another job, need not pack again; when the environment has changed, the new one takes its place.
+Prints the archive's path, SHA-256, size and directories as JSON. The archive is cached for later runs and jobs, and
+replaced when the environment changes.
 
-What Python reads when it starts and imports is copied, and the rest are links. So every name below the environment's
-folder is there in the copy too, and whatever has the old place written into it (an editable install, a compiler's path)
-finds the shared environment, which stays where it is. The base Python of a virtual environment is copied like one,
-unless it is the host's own.
+Files that Python reads at startup or on import are copied. All others become symlinks to the shared environment, so
+every path also exists in the copy. Hard-coded paths, as in editable installs, keep pointing to the shared environment.
+The base Python of a virtual environment is packed too, unless it is the system Python.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ from slurm_ft.files import write_atomic
 from slurm_ft.staging.layout import FOLDERS, is_below
 
 SYSTEM_PREFIXES = ("/usr",)
-"""A Python below it is on every host's own disk."""
+"""A Python under these directories is already on every node's local disk."""
 MAX_SCRIPT_BYTES = 64 << 10
-"""Bytes that a program in `bin` may have to be copied: scripts have fewer."""
+"""Files in `bin` up to this size are assumed to be scripts and are copied."""
 BYTECODE = "/__pycache__/"
-"""Python writes it whenever it likes: that is no change of the environment."""
+"""Python writes bytecode at any time, so changes under this directory do not invalidate the archive."""
 QUERY_TIMEOUT = 120.0
 QUERY_SCRIPT = """
 import json, os, sys
@@ -48,50 +47,52 @@ print(json.dumps({"prefixes": [sys.prefix, sys.base_prefix], "path": sys.path, "
 
 
 class Source(NamedTuple):
-    """The `folders` to be copied, and the site-packages, in them or themselves, that some Python has on its path."""
+    """The `folders` to pack, and the site-packages directories (`packages`) on the interpreters' `sys.path`."""
 
     folders: tuple[str, ...]
     packages: frozenset[str]
 
 
 class Item(NamedTuple):
-    """A file, folder or link of the copy, by its path in the shared environment. `target` is where a link leads."""
+    """A file, directory or symlink to pack, by its path in the shared environment. `target` is a symlink's target."""
 
     path: str
     mode: int
     size: int = 0
-    changed: int = 0
+    mtime: int = 0
     target: str = ""
 
 
-def find_source(pythons: Sequence[str], surroundings: Mapping[str, str]) -> Source:
-    """What these Pythons start from. Raises UsageError where that is nothing but the host's own."""
-    found = [_query(python, surroundings) for python in pythons]
-    packages = frozenset(place for about in found for place in about["path"] if place.endswith("-packages"))
-    folders = {place for about in found for place in about["prefixes"]}
-    modules = packages.intersection(*[about["more"] for about in found])
-    folders |= {place for place in modules if not is_below(place, folders)}
-    shared = tuple(sorted(place for place in folders if not is_below(place, SYSTEM_PREFIXES)))
+def find_source(pythons: Sequence[str], environ: Mapping[str, str]) -> Source:
+    """Returns the directories that these interpreters load from. Raises UsageError if all are system directories."""
+    infos = [_query(python, environ) for python in pythons]
+    packages = frozenset(path for info in infos for path in info["path"] if path.endswith("-packages"))
+    folders = {path for info in infos for path in info["prefixes"]}
+    modules = packages.intersection(*[info["more"] for info in infos])
+    folders |= {path for path in modules if not is_below(path, folders)}
+    shared = tuple(sorted(path for path in folders if not is_below(path, SYSTEM_PREFIXES)))
     if not shared:
         raise UsageError(
-            f"{' and '.join(pythons)} is the host's own, and there is no environment to copy",
+            f"{' and '.join(pythons)} is the system Python, so there is no environment to stage",
             "make a virtual environment, and start the program with its python",
         )
     return Source(shared, packages)
 
 
-def _query(python: str, surroundings: Mapping[str, str]) -> dict[str, Any]:
+def _query(python: str, environ: Mapping[str, str]) -> dict[str, Any]:
     try:
-        done = subprocess.run(
-            [python, "-c", QUERY_SCRIPT], env=dict(surroundings), capture_output=True, timeout=QUERY_TIMEOUT
+        result = subprocess.run(
+            [python, "-c", QUERY_SCRIPT], env=dict(environ), capture_output=True, timeout=QUERY_TIMEOUT
         )
-        return json.loads(done.stdout)  # type: ignore[no-any-return]
+        return json.loads(result.stdout)  # type: ignore[no-any-return]
     except (OSError, ValueError, subprocess.TimeoutExpired) as error:
-        raise UsageError(f"`{python}` does not say where its environment is: {error}", "is it a Python?") from None
+        raise UsageError(
+            f"cannot query the environment of `{python}`: {error}", "check that it is a Python interpreter"
+        ) from None
 
 
 class _Directory(NamedTuple):
-    """A folder to look into. `parts` are its names below the environment's folder; None where all is linked to."""
+    """A directory to scan. `parts` is its path relative to the environment, or None to symlink all of its entries."""
 
     path: str
     parts: tuple[str, ...] | None
@@ -100,84 +101,86 @@ class _Directory(NamedTuple):
 SITE_PACKAGES_PARTS = ("lib", "python", "site-packages")
 
 
-def list_items(what: Source, threads: Executor) -> list[Item]:
-    """The copy's content, ordered by path. Raises OSError."""
-    places = [_Directory(folder, SITE_PACKAGES_PARTS if folder in what.packages else ()) for folder in what.folders]
-    found: list[Item] = []
-    while places:
-        looks = list(threads.map(lambda place: list(_scan(place, what)), places))
-        places = [deeper for look in looks for _, deeper in look if deeper is not None]
-        found += [item for look in looks for item, _ in look]
-    return sorted(found)
+def list_items(source: Source, threads: Executor) -> list[Item]:
+    """Returns the items to pack, sorted by path. Raises OSError."""
+    directories = [
+        _Directory(folder, SITE_PACKAGES_PARTS if folder in source.packages else ()) for folder in source.folders
+    ]
+    items: list[Item] = []
+    while directories:
+        scans = list(threads.map(lambda directory: list(_scan(directory, source)), directories))
+        directories = [subdirectory for scan in scans for _, subdirectory in scan if subdirectory is not None]
+        items += [item for scan in scans for item, _ in scan]
+    return sorted(items)
 
 
-def _scan(place: _Directory, what: Source) -> Iterator[tuple[Item, _Directory | None]]:
-    """The items in a folder, each with itself where it is to be looked into."""
-    with os.scandir(place.path) as entries:
+def _scan(directory: _Directory, source: Source) -> Iterator[tuple[Item, _Directory | None]]:
+    """Yields each item in a directory, paired with the subdirectory to scan next or None."""
+    with os.scandir(directory.path) as entries:
         for entry in entries:
-            about = entry.stat(follow_symlinks=False)
-            parts = None if place.parts is None else (*place.parts, entry.name)
-            copied = parts is not None and is_copied(parts, about, entry.path in what.packages)
-            if entry.path in what.folders:
-                continue  # it is looked at by itself
-            if stat.S_ISLNK(about.st_mode):
-                yield Item(entry.path, about.st_mode, target=_target(entry.path, what.folders)), None
-            elif stat.S_ISDIR(about.st_mode) and any(is_below(folder, (entry.path,)) for folder in what.folders):
-                yield Item(entry.path, about.st_mode), _Directory(entry.path, parts if copied else None)
+            status = entry.stat(follow_symlinks=False)
+            parts = None if directory.parts is None else (*directory.parts, entry.name)
+            copied = parts is not None and is_copied(parts, status, entry.path in source.packages)
+            if entry.path in source.folders:
+                continue  # scanned as a top-level directory
+            if stat.S_ISLNK(status.st_mode):
+                yield Item(entry.path, status.st_mode, target=_target(entry.path, source.folders)), None
+            elif stat.S_ISDIR(status.st_mode) and any(is_below(folder, (entry.path,)) for folder in source.folders):
+                yield Item(entry.path, status.st_mode), _Directory(entry.path, parts if copied else None)
             elif not copied:
                 yield Item(entry.path, stat.S_IFLNK | 0o777, target=entry.path), None
-            elif stat.S_ISDIR(about.st_mode):
-                yield Item(entry.path, about.st_mode), _Directory(entry.path, parts)
+            elif stat.S_ISDIR(status.st_mode):
+                yield Item(entry.path, status.st_mode), _Directory(entry.path, parts)
             else:
-                yield Item(entry.path, about.st_mode, about.st_size, int(about.st_mtime)), None
+                yield Item(entry.path, status.st_mode, status.st_size, int(status.st_mtime)), None
 
 
-def is_copied(parts: tuple[str, ...], about: os.stat_result, on_path: bool) -> bool:
-    """Is this copied, or linked to? `parts` is its path below the environment's folder. Pure."""
-    regular = stat.S_ISREG(about.st_mode)
+def is_copied(parts: tuple[str, ...], status: os.stat_result, on_path: bool) -> bool:
+    """Returns True to copy an entry and False to symlink it. `parts` is its path relative to the environment."""
+    regular = stat.S_ISREG(status.st_mode)
     match parts:
         case ("bin" | "lib" | "lib64" | "pyvenv.cfg",):
             return True
         case (_,):
             return False
         case ("bin", name):
-            return regular and (name.startswith("python") or about.st_size <= MAX_SCRIPT_BYTES)
+            return regular and (name.startswith("python") or status.st_size <= MAX_SCRIPT_BYTES)
         case (_, name):
             return name.startswith("python") or (regular and ".so" in name)
         case (_, _, name) if name.endswith("-packages"):
             return on_path
         case (_, _, name) if name == "test" or name.startswith("config-"):
-            return False  # a third of the standard library, and no training reads it
+            return False  # a third of the standard library, and unused in training
         case _:
-            return regular or stat.S_ISDIR(about.st_mode)
+            return regular or stat.S_ISDIR(status.st_mode)
 
 
 def _target(path: str, folders: tuple[str, ...]) -> str:
-    """Where this link leads in the copy: to the copy's own files where it has them."""
-    whole = os.path.normpath(os.path.join(os.path.dirname(path), os.readlink(path)))
-    return os.path.relpath(whole, os.path.dirname(path)) if is_below(whole, folders) else os.path.realpath(path)
+    """Returns a symlink's target in the copy: relative if the target is packed too, otherwise absolute."""
+    absolute = os.path.normpath(os.path.join(os.path.dirname(path), os.readlink(path)))
+    return os.path.relpath(absolute, os.path.dirname(path)) if is_below(absolute, folders) else os.path.realpath(path)
 
 
-def content_key(what: Source, found: Sequence[Item]) -> str:
-    """The same for the same content, by names, sizes and times."""
-    listed = [item for item in found if BYTECODE not in item.path and not item.path.endswith(BYTECODE.rstrip("/"))]
-    return hashlib.sha256(json.dumps([what.folders, listed]).encode()).hexdigest()
+def content_key(source: Source, items: Sequence[Item]) -> str:
+    """Returns a cache key computed from the items' paths, sizes and modification times."""
+    listed = [item for item in items if BYTECODE not in item.path and not item.path.endswith(BYTECODE.rstrip("/"))]
+    return hashlib.sha256(json.dumps([source.folders, listed]).encode()).hexdigest()
 
 
 # --- the archive ---------------------------------------------------------------------------------------------------
 
 
 THREADS = 16
-"""They ask the file system at the same time: a shared one answers each of them late."""
+"""Number of concurrent reads, which hide the latency of a shared file system."""
 READ_AHEAD_FILES = 256
 READ_AHEAD_MAX_BYTES = 1 << 20
-"""So many files are read before it is their turn, if they have no more bytes than this."""
+"""Only files up to this size are prefetched."""
 BLOCK = 1 << 20
 TRIES = 3
 
 
 class Archive(NamedTuple):
-    """A packed environment. Unpacked it takes about as many bytes."""
+    """A packed environment. It is uncompressed, so `size` is also about the disk space needed to unpack it."""
 
     path: str
     sha256: str
@@ -185,45 +188,49 @@ class Archive(NamedTuple):
     folders: tuple[str, ...]
 
 
-def ensure_archive(what: Source, place: Path) -> Archive:
-    """The archive of this content in the folder `place`, made if it is not there yet. Raises TryAgain, OSError."""
-    place.mkdir(mode=0o700, exist_ok=True)
-    whose = hashlib.sha256(json.dumps(what.folders).encode()).hexdigest()[:8]
-    with ThreadPoolExecutor(THREADS) as threads, tempfile.TemporaryDirectory(dir=place) as scratch:
-        found = list_items(what, threads)
+def ensure_archive(source: Source, directory: Path) -> Archive:
+    """Returns the archive of `source` in `directory`, creating it if needed.
+
+    Raises TryAgain if the environment keeps changing, or OSError.
+    """
+    directory.mkdir(mode=0o700, exist_ok=True)
+    prefix = hashlib.sha256(json.dumps(source.folders).encode()).hexdigest()[:8]
+    with ThreadPoolExecutor(THREADS) as threads, tempfile.TemporaryDirectory(dir=directory) as scratch:
+        items = list_items(source, threads)
         for _ in range(TRIES):
-            key = content_key(what, found)
-            archive = place / f"{whose}-{key[:16]}.tar"
-            with contextlib.suppress(OSError, IndexError):  # there is none
+            key = content_key(source, items)
+            archive = directory / f"{prefix}-{key[:16]}.tar"
+            with contextlib.suppress(OSError, IndexError):  # not cached
                 digest = _digest_file(archive).read_text().split()[0]
-                return Archive(str(archive), digest, archive.stat().st_size, what.folders)
+                return Archive(str(archive), digest, archive.stat().st_size, source.folders)
             new = Path(scratch, "new")
-            digest = _write(new, what, found, threads)
-            found = list_items(what, threads)
-            if content_key(what, found) == key:
+            digest = _write(new, source, items, threads)
+            items = list_items(source, threads)
+            if content_key(source, items) == key:
                 size = new.stat().st_size
-                _publish(new, archive, digest, whose)
-                return Archive(str(archive), digest, size, what.folders)
+                _publish(new, archive, digest, prefix)
+                return Archive(str(archive), digest, size, source.folders)
     raise TryAgain(
-        f"{' or '.join(what.folders)} changes while it is packed", "wait until nothing is installed there any more"
+        f"{' or '.join(source.folders)} changed while it was being packed",
+        "wait for package installations there to finish",
     )
 
 
 def _digest_file(archive: Path) -> Path:
-    """The file with the archive's digest, as sha256sum writes it. With it the archive is complete."""
+    """Returns the path of the archive's checksum file, in sha256sum format. Its presence marks the archive complete."""
     return archive.with_suffix(".sha256")
 
 
-def _publish(new: Path, archive: Path, digest: str, whose: str) -> None:
-    """Put a new archive in the place of those that the environment had before."""
-    for old in archive.parent.glob(f"{whose}-*"):
+def _publish(new: Path, archive: Path, digest: str, prefix: str) -> None:
+    """Moves a new archive into place and deletes older archives of the same environment."""
+    for old in archive.parent.glob(f"{prefix}-*"):
         old.unlink(missing_ok=True)
     os.replace(new, archive)
     write_atomic(_digest_file(archive), f"{digest}  {archive.name}\n", 0o600)
 
 
 class _HashingWriter:
-    """A file to be written, and the digest of what was."""
+    """Writes to a file and computes the SHA-256 of the data."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file, self.digest = file, hashlib.sha256()
@@ -233,13 +240,13 @@ class _HashingWriter:
         return self._file.write(data)
 
 
-def _write(path: Path, what: Source, found: Sequence[Item], threads: Executor) -> str:
-    """Write the archive; gives its digest. The same content gives the same bytes."""
+def _write(path: Path, source: Source, items: Sequence[Item], threads: Executor) -> str:
+    """Writes a reproducible archive and returns its SHA-256."""
     with open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         out = _HashingWriter(file)
         with tarfile.open(fileobj=out, mode="w|", bufsize=BLOCK, copybufsize=BLOCK) as archive:  # type: ignore[call-overload]
-            _add(archive, Item(FOLDERS, stat.S_IFREG | 0o600), json.dumps(what.folders).encode())
-            for item, data in _read_ahead(found, threads):
+            _add(archive, Item(FOLDERS, stat.S_IFREG | 0o600), json.dumps(source.folders).encode())
+            for item, data in _read_ahead(items, threads):
                 if data is None:
                     with open(item.path, "rb") as large:
                         archive.addfile(_header(item, item.size), large)
@@ -254,7 +261,7 @@ def _add(archive: tarfile.TarFile, item: Item, data: bytes) -> None:
 
 def _header(item: Item, size: int) -> tarfile.TarInfo:
     header = tarfile.TarInfo(item.path.lstrip("/"))
-    header.mode, header.mtime = stat.S_IMODE(item.mode) | stat.S_IRUSR | stat.S_IWUSR, item.changed
+    header.mode, header.mtime = stat.S_IMODE(item.mode) | stat.S_IRUSR | stat.S_IWUSR, item.mtime
     if stat.S_ISLNK(item.mode):
         header.type, header.linkname = tarfile.SYMTYPE, item.target
     elif stat.S_ISDIR(item.mode):
@@ -264,16 +271,18 @@ def _header(item: Item, size: int) -> tarfile.TarInfo:
     return header
 
 
-def _read_ahead(found: Iterable[Item], threads: Executor) -> Iterator[tuple[Item, bytes | None]]:
-    """Each item with its content: none for links and folders, None for a file that is too large to be read ahead. What
-    is gone by now is left out: where that matters, the environment has changed."""
-    waiting: deque[tuple[Item, Future[bytes | None]]] = deque()
-    for item in found:
-        waiting.append((item, threads.submit(_read, item)))
-        if len(waiting) > READ_AHEAD_FILES:
-            yield from _ready(*waiting.popleft())
-    for each in waiting:
-        yield from _ready(*each)
+def _read_ahead(items: Iterable[Item], threads: Executor) -> Iterator[tuple[Item, bytes | None]]:
+    """Yields each item with its prefetched content: empty for symlinks and directories, None for large files.
+
+    Files that have disappeared are skipped. The caller detects such changes by scanning again.
+    """
+    pending: deque[tuple[Item, Future[bytes | None]]] = deque()
+    for item in items:
+        pending.append((item, threads.submit(_read, item)))
+        if len(pending) > READ_AHEAD_FILES:
+            yield from _ready(*pending.popleft())
+    for entry in pending:
+        yield from _ready(*entry)
 
 
 def _ready(item: Item, content: Future[bytes | None]) -> Iterator[tuple[Item, bytes | None]]:
@@ -292,7 +301,7 @@ def main() -> None:
     parser.add_argument("--into", required=True, type=Path, metavar="DIR")
     parser.add_argument("python", nargs="+")
     options = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # takes away what is half done
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # unwinds and removes partial files
     try:
         archive = ensure_archive(find_source(options.python, os.environ), options.into)
     except SlurmFTError as error:

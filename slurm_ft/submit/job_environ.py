@@ -1,3 +1,9 @@
+"""Decides which environment variables a submitted job inherits.
+
+sbatch exports the caller's environment. Variables from an enclosing job, rank or torchrun would be wrong in the new
+job, so RULES drops them. `slurm-ft env` shows the result.
+"""
+
 from __future__ import annotations
 
 import contextlib
@@ -11,58 +17,61 @@ from slurm_ft.slurm.commands import SLURM_CONF_VARS
 
 
 class Rule(NamedTuple):
-    """Names that fit `pattern` are kept or dropped, always or only `beside` a variable that tells where we are. The
-    first rule that fits decides; a name that fits none crosses as it is."""
+    """Keeps or drops the variables that match `pattern`.
+
+    A rule with `only_if_set` applies only if that variable is set. The first matching rule wins, and variables that
+    match no rule are kept.
+    """
 
     pattern: str
     drop: bool
-    why: str
-    beside: str = ""
+    reason: str
+    only_if_set: str = ""
 
 
 SET_BY_AGENT = "|".join(item.name for item in env.VARIABLES if item.set_by in ("agent", "launcher"))
 
 RULES = (
-    Rule("|".join([*sorted(SLURM_CONF_VARS), "SLURM_CLUSTERS", "SLURM_TIME_FORMAT"]), False, "says where Slurm is"),
-    Rule(SET_BY_AGENT, True, "of the rank around this shell", env.SOCKET),
-    Rule("|".join(item.name for item in env.VARIABLES if item.set_by == "submit"), True, "of the script around us"),
-    Rule(r"TORCHELASTIC_.*|(GROUP|ROLE)_(RANK|WORLD_SIZE|NAME)", True, "of a torchrun around this shell"),
-    Rule(r"SLURM_FT_.*", False, "slurm-ft's own"),
+    Rule("|".join([*sorted(SLURM_CONF_VARS), "SLURM_CLUSTERS", "SLURM_TIME_FORMAT"]), False, "needed to reach Slurm"),
+    Rule(SET_BY_AGENT, True, "set for an enclosing rank", env.SOCKET),
+    Rule("|".join(item.name for item in env.VARIABLES if item.set_by == "submit"), True, "set for an enclosing job"),
+    Rule(r"TORCHELASTIC_.*|(GROUP|ROLE)_(RANK|WORLD_SIZE|NAME)", True, "set by an enclosing torchrun"),
+    Rule(r"SLURM_FT_.*", False, "a slurm-ft setting"),
     Rule(r"SBATCH_(ACCOUNT|PARTITION|QOS|CONSTRAINT|RESERVATION|CLUSTERS|WCKEY|NETWORK)", False,
-         "your choice for sbatch"),
-    Rule(r"(SLURM|SLURMD|SRUN|SBATCH|SALLOC)_.*", True, "of Slurm, about another job or against the options"),
+         "your default for sbatch"),
+    Rule(r"(SLURM|SLURMD|SRUN|SBATCH|SALLOC)_.*", True, "describes another job or would override this job's options"),
     Rule(r"(CUDA|HIP|ROCR|ZE)_VISIBLE_DEVICES|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK", True,
-         "the GPUs of the job around this shell", "SLURM_JOB_ID"),
-    Rule(r"(PMI|PMI2|PMIX|PALS|OMPI)_.*", True, "of the MPI step around this shell", "SLURM_JOB_ID"),
+         "selects the GPUs of an enclosing job", "SLURM_JOB_ID"),
+    Rule(r"(PMI|PMI2|PMIX|PALS|OMPI)_.*", True, "set by an enclosing MPI job step", "SLURM_JOB_ID"),
 )  # fmt: skip
 
 
-def variables_to_drop(surroundings: Mapping[str, str], options: Sequence[str] = ()) -> dict[str, str]:
-    """The names that do not cross, each with the reason.
+def variables_to_drop(environ: Mapping[str, str], options: Sequence[str] = ()) -> dict[str, str]:
+    """Returns the variables that the job must not inherit, each mapped to the reason.
 
-    `options` are those of the script. sbatch believes a variable of its own more than the script, so such a
-    variable is dropped when the script has the option.
+    `options` are the script's #SBATCH options. An SBATCH_* variable would override the corresponding option, so it is
+    dropped.
     """
-    decided = {"SBATCH_" + option.lstrip("-").partition("=")[0].upper().replace("-", "_") for option in options}
-    dropped = {name: "the option wins" for name in surroundings if name in decided}
-    for name in surroundings:
-        rule = next((rule for rule in RULES if _matches(rule, name, surroundings)), None)
+    conflicting = {"SBATCH_" + option.lstrip("-").partition("=")[0].upper().replace("-", "_") for option in options}
+    dropped = {name: "would override the job's own option" for name in environ if name in conflicting}
+    for name in environ:
+        rule = next((rule for rule in RULES if _matches(rule, name, environ)), None)
         if rule is not None and rule.drop:
-            dropped.setdefault(name, rule.why)
+            dropped.setdefault(name, rule.reason)
     return dropped
 
 
-def _matches(rule: Rule, name: str, surroundings: Mapping[str, str]) -> bool:
-    return (not rule.beside or rule.beside in surroundings) and re.fullmatch(rule.pattern, name) is not None
+def _matches(rule: Rule, name: str, environ: Mapping[str, str]) -> bool:
+    return (not rule.only_if_set or rule.only_if_set in environ) and re.fullmatch(rule.pattern, name) is not None
 
 
 @contextlib.contextmanager
 def submission_environment(options: Sequence[str] = ()) -> Iterator[None]:
-    """For the time of a submission, the environment of this process without what must not cross."""
-    stray = {name: os.environ[name] for name in variables_to_drop(os.environ, options)}
+    """Temporarily removes the variables that a job must not inherit from `os.environ`."""
+    removed = {name: os.environ[name] for name in variables_to_drop(os.environ, options)}
     try:
-        for name in stray:
+        for name in removed:
             del os.environ[name]
         yield
     finally:
-        os.environ.update(stray)
+        os.environ.update(removed)

@@ -1,0 +1,67 @@
+"""The standby agent on a spare node.
+
+Importing torch takes seconds, and much longer on a busy file system. A standby agent starts its zygote in advance, so
+that a replica that loses a node does not have to wait for those imports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+
+from slurm_ft.agent.agent import Agent
+from slurm_ft.agent.planner import Planner
+from slurm_ft.agent.ranks import Ranks
+from slurm_ft.channel import AgentClient
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.files import read_json
+from slurm_ft.gpus import all_gpus
+from slurm_ft.paths import RunPaths
+from slurm_ft.slurm.hostlist import expand
+from slurm_ft.storage import retry
+
+READY_INTERVAL = 1.0
+"""Seconds between the `ready` messages that a standby agent sends to the controller."""
+
+
+async def stand_by(run_dir: str, hosts: list[str], host: str, standby_id: str) -> Agent | None:
+    """Preloads the program's modules and waits for the controller to assign this node to a replica.
+
+    Returns the agent for that replica, or None after a shutdown command or `orphan_timeout` without a controller.
+    """
+    loop = asyncio.get_running_loop()
+    for warning in (signal.SIGUSR1, signal.SIGUSR2):  # Slurm sends its time limit warning to all job steps
+        loop.add_signal_handler(warning, lambda: None)
+    paths = RunPaths(run_dir)
+    spec = RunSpec.from_json(retry(read_json, paths.spec))
+    gpus = await asyncio.to_thread(all_gpus)
+    platform = next((gpu.platform for gpu in gpus), "")
+    planner = Planner(paths, spec, 0, [host], 0, socket="", lighthouse="", platform=platform, gpus=len(gpus))
+    ranks = Ranks(lambda rank_exit: None, planner.preload())
+    client = AgentClient(paths, f"standby.{host}.{os.getpid()}".encode())
+    last_received, last_sent = time.monotonic(), float("-inf")
+    while time.monotonic() - last_received < spec.policy.orphan_timeout:
+        if time.monotonic() - last_sent >= READY_INTERVAL:
+            with contextlib.suppress(OSError):
+                client.dial()  # the controller may have moved
+            client.send({"type": "ready", "host": host, "number": standby_id})
+            last_sent = time.monotonic()
+        try:
+            message = await asyncio.wait_for(client.receive(), READY_INTERVAL)
+        except TimeoutError:
+            continue
+        if message is None:
+            continue
+        last_received = time.monotonic()
+        if message["type"] == "take":
+            client.close()
+            hosts = expand(message["hosts"]) if "hosts" in message else hosts
+            return Agent(run_dir, message["replica"], message["step"], hosts, host, ranks)
+        if message["type"] == "shutdown":
+            break
+    client.close()
+    ranks.close()
+    return None

@@ -184,7 +184,7 @@ def test_an_allocation_that_nobody_can_look_after_is_released(managed, devcluste
         devcluster.revive_host(dead)
     ended = job.events(Kind.RUN_ENDED)
     assert [event.data["code"] for event in ended] == [75]
-    assert "no host could take over from the head on node" in ended[0].data["why"]
+    assert "no node could take over from the head on node" in ended[0].data["why"]
     claim = lease.newest(job.paths.lease)
     assert claim is not None and claim.ended == 75
 

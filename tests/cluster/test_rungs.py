@@ -88,7 +88,7 @@ def test_a_rank_that_the_kernel_killed_for_lack_of_memory_is_told_apart(scarce, 
     eat.touch()
     failed = job.until(Kind.RANK_FAILED, 1).data
     assert failed["oom"] is True and failed["signal"] == "SIGKILL"
-    assert "killed for lack of memory (the limit is 400" in failed["what"]
+    assert "killed by the OOM killer (the memory limit is 400" in failed["what"]
     job.until(Kind.PROGRESSED, 1, lambda e: e.data["attempt"] == 2)
     finish.touch()
     job.finish(0)

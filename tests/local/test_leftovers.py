@@ -58,7 +58,7 @@ def test_a_grandchild_that_left_its_session_and_its_files_are_gone_before_the_ne
     assert not any(map(lives, detached))
     assert not living.exists()  # of the rank that was still there to be looked at
     cleared = run.events(Kind.AGENT_CLEARED)[0]
-    assert "ended 2 processes that its ranks had left behind" in cleared.data["leftovers"]
+    assert "killed 2 leftover processes" in cleared.data["leftovers"]
     second = int(run.wait_until(lambda: _text(run.folder / "detached-2-0")))
     assert lives(second)
     assert run.finished() == 0
@@ -76,7 +76,7 @@ def test_shared_memory_that_ranks_mapped_is_removed_once_nobody_maps_it(tmp_path
     with open(name, "w+b") as file:
         file.truncate(4096)
         mapped = mmap.mmap(file.fileno(), 4096)
-    memory.look([os.getpid()])
+    memory.scan([os.getpid()])
     assert memory.remove() == [] and os.path.exists(name)  # we map it still
     mapped.close()
     assert memory.remove() == [name]
@@ -89,7 +89,7 @@ def test_a_file_that_was_made_anew_under_the_name_is_left_alone() -> None:
     with open(name, "w+b") as file:
         file.truncate(4096)
         mapped = mmap.mmap(file.fileno(), 4096)
-    memory.look([os.getpid()])
+    memory.scan([os.getpid()])
     os.rename(name, name + ".old")
     Path(name).write_text("somebody else's")
     mapped.close()

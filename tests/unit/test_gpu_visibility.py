@@ -11,31 +11,31 @@ ROCR, HIP, CUDA, ORDINAL = MASKS["rocm"]
 
 
 def test_each_rank_gets_its_own_device_and_no_mask_is_narrowed() -> None:
-    surroundings = {ROCR: "4,5,6,7", "PATH": "/bin"}
-    found = [visibility(surroundings, rank, 4, "rocm") for rank in range(4)]
-    assert [item.device for item in found] == [0, 1, 2, 3]
-    assert all(apply_visibility(surroundings, item) == surroundings for item in found)
-    assert found[2].reason == "ROCR_VISIBLE_DEVICES=4,5,6,7: device 2 of 4, the others stay visible for its peers"
+    environ = {ROCR: "4,5,6,7", "PATH": "/bin"}
+    result = [visibility(environ, rank, 4, "rocm") for rank in range(4)]
+    assert [item.device for item in result] == [0, 1, 2, 3]
+    assert all(apply_visibility(environ, item) == environ for item in result)
+    assert result[2].reason == "ROCR_VISIBLE_DEVICES=4,5,6,7: device 2 of 4, the others stay visible for its peers"
 
 
-def test_copies_of_the_mask_are_removed_on_rocm() -> None:
-    """Slurm without autodetection: one list in several variables, of which each would be applied to the last."""
-    surroundings = dict.fromkeys((ROCR, HIP, CUDA, ORDINAL), "4,5")
-    seen = visibility(surroundings, 1, 2, "rocm")
-    assert (seen.device, set(seen.unset)) == (1, {HIP, CUDA, ORDINAL})
-    assert apply_visibility(surroundings, seen) == {ROCR: "4,5"}
+def test_duplicate_masks_are_removed_on_rocm() -> None:
+    """Slurm without autodetection writes one list to several masks, which would then nest."""
+    environ = dict.fromkeys((ROCR, HIP, CUDA, ORDINAL), "4,5")
+    visible = visibility(environ, 1, 2, "rocm")
+    assert (visible.device, set(visible.unset)) == (1, {HIP, CUDA, ORDINAL})
+    assert apply_visibility(environ, visible) == {ROCR: "4,5"}
 
 
 def test_nothing_is_removed_on_cuda() -> None:
-    surroundings = {ROCR: "4,5", CUDA: "4,5"}
-    seen = visibility(surroundings, 1, 2, "cuda")
-    assert (seen.device, seen.unset) == (1, ())
+    environ = {ROCR: "4,5", CUDA: "4,5"}
+    visible = visibility(environ, 1, 2, "cuda")
+    assert (visible.device, visible.unset) == (1, ())
 
 
-def test_a_mask_made_on_purpose_counts_and_stays() -> None:
-    surroundings = {ROCR: "4,5,6,7", HIP: "0,1"}
-    assert duplicate_masks(surroundings, "rocm") == ()
-    assert step_gpus(surroundings, "rocm") == 2
+def test_distinct_inner_mask_is_kept() -> None:
+    environ = {ROCR: "4,5,6,7", HIP: "0,1"}
+    assert duplicate_masks(environ, "rocm") == ()
+    assert step_gpus(environ, "rocm") == 2
 
 
 @pytest.mark.parametrize(
@@ -50,14 +50,14 @@ def test_a_mask_made_on_purpose_counts_and_stays() -> None:
         ({ROCR: ""}, 0),
     ],
 )
-def test_rocm_takes_hips_mask_else_cudas_and_never_opencls(surroundings: dict[str, str], count: int | None) -> None:
-    assert step_gpus(surroundings, "rocm") == count
+def test_rocm_mask_precedence(environ: dict[str, str], count: int | None) -> None:
+    assert step_gpus(environ, "rocm") == count
 
 
-def test_without_rocrs_mask_hips_is_the_outer_one() -> None:
-    surroundings = {HIP: "2,3"}
-    assert visibility(surroundings, 1, 2, "rocm").device == 1
-    assert visibility(surroundings, 1, 2, "rocm").unset == ()
+def test_hip_mask_is_outermost_without_rocr() -> None:
+    environ = {HIP: "2,3"}
+    assert visibility(environ, 1, 2, "rocm").device == 1
+    assert visibility(environ, 1, 2, "rocm").unset == ()
 
 
 def test_a_bound_task_sees_its_gpu_as_device_0() -> None:
@@ -66,8 +66,8 @@ def test_a_bound_task_sees_its_gpu_as_device_0() -> None:
 
 @pytest.mark.parametrize("mask", ["", "NoDevFiles", "-1", "-1,0"])
 def test_a_mask_may_hide_all(mask: str) -> None:
-    seen = visibility({CUDA: mask}, 0, 1, "cuda")
-    assert seen.device is None and "has no GPU" in seen.reason
+    visible = visibility({CUDA: mask}, 0, 1, "cuda")
+    assert visible.device is None and "has no GPU" in visible.reason
 
 
 def test_no_mask_and_no_gpu() -> None:
@@ -76,12 +76,12 @@ def test_no_mask_and_no_gpu() -> None:
 
 
 def test_more_ranks_than_gpus_share() -> None:
-    found = [visibility({CUDA: "0,1"}, rank, 3, "cuda") for rank in range(3)]
-    assert [item.device for item in found] == [0, 1, 0]
-    assert "shared: 2 for 3 ranks" in found[2].reason
+    result = [visibility({CUDA: "0,1"}, rank, 3, "cuda") for rank in range(3)]
+    assert [item.device for item in result] == [0, 1, 0]
+    assert "shared: 2 for 3 ranks" in result[2].reason
 
 
-def test_reports_name_the_bus() -> None:
+def test_bus_ids_follow_nested_masks() -> None:
     gpus = [Gpu(f"0000:c{i}:00.0", "MI300X", 1, 0, "rocm") for i in range(8)]
     assert bus_ids({ROCR: "4,5,6,7", HIP: "0,3"}, gpus, "rocm") == ["0000:c4:00.0", "0000:c7:00.0"]
     assert bus_ids({ROCR: "4,5", CUDA: "4,5"}, gpus, "rocm") == ["0000:c4:00.0", "0000:c5:00.0"]
@@ -93,17 +93,15 @@ masks = st.dictionaries(st.sampled_from((ROCR, HIP, CUDA, ORDINAL)), st.text("01
 
 
 @hypothesis.given(masks, st.integers(1, 8), st.sampled_from(["rocm", "cuda"]))
-def test_whatever_the_masks_a_device_is_one_of_those_seen(
-    surroundings: dict[str, str], ranks: int, platform: str
-) -> None:
+def test_device_is_always_visible(environ: dict[str, str], ranks: int, platform: str) -> None:
     for rank in range(ranks):
-        seen = visibility(surroundings, rank, ranks, platform)
-        left = apply_visibility(surroundings, seen)
-        count = step_gpus(surroundings, platform)
-        assert seen.device is None if count == 0 else seen.device is not None
-        assert count is None or seen.device is None or 0 <= seen.device < count
+        visible = visibility(environ, rank, ranks, platform)
+        left = apply_visibility(environ, visible)
+        count = step_gpus(environ, platform)
+        assert visible.device is None if count == 0 else visible.device is not None
+        assert count is None or visible.device is None or 0 <= visible.device < count
         assert step_gpus(left, platform) == count
-        assert duplicate_masks(left, platform) == () and set(left) <= set(surroundings)
+        assert duplicate_masks(left, platform) == () and set(left) <= set(environ)
 
 
 @hypothesis.given(st.text(max_size=20))
@@ -111,5 +109,5 @@ def test_entries_are_never_empty(mask: str) -> None:
     assert "" not in parse_mask(mask)
 
 
-def test_a_host_without_gpus_has_none_to_name() -> None:
+def test_node_without_gpus_has_no_bus_ids() -> None:
     assert bus_ids({"CUDA_VISIBLE_DEVICES": "0,1"}, [], "") == []

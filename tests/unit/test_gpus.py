@@ -1,4 +1,4 @@
-"""The GPUs of made-up machines: a sysfs tree with AMD GPUs, the output of nvidia-smi, and logs of NCCL."""
+"""Tests GPU discovery against a fake sysfs tree and a fake nvidia-smi."""
 
 import os
 import time
@@ -8,7 +8,6 @@ import pytest
 
 from slurm_ft import gpus
 from slurm_ft.gpus import Gpu, Holder
-from slurm_ft.nccl_plugins import network_plugins, parse_selected_network
 
 GIB = 1 << 30
 
@@ -29,9 +28,9 @@ def machine(tmp_path: Path) -> Path:
         put(nodes / str(node) / "gpu_id", number)
         put(nodes / str(node) / "name", "gfx942")
         put(nodes / str(node) / "properties", f"simd_count 304\nlocation_id {location}\ndomain {domain}\nodd")
-    for place, used in (("0000:c1:00.0", 3 * GIB), ("0001:0a:01.0", 0)):
-        put(tmp_path / "sys/bus/pci/devices" / place / "mem_info_vram_total", 192 * GIB)
-        put(tmp_path / "sys/bus/pci/devices" / place / "mem_info_vram_used", used)
+    for bus, used in (("0000:c1:00.0", 3 * GIB), ("0001:0a:01.0", 0)):
+        put(tmp_path / "sys/bus/pci/devices" / bus / "mem_info_vram_total", 192 * GIB)
+        put(tmp_path / "sys/bus/pci/devices" / bus / "mem_info_vram_used", used)
     put(tmp_path / "sys/class/kfd/kfd/proc/77/vram_4100", 2 * GIB)
     put(tmp_path / "sys/class/kfd/kfd/proc/77/vram_4200", GIB)
     put(tmp_path / "sys/class/kfd/kfd/proc/78/vram_4100", 0)
@@ -47,17 +46,17 @@ def test_amd_gpus_by_bus_id(machine: Path) -> None:
 
 
 def test_processes_that_hold_amd_memory(machine: Path) -> None:
-    found = gpus.amd_holders(machine)
-    assert found == [Holder(77, "0000:c1:00.0", 2 * GIB), Holder(77, "0001:0a:01.0", GIB)]
+    result = gpus.amd_holders(machine)
+    assert result == [Holder(77, "0000:c1:00.0", 2 * GIB), Holder(77, "0001:0a:01.0", GIB)]
 
 
-def test_a_gpu_that_a_cgroup_hides_is_not_there(machine: Path) -> None:
+def test_gpu_hidden_by_a_cgroup_is_omitted(machine: Path) -> None:
     (machine / "sys/class/kfd/kfd/topology/nodes/2/gpu_id").unlink()
     assert [gpu.bus_id for gpu in gpus.amd_gpus(machine)] == ["0001:0a:01.0"]
     assert [holder.bus_id for holder in gpus.amd_holders(machine)] == ["0001:0a:01.0"]
 
 
-def test_a_machine_without_any(tmp_path: Path) -> None:
+def test_node_without_gpus(tmp_path: Path) -> None:
     assert gpus.amd_gpus(tmp_path) == [] and gpus.amd_holders(tmp_path) == []
 
 
@@ -78,7 +77,7 @@ def fake_smi(folder: Path, body: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
 
 
-def test_nvidia_smi_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nvidia_smi_is_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answer = 'case "$1" in *gpu=*) echo "0000:01:00.0, H100, 100, 1";; *) echo "5, 0000:01:00.0, 7";; esac'
     fake_smi(tmp_path, answer, monkeypatch)
     assert gpus.all_gpus(tmp_path) == [Gpu("0000:01:00.0", "H100", 100 << 20, 1 << 20, "cuda")]
@@ -86,7 +85,7 @@ def test_nvidia_smi_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.parametrize("body", ["exit 9", "echo rubbish", "exec sleep 600"])
-def test_a_broken_nvidia_smi_says_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str) -> None:
+def test_broken_nvidia_smi_gives_no_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str) -> None:
     fake_smi(tmp_path, body, monkeypatch)
     monkeypatch.setattr(gpus, "SMI_TIMEOUT", 0.2)
     begin = time.monotonic()
@@ -94,38 +93,8 @@ def test_a_broken_nvidia_smi_says_nothing(tmp_path: Path, monkeypatch: pytest.Mo
     assert time.monotonic() - begin < 30
 
 
-def test_bus_ids_have_one_spelling() -> None:
+def test_bus_ids_are_normalized() -> None:
     assert gpus.bus_id("00000000:C1:00.0") == gpus.bus_id("c1:00.0") == "0000:c1:00.0"
     for wrong in ("", "gpu0", "0000:c1:00.8", "0000:c1:00.0.1"):
-        with pytest.raises(ValueError, match="no bus id"):
+        with pytest.raises(ValueError, match="not a PCI bus ID"):
             gpus.bus_id(wrong)
-
-
-def test_network_plugins_are_looked_for_as_the_libraries_do(tmp_path: Path) -> None:
-    put(tmp_path / "libnccl-net.so", "")
-    put(tmp_path / "libnccl-net-ofi.so", "")
-    plain = {"LD_LIBRARY_PATH": f":{tmp_path}"}
-    found = network_plugins(plain, folders=())
-    assert [(plugin.name, bool(plugin.path)) for plugin in found] == [
-        ("librccl-net.so", False),
-        ("libnccl-net.so", True),
-    ]
-    assert network_plugins({**plain, "NCCL_NET_PLUGIN": "ofi"}, ())[0].path == str(tmp_path / "libnccl-net-ofi.so")
-    full = str(tmp_path / "libnccl-net-ofi.so")
-    assert network_plugins({"NCCL_NET_PLUGIN": full}, ())[0].path == full
-    assert network_plugins({"NCCL_NET_PLUGIN": "none"}, ()) == []
-
-
-@pytest.mark.parametrize(
-    ("log", "chosen"),
-    [
-        ("n1:1:2 [0] NCCL INFO Using network Socket\n", "Socket"),
-        (
-            "NCCL INFO NET/OFI Selected Provider is cxi (found 4 nics)\nNCCL INFO Using network AWS Libfabric\n",
-            "AWS Libfabric (cxi)",
-        ),
-        ("nothing of the kind", ""),
-    ],
-)
-def test_the_network_that_was_chosen_is_read_from_a_log(log: str, chosen: str) -> None:
-    assert parse_selected_network(log) == chosen

@@ -1,4 +1,4 @@
-"""An agent with real ranks, told what to do by a test in the controller's place."""
+"""Tests a real agent and real ranks against a scripted controller."""
 
 from __future__ import annotations
 
@@ -15,12 +15,11 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.agent.network import PORTS, address_towards, free_port
+from slurm_ft.agent.network import PORTS
 from slurm_ft.channel import Server, make_keys
 from slurm_ft.core.spec import HostSpec, Policy, ReplicaSpec, RunSpec
 from slurm_ft.files import write_json
 from slurm_ft.paths import RunPaths
-from slurm_ft.postmortem import tail
 from tests.waiting import until
 
 SLEEP = ("sh", "-c", "echo runs; exec sleep 60")
@@ -29,63 +28,63 @@ PAUSE = 2.5
 
 
 class Controller:
-    """What a controller does, one message at a time, and the agent that obeys it."""
+    """Starts an agent and lets the test send it one command at a time."""
 
-    def __init__(self, paths: RunPaths, whose: tuple[str, ...]) -> None:
+    def __init__(self, paths: RunPaths, agent_args: tuple[str, ...]) -> None:
         self.paths = paths
-        self.heard: list[dict] = []
+        self.received: list[dict] = []
         self.server = Server(paths, "127.0.0.1")
-        self.answers = True
-        argv = ["--run-dir", paths.root, "--hosts=here", "--host=here", *whose]
+        self.replies = True
+        argv = ["--run-dir", paths.root, "--hosts=here", "--host=here", *agent_args]
         self.agent = subprocess.Popen([sys.executable, "-m", "slurm_ft.agent.main", *argv])
 
     async def listen(self) -> None:
         async for peer, message in self.server.messages():
             self.peer = peer
-            self.heard.append(message)
-            if message["type"] == "alive" and self.answers:
-                self.tell("alive")
+            self.received.append(message)
+            if message["type"] == "alive" and self.replies:
+                self.send("alive")
 
-    def tell(self, kind: str, /, **fields: Any) -> None:
+    def send(self, kind: str, /, **fields: Any) -> None:
         self.server.send(self.peer, {"type": kind, **fields})
 
     def start(self, attempt: int = 1) -> None:
-        self.tell("start", attempt=attempt, first_host="127.0.0.1", port=23456)
+        self.send("start", attempt=attempt, first_host="127.0.0.1", port=23456)
 
     def clear(self, attempt: int = 1, stacks: bool = False) -> None:
-        self.tell("clear", attempt=attempt, grace=0.5, stacks=stacks)
+        self.send("clear", attempt=attempt, grace=0.5, stacks=stacks)
 
     def inject(self, kind: str, rank: int = 0) -> None:
-        self.tell("inject", id="i", rank=rank, kind=kind)
+        self.send("inject", id="i", rank=rank, kind=kind)
 
-    async def said(self, kind: str, count: int = 1) -> dict:
-        await until(lambda: len(self.all(kind)) >= count, what=f"{count} {kind} of {self.heard}")
+    async def wait_for(self, kind: str, count: int = 1) -> dict:
+        await until(lambda: len(self.all(kind)) >= count, what=f"{count} {kind} of {self.received}")
         return self.all(kind)[count - 1]
 
     def all(self, kind: str) -> list[dict]:
-        return [message for message in self.heard if message["type"] == kind]
+        return [message for message in self.received if message["type"] == kind]
 
-    async def runs(self, attempt: int = 1) -> None:
-        """Return when the rank's program has said so in its log."""
+    async def wait_running(self, attempt: int = 1) -> None:
+        """Waits until rank 0 has logged that it is running."""
         log = self.paths.rank_log(1, attempt, 0)
         await until(lambda: log.exists() and log.read_text().startswith("runs\n"))
 
-    async def left(self) -> int:
+    async def wait_exit(self) -> int:
         return int(await until(lambda: self.agent.poll() is not None and f"{self.agent.returncode}"))
 
 
 def with_agent(
     folder: Path,
-    story: Callable[[Controller], Awaitable[None]],
+    scenario: Callable[[Controller], Awaitable[None]],
     command: tuple[str, ...] = SLEEP,
     ranks: int = 1,
     policy: Policy = POLICY,
     host: HostSpec | None = None,
-    begins: str = "hello",
+    first_message: str = "hello",
     keeper: str = "off",
-    whose: tuple[str, ...] = ("--replica=1", "--step=2"),
+    agent_args: tuple[str, ...] = ("--replica=1", "--step=2"),
 ) -> int:
-    """The agent's exit code after the story; it is told to leave when it has not left by then."""
+    """Runs the scenario, shuts the agent down and returns its exit code."""
     paths = RunPaths(folder / "run")
     paths.create()
     make_keys(paths)
@@ -93,15 +92,15 @@ def with_agent(
     spec = RunSpec("x", replica, replicas=3, cluster="local", policy=policy, host=host or HostSpec())
     write_json(paths.spec, spec.to_json())
 
-    async def within() -> int:
+    async def main() -> int:
         async with asyncio.timeout(30):
-            controller = Controller(paths, whose)
+            controller = Controller(paths, agent_args)
             listening = asyncio.ensure_future(controller.listen())
             try:
-                await controller.said(begins)
-                await story(controller)
-                controller.tell("shutdown", grace=0.1)
-                return await controller.left()
+                await controller.wait_for(first_message)
+                await scenario(controller)
+                controller.send("shutdown", grace=0.1)
+                return await controller.wait_exit()
             finally:
                 controller.agent.kill()
                 controller.agent.wait()
@@ -109,57 +108,57 @@ def with_agent(
                 await asyncio.gather(listening, return_exceptions=True)
                 controller.server.close()
 
-    return asyncio.run(within())
+    return asyncio.run(main())
 
 
-def test_it_says_who_and_where_it_is(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
-        hello = await controller.said("hello")
+def test_hello_identifies_the_agent(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
+        hello = await controller.wait_for("hello")
         names = ("replica", "index", "step", "host", "address", "attempt", "first", "agent_pid")
         assert [hello[name] for name in names] == [1, 0, 2, "here", "127.0.0.1", 0, 1, controller.agent.pid]
         assert hello["port"] in PORTS
 
-    assert with_agent(tmp_path, story) == 0
+    assert with_agent(tmp_path, scenario) == 0
 
 
-def test_one_that_stands_by_becomes_any_replicas_and_keeps_what_it_has_imported(tmp_path: Path) -> None:
+def test_standby_agent_keeps_its_zygote_when_assigned(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text("import os, time\nimport numpy\nprint('runs', os.getppid(), flush=True)\ntime.sleep(60)\n")
 
-    async def story(controller: Controller) -> None:
+    async def scenario(controller: Controller) -> None:
         ready = Path(f"/proc/{controller.agent.pid}/task/{controller.agent.pid}/children")
         zygote = await until(ready.read_text)
-        controller.tell("take", replica=1, step=7)
-        hello = await controller.said("hello")
+        controller.send("take", replica=1, step=7)
+        hello = await controller.wait_for("hello")
         assert [hello[name] for name in ("replica", "step", "agent_pid")] == [1, 7, controller.agent.pid]
         controller.start()
         log = controller.paths.rank_log(1, 1, 0)
         await until(lambda: log.exists() and log.read_text().endswith("\n"))
         assert log.read_text().split() == ["runs", *zygote.split()]
 
-    with_agent(tmp_path, story, (sys.executable, str(program)), begins="ready", whose=())
+    with_agent(tmp_path, scenario, (sys.executable, str(program)), first_message="ready", agent_args=())
 
 
-def test_one_that_stands_by_leaves_when_it_is_not_wanted(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
+def test_standby_agent_exits_on_shutdown(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
         pass
 
-    assert with_agent(tmp_path, story, begins="ready", whose=()) == 0
+    assert with_agent(tmp_path, scenario, first_message="ready", agent_args=()) == 0
 
 
-def test_ranks_that_end_well_are_told_and_a_failure_with_all_that_is_known_of_it(tmp_path: Path) -> None:
+def test_rank_exits_are_reported_with_details(tmp_path: Path) -> None:
     script = 'if [ $RANK = 0 ]; then exit 0; fi; echo "the last words"; sleep 0.01; exit 3'
 
-    async def story(controller: Controller) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        assert (await controller.said("rank_done"))["rank"] == 0
-        failed = await controller.said("rank_failed")
+        assert (await controller.wait_for("rank_done"))["rank"] == 0
+        failed = await controller.wait_for("rank_failed")
         expected = {"attempt": 1, "rank": 1, "host": "here", "code": 3, "signal": None, "traceback": "the last words",
                     "what": "rank 1 exited with code 3", "log": str(controller.paths.rank_log(1, 1, 1))}  # fmt: skip
         assert failed.items() >= expected.items()
         assert 0 <= failed["age"] < 5
 
-    with_agent(tmp_path, story, ("sh", "-c", script), ranks=2)
+    with_agent(tmp_path, scenario, ("sh", "-c", script), ranks=2)
 
 
 COMMITS = """
@@ -170,145 +169,148 @@ for step in range(1, 31):
 """
 
 
-@pytest.mark.parametrize("every", [{"every": 1.0}, {}], ids=["this version", "one that knows no joined commits"])
-def test_later_commits_are_told_as_one_to_a_controller_that_knows_them(tmp_path: Path, every: dict[str, float]) -> None:
-    async def story(controller: Controller) -> None:
-        controller.tell("start", attempt=1, first_host="127.0.0.1", port=23456, **every)
-        await controller.said("rank_done")
+@pytest.mark.parametrize("every", [{"every": 1.0}, {}], ids=["batching", "no batching"])
+def test_commits_are_batched_if_the_controller_supports_it(tmp_path: Path, every: dict[str, float]) -> None:
+    async def scenario(controller: Controller) -> None:
+        controller.send("start", attempt=1, first_host="127.0.0.1", port=23456, **every)
+        await controller.wait_for("rank_done")
         assert len(controller.all("commit")) == (16 if every else 30)
         steps = [step for message in controller.all("commits") for step in range(*message["steps"])]
         assert len(steps) + len(controller.all("commits")) == (14 if every else 0)
 
-    with_agent(tmp_path, story, (sys.executable, "-c", COMMITS))
+    with_agent(tmp_path, scenario, (sys.executable, "-c", COMMITS))
 
 
-def test_a_traceback_comes_from_the_error_file_and_its_message_is_part_of_what_happened(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
+def test_failure_report_includes_the_error_file(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        failed = await controller.said("rank_failed")
+        failed = await controller.wait_for("rank_failed")
         assert failed["what"] == "rank 0 exited with code 1: ValueError: no such data"
         assert failed["traceback"].startswith("Traceback")
         assert failed["traceback"].rstrip().endswith("ValueError: no such data")
 
-    with_agent(tmp_path, story, (sys.executable, "-c", "raise ValueError('no such data')"))
+    with_agent(tmp_path, scenario, (sys.executable, "-c", "raise ValueError('no such data')"))
 
 
-def test_an_attempt_that_is_started_twice_is_started_once(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
+def test_duplicate_start_is_ignored(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
         controller.start()
-        await controller.runs()
-        controller.tell("who")
-        assert (await controller.said("hello", 2))["attempt"] == 1
+        await controller.wait_running()
+        controller.send("who")
+        assert (await controller.wait_for("hello", 2))["attempt"] == 1
 
-    with_agent(tmp_path, story)
+    with_agent(tmp_path, scenario)
     assert (tmp_path / "run/replicas/1/attempt_1/0.log").read_text() == "runs\n"
 
 
-def test_cleared_ranks_are_not_failures_and_the_next_attempt_has_another_port(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
+def test_cleared_ranks_are_not_reported_as_failed(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        await controller.runs()
+        await controller.wait_running()
         controller.clear()
-        cleared = await controller.said("cleared")
+        cleared = await controller.wait_for("cleared")
         assert (cleared["attempt"], cleared["index"]) == (1, 0)
         assert cleared["port"] in PORTS
         controller.start(2)
-        await controller.runs(2)
+        await controller.wait_running(2)
         assert not controller.all("rank_failed")
 
-    with_agent(tmp_path, story)
+    with_agent(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("stacks", [False, True])
-def test_a_late_word_to_clear_does_not_touch_the_next_attempt(tmp_path: Path, stacks: bool) -> None:
-    """A restarted controller may say it twice, and the second one may come with the word to start."""
+def test_late_clear_does_not_stop_the_next_attempt(tmp_path: Path, stacks: bool) -> None:
+    """A restarted controller may repeat `clear` just before `start`."""
 
-    async def story(controller: Controller) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        await controller.runs()
+        await controller.wait_running()
         controller.clear()
-        await controller.said("cleared")
+        await controller.wait_for("cleared")
         controller.clear(stacks=stacks)
         controller.start(2)
-        controller.inject("term")  # what comes after both has been done
-        assert (await controller.said("injected"))["error"] == ""
-        assert (await controller.said("rank_failed"))["attempt"] == 2
+        controller.inject("term")  # handled after both commands
+        assert (await controller.wait_for("injected"))["error"] == ""
+        assert (await controller.wait_for("rank_failed"))["attempt"] == 2
 
-    with_agent(tmp_path, story)
+    with_agent(tmp_path, scenario)
 
 
-def test_a_controller_that_was_started_again_is_told_all_that_no_other_has_acknowledged(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
+def test_unacknowledged_reports_are_resent(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        end = await controller.said("rank_failed")
-        controller.tell("who")
-        assert (await controller.said("hello", 2))["first"] == 1
-        again = await controller.said("rank_failed", 2)
-        assert (again["n"], again["rank"], again["attempt"]) == (1, 0, 1) and again["age"] > end["age"]
-        controller.tell("alive", got=1)
-        controller.tell("who")
-        assert (await controller.said("hello", 3))["first"] == 2
+        end = await controller.wait_for("rank_failed")
+        controller.send("who")
+        assert (await controller.wait_for("hello", 2))["first"] == 1
+        resent = await controller.wait_for("rank_failed", 2)
+        assert (resent["n"], resent["rank"], resent["attempt"]) == (1, 0, 1) and resent["age"] > end["age"]
+        controller.send("alive", got=1)
+        controller.send("who")
+        assert (await controller.wait_for("hello", 3))["first"] == 2
         assert len(controller.all("rank_failed")) == 2
 
+    with_agent(tmp_path, scenario, ("false",))
 
-def test_it_obeys_the_highest_epoch_alone_and_says_so(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
-        controller.tell("alive", epoch=3)
-        controller.tell("shutdown", epoch=2, grace=0.1)
-        assert (await controller.said("deposed"))["epoch"] == 3
+
+def test_commands_from_older_epochs_are_rejected(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
+        controller.send("alive", epoch=3)
+        controller.send("shutdown", epoch=2, grace=0.1)
+        assert (await controller.wait_for("deposed"))["epoch"] == 3
         controller.start()  # from a controller that knows of no epochs at all
-        await controller.said("deposed", 2)
-        controller.tell("start", epoch=3, attempt=1, first_host="127.0.0.1", port=23456)
-        await controller.runs()
+        await controller.wait_for("deposed", 2)
+        controller.send("start", epoch=3, attempt=1, first_host="127.0.0.1", port=23456)
+        await controller.wait_running()
         controller.server._stamp = {"epoch": 3}
 
-    assert with_agent(tmp_path, story) == 0
-
-    with_agent(tmp_path, story, ("false",))
+    assert with_agent(tmp_path, scenario) == 0
 
 
-def test_progress_follows_the_commits_that_were_made_before_it(tmp_path: Path) -> None:
-    """Else a replica would look as if it had trained on since its last commit but one."""
+def test_progress_is_sent_after_earlier_commits(tmp_path: Path) -> None:
+    """Otherwise committed training steps would appear to be uncommitted."""
     program = f"{COMMITS}\nchannel().send('progress', step=31)\nimport time\ntime.sleep(60)"
 
-    async def story(controller: Controller) -> None:
-        controller.tell("start", attempt=1, first_host="127.0.0.1", port=23456, every=1.0)
-        progress = await controller.said("progress")
-        before = controller.heard[: controller.heard.index(progress)]
-        told = [message["steps"][1] if message["type"] == "commits" else message.get("step") for message in before]
-        assert (progress["step"], max(filter(None, told))) == (31, 30)
+    async def scenario(controller: Controller) -> None:
+        controller.send("start", attempt=1, first_host="127.0.0.1", port=23456, every=1.0)
+        progress = await controller.wait_for("progress")
+        before = controller.received[: controller.received.index(progress)]
+        steps = [message["steps"][1] if message["type"] == "commits" else message.get("step") for message in before]
+        assert (progress["step"], max(filter(None, steps))) == (31, 30)
 
-    with_agent(tmp_path, story, (sys.executable, "-c", program))
+    with_agent(tmp_path, scenario, (sys.executable, "-c", program))
 
 
-def test_the_first_rank_of_a_later_host_speaks_for_that_host(tmp_path: Path) -> None:
+def test_phase_is_reported_under_the_first_local_rank(tmp_path: Path) -> None:
     program = "from slurm_ft.train import report_phase\nreport_phase('checkpoint')\nimport time\ntime.sleep(60)"
 
-    async def story(controller: Controller) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        assert (await controller.said("phase"))["rank"] == 1
+        assert (await controller.wait_for("phase"))["rank"] == 1
 
     with_agent(
-        tmp_path, story, (sys.executable, "-c", program), whose=("--replica=1", "--step=2", "--hosts=first,here")
+        tmp_path,
+        scenario,
+        (sys.executable, "-c", program),
+        agent_args=("--replica=1", "--step=2", "--hosts=first,here"),
     )
 
 
-def test_that_ranks_wait_for_a_quorum_is_said_at_once(tmp_path: Path) -> None:
-    """Also in a large run, whose agents say only now and then that they live."""
+def test_quorum_wait_triggers_an_early_heartbeat(tmp_path: Path) -> None:
+    """Large runs have long heartbeat intervals, which must not delay this report."""
     go = tmp_path / "go"
     os.mkfifo(go)
     waits = f"open({str(go)!r}).read()\nchannel().send('waits')\nopen({str(go)!r})"
     program = f"from slurm_ft.train.progress import channel\n{waits}"
 
-    async def story(controller: Controller) -> None:
-        controller.tell("start", attempt=1, first_host="127.0.0.1", port=23456, every=60.0)
-        # The next sign of life is due in a minute.
-        await until(lambda: any(said["attempt"] == 1 for said in controller.all("alive")))
+    async def scenario(controller: Controller) -> None:
+        controller.send("start", attempt=1, first_host="127.0.0.1", port=23456, every=60.0)
+        # The next regular heartbeat is due in a minute.
+        await until(lambda: any(beat["attempt"] == 1 for beat in controller.all("alive")))
         await asyncio.to_thread(go.write_text, "")
         await until(lambda: controller.all("alive")[-1]["waits"] == 1)
 
-    with_agent(tmp_path, story, (sys.executable, "-c", program))
+    with_agent(tmp_path, scenario, (sys.executable, "-c", program))
 
 
 ASKS_UNTIL_ANSWERED = """
@@ -324,19 +326,19 @@ print(answer.decode(), flush=True)
 """
 
 
-def test_ranks_that_wait_for_a_lighthouse_which_stands_still_reach_the_next_heads(tmp_path: Path) -> None:
-    """A frozen host still takes connections, and one that is gone never says so."""
+def test_ranks_leave_a_frozen_lighthouse_after_failover(tmp_path: Path) -> None:
+    """A frozen node still accepts connections, and a dead one never closes them."""
     program = tmp_path / "asks.py"
     program.write_text(ASKS_UNTIL_ANSWERED)
     file = RunPaths(tmp_path / "run").lighthouse
     file.parent.mkdir(parents=True)
 
-    async def story(controller: Controller) -> None:
-        controller.tell("start", epoch=1, attempt=1, first_host="127.0.0.1", port=23456)
+    async def scenario(controller: Controller) -> None:
+        controller.send("start", epoch=1, attempt=1, first_host="127.0.0.1", port=23456)
         silent, _ = await asyncio.to_thread(frozen.accept)
         with silent, socket.create_server(("127.0.0.1", 0)) as serving:
             file.write_text(f"http://127.0.0.1:{serving.getsockname()[1]}")
-            controller.tell("alive", epoch=2)
+            controller.send("alive", epoch=2)
             connection, _ = await asyncio.to_thread(serving.accept)
             with connection:
                 connection.send(b"quorum")
@@ -346,7 +348,7 @@ def test_ranks_that_wait_for_a_lighthouse_which_stands_still_reach_the_next_head
 
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         file.write_text(f"http://127.0.0.1:{frozen.getsockname()[1]}")
-        with_agent(tmp_path, story, (sys.executable, str(program)))
+        with_agent(tmp_path, scenario, (sys.executable, str(program)))
 
 
 @pytest.mark.parametrize(
@@ -359,102 +361,100 @@ def test_ranks_that_wait_for_a_lighthouse_which_stands_still_reach_the_next_head
         ("exit:3", 0, "rank 0 is not a Python process that slurm-ft instruments; use kill, term or segv", ""),
     ],
 )
-def test_a_rank_is_hurt_as_asked_or_it_is_said_why_not(
-    tmp_path: Path, kind: str, rank: int, error: str, what: str
-) -> None:
-    async def story(controller: Controller) -> None:
+def test_fault_injection_reports_success_or_error(tmp_path: Path, kind: str, rank: int, error: str, what: str) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        await controller.runs()
+        await controller.wait_running()
         controller.inject(kind, rank)
-        answer = await controller.said("injected")
+        answer = await controller.wait_for("injected")
         assert (answer["id"], answer["kind"], answer["rank"], answer["error"]) == ("i", kind, rank, error)
         if what:
-            failed = await controller.said("rank_failed")
+            failed = await controller.wait_for("rank_failed")
             assert (failed["what"], failed["injected"]) == (what, True)
 
-    with_agent(tmp_path, story)
+    with_agent(tmp_path, scenario)
 
 
-def test_an_attempt_that_is_cleared_before_its_logs_can_be_opened_does_not_start(tmp_path: Path) -> None:
+def test_attempt_cleared_while_opening_logs_never_starts(tmp_path: Path) -> None:
     log = tmp_path / "run/replicas/1/attempt_1/0.log"
     log.parent.mkdir(parents=True)
-    os.mkfifo(log)  # whoever opens it for writing waits
+    os.mkfifo(log)  # opening it for writing blocks
 
-    async def story(controller: Controller) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
         controller.clear()
-        await controller.said("cleared")
+        await controller.wait_for("cleared")
         reader = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
-        controller.inject("kill")  # waits until it is known whether the ranks are to start
-        assert (await controller.said("injected"))["error"] == "rank 0 is not running"
+        controller.inject("kill")  # waits until the start has completed or been canceled
+        assert (await controller.wait_for("injected"))["error"] == "rank 0 is not running"
         os.close(reader)
 
-    with_agent(tmp_path, story)
+    with_agent(tmp_path, scenario)
 
 
-def test_told_to_leave_it_ends_its_ranks_first_and_says_so(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
+def test_shutdown_stops_ranks_gracefully(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        await controller.runs()
-        controller.tell("shutdown", grace=5.0)
-        await controller.said("leaving")
+        await controller.wait_running()
+        controller.send("shutdown", grace=5.0)
+        await controller.wait_for("leaving")
         assert not controller.all("rank_failed")
 
     script = "trap 'echo saved; exit 0' TERM; echo runs; while :; do sleep 0.01; done"
-    assert with_agent(tmp_path, story, ("sh", "-c", script)) == 0
+    assert with_agent(tmp_path, scenario, ("sh", "-c", script)) == 0
     assert (tmp_path / "run/replicas/1/attempt_1/0.log").read_text() == "runs\nsaved\n"
 
 
-def test_a_signal_of_slurms_ends_the_ranks_in_order(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
+def test_sigterm_shuts_the_agent_down(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        await controller.runs()
+        await controller.wait_running()
         controller.agent.terminate()
-        assert (await controller.said("leaving"))["code"] == 143
+        assert (await controller.wait_for("leaving"))["code"] == 143
 
-    assert with_agent(tmp_path, story) == 143
+    assert with_agent(tmp_path, scenario) == 143
 
 
-def test_without_any_controller_it_leaves_after_orphan_timeout(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
+def test_agent_exits_after_orphan_timeout(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        await controller.runs()
-        controller.answers = False
-        await controller.said("leaving")
+        await controller.wait_running()
+        controller.replies = False
+        await controller.wait_for("leaving")
 
-    assert with_agent(tmp_path, story, policy=Policy(kill_grace=0.1, orphan_timeout=3.0)) == 1
+    assert with_agent(tmp_path, scenario, policy=Policy(kill_grace=0.1, orphan_timeout=3.0)) == 1
 
 
-def test_a_controller_that_is_heard_again_after_a_pause_of_the_whole_job_keeps_its_agents(tmp_path: Path) -> None:
-    """As after scontrol suspend and resume: for the agent, its own silence and the controller's are alike."""
+def test_agent_survives_job_suspension(tmp_path: Path) -> None:
+    """After `scontrol resume`, the agent cannot distinguish its own pause from a silent controller."""
 
-    async def story(controller: Controller) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        await controller.runs()
+        await controller.wait_running()
         os.kill(controller.agent.pid, signal.SIGSTOP)
         at = time.monotonic()
         await until(lambda: time.monotonic() - at > PAUSE)  # longer than its orphan_timeout
-        heard = len(controller.all("alive"))
+        received = len(controller.all("alive"))
         os.kill(controller.agent.pid, signal.SIGCONT)
-        await controller.said("alive", heard + 5)
+        await controller.wait_for("alive", received + 5)
         assert not controller.all("leaving")
 
-    assert with_agent(tmp_path, story, policy=Policy(kill_grace=0.1, orphan_timeout=PAUSE - 0.5)) == 0
+    assert with_agent(tmp_path, scenario, policy=Policy(kill_grace=0.1, orphan_timeout=PAUSE - 0.5)) == 0
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2])
-def test_a_warning_that_slurm_sends_to_all_steps_ends_no_agent(tmp_path: Path, number: signal.Signals) -> None:
-    async def story(controller: Controller) -> None:
+def test_agent_survives_time_limit_signals(tmp_path: Path, number: signal.Signals) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        await controller.runs()
+        await controller.wait_running()
         os.kill(controller.agent.pid, number)
         controller.clear()
-        await controller.said("cleared")
+        await controller.wait_for("cleared")
 
-    assert with_agent(tmp_path, story) == 0
+    assert with_agent(tmp_path, scenario) == 0
 
 
-def test_a_rank_whose_zygote_still_imports_is_hurt_once_it_is_there(tmp_path: Path) -> None:
+def test_injection_waits_for_the_zygote_to_fork(tmp_path: Path) -> None:
     packages, gate = tmp_path / "packages", tmp_path / "gate"
     packages.mkdir()
     os.mkfifo(gate)
@@ -462,71 +462,76 @@ def test_a_rank_whose_zygote_still_imports_is_hurt_once_it_is_there(tmp_path: Pa
     program = tmp_path / "program.py"
     program.write_text("import tokenizers, time\nprint('runs', flush=True)\ntime.sleep(60)\n")
 
-    async def story(controller: Controller) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
         controller.inject("kill")
-        await controller.said("alive", len(controller.all("alive")) + 2)
+        await controller.wait_for("alive", len(controller.all("alive")) + 2)
         assert not controller.all("injected")
         with open(os.open(gate, os.O_WRONLY), "w"):
             pass
-        assert (await controller.said("injected"))["error"] == ""
-        assert (await controller.said("rank_failed"))["injected"] is True
+        assert (await controller.wait_for("injected"))["error"] == ""
+        assert (await controller.wait_for("rank_failed"))["injected"] is True
 
     with_environment = pytest.MonkeyPatch()
     with_environment.setenv("PYTHONPATH", f"{packages}:{os.environ.get('PYTHONPATH', '')}".rstrip(":"))
     try:
-        with_agent(tmp_path, story, (sys.executable, str(program)))
+        with_agent(tmp_path, scenario, (sys.executable, str(program)))
     finally:
         with_environment.undo()
 
 
-def sick(folder: Path) -> HostSpec:
-    """A check that fails while the folder holds a file `sick`."""
+def file_health_check(folder: Path) -> HostSpec:
+    """Returns a health check that fails while the file `sick` exists in `folder`."""
     return HostSpec(health_check=f"test ! -e {folder}/sick || {{ echo ERROR: $SLURM_FT_HOST is sick; exit 1; }}")
 
 
-def test_an_agent_on_an_unfit_host_says_so_starts_nothing_and_leaves_as_a_failed_launch(tmp_path: Path) -> None:
+def test_failed_health_check_fails_the_launch(tmp_path: Path) -> None:
     (tmp_path / "sick").touch()
 
-    async def story(controller: Controller) -> None:
-        unfit = await controller.said("unfit")
+    async def scenario(controller: Controller) -> None:
+        report = await controller.wait_for("unfit")
         names = ("replica", "step", "index", "host", "what")
-        assert [unfit[name] for name in names] == [1, 2, 0, "here", "here is sick"]
-        await controller.said("leaving")
+        assert [report[name] for name in names] == [1, 2, 0, "here", "here is sick"]
+        await controller.wait_for("leaving")
         assert not controller.all("hello")
 
     policy = Policy(agent_timeout=2.0)
-    assert with_agent(tmp_path, story, policy=policy, host=sick(tmp_path), begins="unfit") == 97
+    assert with_agent(tmp_path, scenario, policy=policy, host=file_health_check(tmp_path), first_message="unfit") == 97
 
 
-def test_a_health_check_knows_what_the_hosts_keeper_may_hold(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
-        await controller.said("hello")
+def test_health_check_receives_the_keeper_mode(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
+        await controller.wait_for("hello")
 
     check = HostSpec(health_check='test "$SLURM_FT_KEEPER_MODE" = live')
     policy = Policy(kill_grace=0.5, agent_timeout=10.0)
-    assert with_agent(tmp_path, story, policy=policy, host=check, keeper="live") == 0
+    assert with_agent(tmp_path, scenario, policy=policy, host=check, keeper="live") == 0
 
 
-def test_a_host_is_checked_again_before_a_broken_replica_starts_there(tmp_path: Path) -> None:
-    async def story(controller: Controller) -> None:
+def test_health_check_runs_before_an_in_place_restart(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        await controller.runs()
+        await controller.wait_running()
         controller.clear()
-        await controller.said("cleared")
+        await controller.wait_for("cleared")
         controller.start(2)
-        await controller.runs(2)
+        await controller.wait_running(2)
         (tmp_path / "sick").touch()
         controller.clear(2)
-        await controller.said("unfit")
-        await controller.said("leaving")
+        await controller.wait_for("unfit")
+        await controller.wait_for("leaving")
         assert len(controller.all("cleared")) == 1
 
-    assert with_agent(tmp_path, story, policy=Policy(kill_grace=0.5, agent_timeout=2.0), host=sick(tmp_path)) == 97
+    assert (
+        with_agent(
+            tmp_path, scenario, policy=Policy(kill_grace=0.5, agent_timeout=2.0), host=file_health_check(tmp_path)
+        )
+        == 97
+    )
 
 
-def test_ranks_run_on_the_cpus_next_to_their_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a stand-in for nvidia-smi; the CPUs and the ranks are real."""
+def test_ranks_are_bound_to_cpus_near_their_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only nvidia-smi is faked."""
     cpus = sorted(os.sched_getaffinity(0))[:2]
     if len(cpus) < 2:
         pytest.skip("this machine has one CPU")
@@ -536,47 +541,18 @@ def test_ranks_run_on_the_cpus_next_to_their_gpus(tmp_path: Path, monkeypatch: p
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
 
-    async def story(controller: Controller) -> None:
+    async def scenario(controller: Controller) -> None:
         controller.start()
-        await controller.said("rank_done", 2)
+        await controller.wait_for("rank_done", 2)
 
     show = ("sh", "-c", "grep Cpus_allowed_list /proc/self/status | cut -f2")
-    with_agent(tmp_path, story, show, ranks=2, host=HostSpec(gpu_cpus=f"{cpus[1]} {cpus[0]}"))
+    with_agent(tmp_path, scenario, show, ranks=2, host=HostSpec(gpu_cpus=f"{cpus[1]} {cpus[0]}"))
     logs = [(tmp_path / f"run/replicas/1/attempt_1/{rank}.log").read_text() for rank in (0, 1)]
     assert logs == [f"{cpus[1]}\n", f"{cpus[0]}\n"]
 
 
-def test_an_agent_on_a_host_that_is_not_its_replicas_says_so() -> None:
+def test_agent_rejects_a_node_outside_its_replica() -> None:
     argv = [sys.executable, "-m", "slurm_ft.agent.main", "--run-dir=/x", "--replica=0", "--step=1", "--hosts=node[1-2]"]
     out = subprocess.run([*argv, "--host=node9"], capture_output=True, text=True, timeout=20)
     assert out.returncode == 2
-    assert "this host is node9, which is not in node[1-2]" in out.stderr
-
-
-# --- small parts -------------------------------------------------------------------------------------------------
-
-
-def test_a_port_that_is_taken_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    with socket.socket() as taken:
-        taken.bind(("", 0))
-        port = taken.getsockname()[1]
-        monkeypatch.setattr("slurm_ft.agent.network.PORTS", range(port, port + 1))
-        with pytest.raises(OSError, match="no port"):
-            free_port()
-
-
-def test_ports_lie_below_those_that_the_kernel_gives_away_by_itself() -> None:
-    low = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
-    assert max(PORTS) < max(low, 32_768)
-    assert free_port() in PORTS
-
-
-def test_our_address_is_the_one_on_the_way_to_the_controller() -> None:
-    assert address_towards("tcp://127.0.0.1:4711") == "127.0.0.1"
-
-
-def test_the_tail_of_a_log_is_its_last_lines_whatever_is_in_it(tmp_path: Path) -> None:
-    log = tmp_path / "0.log"
-    log.write_bytes(b"x" * 100_000 + b"\xff\n" + b"".join(b"line %d\n" % number for number in range(100)))
-    assert tail(log).splitlines() == [f"line {number}" for number in range(80, 100)]
-    assert tail(tmp_path / "none") == ""
+    assert "this node (node9) is not in --hosts=node[1-2]" in out.stderr

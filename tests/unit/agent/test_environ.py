@@ -10,7 +10,7 @@ from slurm_ft import env
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.launch.srun import step_environment
 
-PLACE = RankContext(
+CONTEXT = RankContext(
     run="/runs/my run",
     replica=2,
     replicas=4,
@@ -53,13 +53,13 @@ CONTRACT = {
 }
 
 
-def test_a_rank_sees_the_whole_contract() -> None:
-    assert rank_environment({}, PLACE, {}).items() >= CONTRACT.items()
+def test_rank_gets_the_documented_variables() -> None:
+    assert rank_environment({}, CONTEXT, {}).items() >= CONTRACT.items()
 
 
-def test_what_the_agent_sets_is_what_the_contract_names() -> None:
+def test_variables_match_the_registry() -> None:
     named = {variable.name for variable in env.VARIABLES if variable.set_by in ("agent", "srun")}
-    named.remove(env.MAJORITY)  # Planner.plans adds it on the controller's order
+    named.remove(env.MAJORITY)  # Planner.plans adds it if the controller enables fencing
     extra = {"OMP_NUM_THREADS", "PYTHONUNBUFFERED", "RES_OPTIONS", "RUST_LOG", "THP_MEM_ALLOC_ENABLE", "no_proxy",
              "NO_PROXY", "PATH"}  # fmt: skip
     assert set(rank_environment({}, IN_SLURM, {})) == named | extra
@@ -70,50 +70,50 @@ def test_what_the_agent_sets_is_what_the_contract_names() -> None:
              "PYTHONUNBUFFERED", "RES_OPTIONS", "THP_MEM_ALLOC_ENABLE", "WANDB_RUN_ID", "WANDB_RESUME", "WANDB_NAME",
              "WANDB_RUN_GROUP", "TENSORBOARD_LOGGING_DIR"]
 )  # fmt: skip
-def test_a_value_of_the_users_own_wins_for_torchfts_variables_and_our_defaults(name: str) -> None:
-    assert rank_environment({name: "mine"}, PLACE, {})[name] == "mine"
-    assert rank_environment({name: ""}, PLACE, {})[name] == ""
+def test_exported_values_override_defaults(name: str) -> None:
+    assert rank_environment({name: "mine"}, CONTEXT, {})[name] == "mine"
+    assert rank_environment({name: ""}, CONTEXT, {})[name] == ""
 
 
 @pytest.mark.parametrize("name", ["RANK", "WORLD_SIZE", "MASTER_ADDR", "SLURM_FT_ATTEMPT", "TORCHELASTIC_ERROR_FILE"])
-def test_what_is_left_from_an_outer_launcher_does_not_win_over_the_ranks_own_place(name: str) -> None:
-    assert rank_environment({name: "outer"}, PLACE, {})[name] == CONTRACT[name]
+def test_outer_launcher_cannot_override_rank_identity(name: str) -> None:
+    assert rank_environment({name: "outer"}, CONTEXT, {})[name] == CONTRACT[name]
 
 
-def test_trackers_show_an_only_replica_under_the_runs_name_and_in_no_group() -> None:
-    found = rank_environment({}, replace(PLACE, replicas=1, replica=0, rank=0), {})
-    assert found["WANDB_NAME"] == "my run"
-    assert "WANDB_RUN_GROUP" not in found
+def test_single_replica_has_no_tracker_group() -> None:
+    result = rank_environment({}, replace(CONTEXT, replicas=1, replica=0, rank=0), {})
+    assert result["WANDB_NAME"] == "my run"
+    assert "WANDB_RUN_GROUP" not in result
 
 
-def test_what_the_spec_sets_wins_over_everything() -> None:
-    surroundings = {"OMP_NUM_THREADS": "2", "A": "outer"}
-    result = rank_environment(surroundings, PLACE, {"OMP_NUM_THREADS": "9", "A": "it's $HOME", "RANK": "0"})
+def test_spec_overrides_everything() -> None:
+    environ = {"OMP_NUM_THREADS": "2", "A": "outer"}
+    result = rank_environment(environ, CONTEXT, {"OMP_NUM_THREADS": "9", "A": "it's $HOME", "RANK": "0"})
     assert (result["OMP_NUM_THREADS"], result["A"], result["RANK"]) == ("9", "it's $HOME", "0")
 
 
-def test_a_run_without_a_lighthouse_names_none() -> None:
-    assert env.LIGHTHOUSE not in rank_environment({}, replace(PLACE, lighthouse=""), {})
+def test_lighthouse_is_unset_without_one() -> None:
+    assert env.LIGHTHOUSE not in rank_environment({}, replace(CONTEXT, lighthouse=""), {})
 
 
-SRUN = {  # of four hosts with two tasks each, as the second task of the third host sees it (Slurm 22.05)
+SRUN = {  # task 5 of 4 nodes x 2 tasks, recorded on Slurm 22.05
     "SLURM_PROCID": "5", "SLURM_LOCALID": "1", "SLURM_NODEID": "2", "SLURM_GTIDS": "4,5",
     "SLURM_NTASKS": "8", "SLURM_NPROCS": "8", "SLURM_STEP_NUM_TASKS": "8",
     "SLURM_NTASKS_PER_NODE": "2", "SLURM_TASKS_PER_NODE": "2(x4)", "SLURM_STEP_TASKS_PER_NODE": "2(x4)",
     "SLURM_JOB_NUM_NODES": "4", "SLURM_NNODES": "4", "SLURM_STEP_NUM_NODES": "4",
     "SLURM_JOB_NODELIST": "node[5-8]", "SLURM_NODELIST": "node[5-8]", "SLURM_STEP_NODELIST": "node[5-8]",
 }  # fmt: skip
-IN_SLURM = replace(PLACE, rank=5, local_rank=1, ranks=8, ranks_per_host=2, nodes=("node5", "node6", "node7", "node8"))
+IN_SLURM = replace(CONTEXT, rank=5, local_rank=1, ranks=8, ranks_per_host=2, nodes=("node5", "node6", "node7", "node8"))
 
 
-def test_a_rank_finds_its_place_in_sruns_words_whatever_they_say_of_the_agent() -> None:
+def test_srun_variables_describe_the_rank() -> None:
     agent = dict.fromkeys(SRUN, "1") | {"SLURM_JOB_ID": "7", "SLURM_CONF": "/etc/slurm.conf"}
     result = rank_environment(agent, IN_SLURM, {})
     assert result.items() >= (SRUN | {"SLURM_JOB_ID": "7", "SLURM_CONF": "/etc/slurm.conf"}).items()
     assert rank_environment({}, replace(IN_SLURM, ranks=2, rank=1, nodes=("n1",)), {})["SLURM_TASKS_PER_NODE"] == "2"
 
 
-def test_a_rank_finds_its_job_as_a_plain_srun_shows_it() -> None:
+def test_job_variables_match_plain_srun() -> None:
     batch = {"SLURM_JOB_NAME": "mine", "SLURM_ARRAY_TASK_ID": "3", "SLURM_ARRAY_JOB_ID": "7",
              "SLURM_TMPDIR": "/scratch/7", "SLURM_SUBMIT_DIR": "/home/me"}  # fmt: skip
     by_srun = {"SLURM_JOB_NAME": "sft-r0-s1", "SLURM_CPUS_PER_TASK": "14", "SLURM_GPUS_ON_NODE": "2"}
@@ -121,42 +121,41 @@ def test_a_rank_finds_its_job_as_a_plain_srun_shows_it() -> None:
     assert result.items() >= (batch | {"SLURM_CPUS_PER_TASK": "7", "SLURM_GPUS_PER_NODE": "2"}).items()
 
 
-def test_where_programs_save_by_the_jobs_signal_nothing_says_that_a_torchrun_started_them() -> None:
+def test_torchrun_id_is_unset_when_the_job_signal_triggers_checkpoints() -> None:
     assert "TORCHELASTIC_RUN_ID" not in rank_environment({env.SIGNAL: "SIGUSR1@90"}, IN_SLURM, {})
     assert "TORCHELASTIC_RUN_ID" in rank_environment({env.SIGNAL: "B:USR1@90"}, IN_SLURM, {})
 
 
-def test_the_contract_names_what_srun_would_set() -> None:
+def test_registry_lists_the_srun_variables() -> None:
     assert {item.name for item in env.VARIABLES if item.set_by == "srun"} == set(SRUN)
 
 
-def test_without_slurm_the_numbers_are_there_and_no_nodes() -> None:
+def test_node_lists_are_omitted_without_slurm() -> None:
     result = rank_environment({"PATH": "/bin"}, replace(IN_SLURM, nodes=()), {})
     assert {name for name in result if name in SRUN} == {name for name in SRUN if "NODELIST" not in name}
     assert result["PATH"] == "/bin"
 
 
 @pytest.mark.parametrize(
-    ("words", "tasks"),
+    ("options", "tasks"),
     [("hostname", "1"), ("-n 4 hostname", "1"), ("-w n1 hostname", None), ("--overlap -N 2 hostname", None),
      ("--overlap hostname -N 2", "1")],
 )  # fmt: skip
-def test_a_ranks_own_srun_is_not_told_the_ranks_place(tmp_path: Path, words: str, tasks: str | None) -> None:
-    """The srun that a rank finds first hands all on to Slurm's, but what Slurm's would take for options."""
+def test_srun_wrapper_removes_the_replica_size(tmp_path: Path, options: str, tasks: str | None) -> None:
     (tmp_path / "srun").write_text('#!/bin/sh\nprintf "%s\\n" "$*"; env\n')
     (tmp_path / "srun").chmod(0o755)
-    seen = rank_environment({"PATH": f"{tmp_path}:/usr/bin:/bin", "SLURM_JOB_ID": "7"}, IN_SLURM, {})
-    argv = ["srun", *words.split(), "a b"]
-    out = subprocess.run(argv, env=seen, capture_output=True, text=True, timeout=10, check=True)
+    environ = rank_environment({"PATH": f"{tmp_path}:/usr/bin:/bin", "SLURM_JOB_ID": "7"}, IN_SLURM, {})
+    argv = ["srun", *options.split(), "a b"]
+    out = subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=10, check=True)
     arguments, *lines = out.stdout.splitlines()
-    told = dict(line.split("=", 1) for line in lines if "=" in line)
-    assert arguments == f"{words} a b"
-    assert told["SLURM_JOB_ID"] == "7"
-    assert told.get("SLURM_NTASKS") == tasks
-    assert not {"SLURM_NPROCS", "SLURM_JOB_NUM_NODES", "SLURM_NTASKS_PER_NODE"} & told.keys()
+    received = dict(line.split("=", 1) for line in lines if "=" in line)
+    assert arguments == f"{options} a b"
+    assert received["SLURM_JOB_ID"] == "7"
+    assert received.get("SLURM_NTASKS") == tasks
+    assert not {"SLURM_NPROCS", "SLURM_JOB_NUM_NODES", "SLURM_NTASKS_PER_NODE"} & received.keys()
 
 
-def test_the_srun_of_a_job_that_a_rank_has_submitted_is_told_that_jobs_size(tmp_path: Path) -> None:
+def test_srun_wrapper_keeps_the_size_of_a_nested_job(tmp_path: Path) -> None:
     (tmp_path / "srun").write_text("#!/bin/sh\nenv\n")
     (tmp_path / "srun").chmod(0o755)
     rank = rank_environment({"PATH": f"{tmp_path}:/usr/bin:/bin", "SLURM_JOB_ID": "7"}, IN_SLURM, {})
@@ -168,13 +167,13 @@ def test_the_srun_of_a_job_that_a_rank_has_submitted_is_told_that_jobs_size(tmp_
         assert dict(line.split("=", 1) for line in out.splitlines() if "=" in line).items() >= size.items()
 
 
-def test_a_path_without_srun_says_so() -> None:
-    seen = rank_environment({"PATH": "/no/such"}, IN_SLURM, {})
-    out = subprocess.run(["/bin/sh", "-c", "srun hostname"], env=seen, capture_output=True, text=True, timeout=10)
+def test_srun_wrapper_reports_missing_srun() -> None:
+    environ = rank_environment({"PATH": "/no/such"}, IN_SLURM, {})
+    out = subprocess.run(["/bin/sh", "-c", "srun hostname"], env=environ, capture_output=True, text=True, timeout=10)
     assert (out.returncode, out.stderr) == (127, "srun: command not found\n")
 
 
-def test_a_rank_finds_its_place_in_torchruns_words() -> None:
+def test_torchrun_variables_describe_the_rank() -> None:
     assert rank_environment({"TORCHELASTIC_RUN_ID": "outer"}, IN_SLURM, {}).items() >= {
         "RANK": "5", "LOCAL_RANK": "1", "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "2", "GROUP_RANK": "2",
         "GROUP_WORLD_SIZE": "4", "ROLE_NAME": "default", "ROLE_RANK": "5", "ROLE_WORLD_SIZE": "8",
@@ -185,29 +184,29 @@ def test_a_rank_finds_its_place_in_torchruns_words() -> None:
 # --- proxies (RW-44) -----------------------------------------------------------------------------------
 
 
-def no_proxy(surroundings: dict[str, str], *hosts: str) -> list[set[str]]:
-    result = rank_environment(surroundings, PLACE, {}, hosts)
+def no_proxy(environ: dict[str, str], *hosts: str) -> list[set[str]]:
+    result = rank_environment(environ, CONTEXT, {}, hosts)
     return [set(result[name].split(",")) for name in ("no_proxy", "NO_PROXY")]
 
 
-def test_the_allocations_hosts_are_never_reached_through_a_web_proxy() -> None:
-    found = no_proxy({"http_proxy": "http://dead:1"}, "node1", "node2", "10.0.0.7")
-    assert found == [{"localhost", "127.0.0.1", "node1", "node2", "10.0.0.7"}] * 2
+def test_nodes_bypass_the_web_proxy() -> None:
+    result = no_proxy({"http_proxy": "http://dead:1"}, "node1", "node2", "10.0.0.7")
+    assert result == [{"localhost", "127.0.0.1", "node1", "node2", "10.0.0.7"}] * 2
 
 
 @pytest.mark.parametrize("name", ["no_proxy", "NO_PROXY"])
-def test_the_users_own_exceptions_hold_whichever_spelling_a_client_reads(name: str) -> None:
-    """Many clients read the small spelling first; setting it must not hide the user's capital one."""
+def test_user_no_proxy_appears_in_both_spellings(name: str) -> None:
+    """Many clients prefer `no_proxy`, which must not hide the user's `NO_PROXY`."""
     assert no_proxy({name: "10.0.0.0/8,wandb.site"}, "node1") == [
         {"10.0.0.0/8", "wandb.site", "localhost", "127.0.0.1", "node1"}
     ] * 2  # fmt: skip
 
 
-def test_a_name_is_listed_once() -> None:
-    result = rank_environment({"no_proxy": "node1,localhost"}, PLACE, {}, ["node1", "node1"])
+def test_no_proxy_has_no_duplicates() -> None:
+    result = rank_environment({"no_proxy": "node1,localhost"}, CONTEXT, {}, ["node1", "node1"])
     assert result["no_proxy"].split(",") == ["node1", "localhost", "127.0.0.1"]
 
 
-def test_exceptions_that_the_spec_sets_are_kept_too() -> None:
-    result = rank_environment({}, PLACE, {"no_proxy": "mine"}, ["node1"])
+def test_no_proxy_from_the_spec_is_kept() -> None:
+    result = rank_environment({}, CONTEXT, {"no_proxy": "mine"}, ["node1"])
     assert {"mine", "node1"} <= set(result["no_proxy"].split(","))

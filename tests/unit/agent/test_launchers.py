@@ -1,4 +1,4 @@
-"""torchrun and its like in front of a program: found, and the command without them."""
+"""Tests the detection and removal of launchers such as torchrun."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ from slurm_ft.errors import UsageError
         ("srun -n 8 ./train", ""),
     ],
 )
-def test_a_launcher_is_known_and_its_program_is_found(command: str, program: str) -> None:
-    words = tuple(shlex.split(command))
-    assert detect_launcher(words)
-    assert " ".join(strip_launcher(words)) == program
-    with pytest.raises(UsageError, match="of its own") as error:
-        check_launcher(ReplicaSpec(words, 1, 8))
+def test_launcher_is_detected_and_stripped(command: str, program: str) -> None:
+    argv = tuple(shlex.split(command))
+    assert detect_launcher(argv)
+    assert " ".join(strip_launcher(argv)) == program
+    with pytest.raises(UsageError, match="each rank would run its own") as error:
+        check_launcher(ReplicaSpec(argv, 1, 8))
     assert f"`-- {program or 'python train.py'}`" in error.value.hint
 
 
 @pytest.mark.parametrize("command", ["python torchrun.py", "./train", "titan", "accelerate config", "python -m train",
                                      "bash -c 'torchrun x.py'", "python", "python -m"])  # fmt: skip
-def test_other_programs_are_no_launchers(command: str) -> None:
+def test_other_programs_are_accepted(command: str) -> None:
     check_launcher(ReplicaSpec(tuple(shlex.split(command)), 2, 8))
 
 
-def test_one_launcher_on_each_host_goes_on_to_work() -> None:
+def test_one_launcher_per_node_is_accepted() -> None:
     for name in ("torchrun", "accelerate launch", "deepspeed"):
         check_launcher(ReplicaSpec((*name.split(), "train.py"), 4, 1))
     check_launcher(ReplicaSpec(("srun", "python", "train.py"), 1, 1))

@@ -1,4 +1,4 @@
-"""What runs in a rank runs on the Python of an image too, which may be older than ours (docs/containers.md)."""
+"""Code that runs in a rank must also work on a container image's older Python (docs/containers.md)."""
 
 from __future__ import annotations
 
@@ -51,15 +51,15 @@ slurm_ft.train.progress._faults()
 
 
 def _python() -> str:
-    """The oldest Python that an image may have, if this machine has it."""
+    """Returns the path of the oldest supported Python, or '' if it is not installed."""
     name = "python" + ".".join(map(str, OLDEST_PYTHON))
     root = Path(os.environ.get("PYENV_ROOT", "/none"), "versions")
-    places = [*root.glob(f"{name.removeprefix('python')}.*/bin/python"), *filter(None, [shutil.which(name)])]
-    return str(places[0]) if places else ""
+    candidates = [*root.glob(f"{name.removeprefix('python')}.*/bin/python"), *filter(None, [shutil.which(name)])]
+    return str(candidates[0]) if candidates else ""
 
 
 @pytest.mark.skipif(not _python(), reason="this machine has no such old Python")
-def test_all_modules_of_ranks_are_imported_by_the_oldest_python_that_an_image_may_have() -> None:
+def test_rank_modules_import_on_the_oldest_supported_python() -> None:
     package = str(Path(slurm_ft.__file__).parents[1])
     done = subprocess.run([_python(), "-c", IMPORT_ALL, package], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""The socket on which an agent hears its ranks."""
+"""Tests the socket between an agent and its ranks."""
 
 from __future__ import annotations
 
@@ -26,30 +26,30 @@ def connect(name: str) -> socket.socket:
     return connection
 
 
-def with_socket(story: Callable[[RankSocket, Packets], Awaitable[None]]) -> None:
-    async def within() -> None:
+def with_socket(scenario: Callable[[RankSocket, Packets], Awaitable[None]]) -> None:
+    async def main() -> None:
         packets: Packets = []
         ranks = RankSocket(lambda rank, packet: packets.append((rank, packet)))
         try:
-            await story(ranks, packets)
+            await scenario(ranks, packets)
         finally:
             ranks.close()
 
-    run(within())
+    run(main())
 
 
 # --- packets of ranks --------------------------------------------------------------------------------------------
 
 
-def test_what_is_sent_to_a_rank_goes_to_it_and_not_to_a_program_that_it_has_started() -> None:
-    async def story(ranks: RankSocket, packets: Packets) -> None:
+def test_commands_go_to_the_rank_and_not_its_subprocess() -> None:
+    async def scenario(ranks: RankSocket, packets: Packets) -> None:
         rank, child = connect(ranks.name), connect(ranks.name)
         rank.settimeout(5)
         for number, connection in enumerate((rank, child), 1):
             connection.send(json.dumps({"type": "hello", "rank": 2}).encode())
             connection.send(json.dumps({"type": "progress", "step": number}).encode())
             await until(lambda number=number: len(packets) == number)
-        assert [who for who, _ in packets] == [2, 2]
+        assert [sender for sender, _ in packets] == [2, 2]
         assert ranks.send(2, {"type": "save"})
         child.close()
         await until(lambda: len(ranks._connections[2]) == 1)
@@ -59,11 +59,11 @@ def test_what_is_sent_to_a_rank_goes_to_it_and_not_to_a_program_that_it_has_star
         await until(lambda: not ranks.ranks())
         assert not ranks.send(2, {"type": "save"})
 
-    with_socket(story)
+    with_socket(scenario)
 
 
-def test_packets_are_those_of_the_rank_that_said_hello(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(ranks: RankSocket, packets: Packets) -> None:
+def test_hello_identifies_the_sender(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(ranks: RankSocket, packets: Packets) -> None:
         monkeypatch.setenv("RANK", "5")
         channel = progress.Channel(ranks.name)
         channel.send("progress", step=3, loss=1.5)
@@ -75,11 +75,11 @@ def test_packets_are_those_of_the_rank_that_said_hello(monkeypatch: pytest.Monke
         await until(lambda: not ranks.send(5, {}))
         channel._socket.close()  # type: ignore[union-attr]
 
-    with_socket(story)
+    with_socket(scenario)
 
 
 class Scalar:
-    """As torch and numpy have them."""
+    """Mimics a torch or numpy scalar."""
 
     def __init__(self, value: object) -> None:
         self._value = value
@@ -93,10 +93,10 @@ class Scalar:
         return f"tensor({self._value})"
 
 
-def test_numbers_of_torch_are_sent_as_numbers_and_nothing_else_makes_reporting_raise(
+def test_tensors_are_serialized_without_raising(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story(ranks: RankSocket, packets: Packets) -> None:
+    async def scenario(ranks: RankSocket, packets: Packets) -> None:
         monkeypatch.setenv("RANK", "0")
         channel = progress.Channel(ranks.name)
         channel.send("progress", step=Scalar(3), loss=Scalar(1.5), tokens=Scalar([1, 2]))
@@ -105,11 +105,11 @@ def test_numbers_of_torch_are_sent_as_numbers_and_nothing_else_makes_reporting_r
         channel._socket.shutdown(socket.SHUT_RDWR)  # type: ignore[union-attr]
         channel._socket.close()  # type: ignore[union-attr]
 
-    with_socket(story)
+    with_socket(scenario)
 
 
-def test_a_packet_that_is_too_long_is_left_out_and_the_next_one_is_heard(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(ranks: RankSocket, packets: Packets) -> None:
+def test_oversized_packet_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(ranks: RankSocket, packets: Packets) -> None:
         monkeypatch.setenv("RANK", "0")
         channel = progress.Channel(ranks.name)
         channel.send("saved", error="x" * (progress.PACKET_BYTES + 1))
@@ -119,14 +119,14 @@ def test_a_packet_that_is_too_long_is_left_out_and_the_next_one_is_heard(monkeyp
         channel._socket.shutdown(socket.SHUT_RDWR)  # type: ignore[union-attr]
         channel._socket.close()  # type: ignore[union-attr]
 
-    with_socket(story)
+    with_socket(scenario)
 
 
-def test_a_rank_that_never_came_cannot_be_told_anything() -> None:
-    async def story(ranks: RankSocket, packets: Packets) -> None:
+def test_send_to_an_unconnected_rank_fails() -> None:
+    async def scenario(ranks: RankSocket, packets: Packets) -> None:
         assert not ranks.send(0, {"type": "exit", "code": 3})
 
-    with_socket(story)
+    with_socket(scenario)
 
 
 @pytest.mark.parametrize(
@@ -134,18 +134,18 @@ def test_a_rank_that_never_came_cannot_be_told_anything() -> None:
     [b"no json", b"[1]", b'"text"', b"\xff\xff", b'{"type": "hello"}', b'{"type": "hello", "rank": "x"}',
      b"x" * 60_000],
 )  # fmt: skip
-def test_who_sends_nonsense_is_dropped_and_the_others_are_heard(packet: bytes) -> None:
-    async def story(ranks: RankSocket, packets: Packets) -> None:
-        with connect(ranks.name) as odd, connect(ranks.name) as good:
-            odd.send(packet)
+def test_invalid_packet_disconnects_only_its_sender(packet: bytes) -> None:
+    async def scenario(ranks: RankSocket, packets: Packets) -> None:
+        with connect(ranks.name) as bad, connect(ranks.name) as good:
+            bad.send(packet)
             good.send(b'{"type": "hello", "rank": 1}')
             good.send(b'{"type": "progress", "step": 1}')
             await until(lambda: packets)
             assert packets == [(1, {"type": "progress", "step": 1})]
-            odd.setblocking(False)
-            await until(lambda: _is_closed(odd))
+            bad.setblocking(False)
+            await until(lambda: _is_closed(bad))
 
-    with_socket(story)
+    with_socket(scenario)
 
 
 def _is_closed(connection: socket.socket) -> bool:
@@ -157,8 +157,8 @@ def _is_closed(connection: socket.socket) -> bool:
         return True
 
 
-def test_a_restarted_ranks_connection_takes_the_place_of_the_old_one() -> None:
-    async def story(ranks: RankSocket, packets: Packets) -> None:
+def test_restarted_rank_replaces_the_old_connection() -> None:
+    async def scenario(ranks: RankSocket, packets: Packets) -> None:
         with connect(ranks.name) as new:
             with connect(ranks.name) as old:
                 old.send(b'{"type": "hello", "rank": 0}')
@@ -172,31 +172,31 @@ def test_a_restarted_ranks_connection_takes_the_place_of_the_old_one() -> None:
             assert ranks.send(0, {"type": "for the new one"})
             assert json.loads(new.recv(1000)) == {"type": "for the new one"}
 
-    with_socket(story)
+    with_socket(scenario)
 
 
-def test_a_busy_agent_never_blocks_a_training_step_and_gets_it_all_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(ranks: RankSocket, packets: Packets) -> None:
+def test_busy_agent_neither_blocks_the_rank_nor_loses_packets(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(ranks: RankSocket, packets: Packets) -> None:
         monkeypatch.setenv("RANK", "0")
         channel = progress.Channel(ranks.name)
         for step in range(3000):  # far more than the socket holds; the agent does not read meanwhile
             channel.send("progress", step=step, note="x" * 500)
         assert channel._waiting
 
-        def all_there() -> bool:
+        def all_received() -> bool:
             channel.send("again")
             return any(packet.get("step") == 2999 for _, packet in packets)
 
-        await until(all_there)
+        await until(all_received)
         assert [packet["step"] for _, packet in packets if packet["type"] == "progress"] == list(range(3000))
         channel._socket.shutdown(socket.SHUT_RDWR)  # type: ignore[union-attr]
         channel._socket.close()  # type: ignore[union-attr]
 
-    with_socket(story)
+    with_socket(scenario)
 
 
-def test_a_rank_is_ended_from_within_with_the_code_that_it_is_told() -> None:
-    async def story(ranks: RankSocket, packets: Packets) -> None:
+def test_exit_command_sets_the_exit_code() -> None:
+    async def scenario(ranks: RankSocket, packets: Packets) -> None:
         code = "from slurm_ft.train.progress import report; report(step=1)\nimport time; time.sleep(60)"
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", code, env={**os.environ, "SLURM_FT_SOCKET": ranks.name, "RANK": "2"}
@@ -205,10 +205,10 @@ def test_a_rank_is_ended_from_within_with_the_code_that_it_is_told() -> None:
         assert ranks.send(2, {"type": "exit", "code": 77})
         assert await process.wait() == 77
 
-    with_socket(story)
+    with_socket(scenario)
 
 
-def test_reporting_outside_a_rank_or_to_an_agent_that_is_gone_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_report_without_an_agent_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     code = "from slurm_ft.train.progress import report; report(step=1, loss=2.0); print('fine')"
     for name in ("", "@no-such-agent"):
         out = subprocess.run(
@@ -221,7 +221,7 @@ def test_reporting_outside_a_rank_or_to_an_agent_that_is_gone_does_nothing(monke
         assert (out.stdout, out.stderr) == ("fine\n", "")
 
 
-def test_a_data_loaders_worker_does_not_speak_for_its_rank() -> None:
+def test_forked_worker_does_not_report() -> None:
     code = """if True:
         import os
         from slurm_ft.train.progress import report
@@ -233,7 +233,7 @@ def test_a_data_loaders_worker_does_not_speak_for_its_rank() -> None:
         report(step=2)
     """
 
-    async def story(ranks: RankSocket, packets: Packets) -> None:
+    async def scenario(ranks: RankSocket, packets: Packets) -> None:
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-c", code, env={**os.environ, "SLURM_FT_SOCKET": ranks.name, "RANK": "0"}
         )
@@ -241,4 +241,4 @@ def test_a_data_loaders_worker_does_not_speak_for_its_rank() -> None:
         await until(lambda: len(packets) == 2)
         assert [packet["step"] for _, packet in packets] == [1, 2]
 
-    with_socket(story)
+    with_socket(scenario)

@@ -1,4 +1,4 @@
-"""The ranks of a host, with real small processes."""
+"""Tests starting and stopping ranks, with real processes."""
 
 from __future__ import annotations
 
@@ -12,16 +12,9 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from slurm_ft import lease
-from slurm_ft.affinity import split_cpus
-from slurm_ft.agent.planner import Planner, RankPlan
+from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.ranks import Exit, Ranks
-from slurm_ft.core.spec import ReplicaSpec, RunSpec
-from slurm_ft.lease import Claim
-from slurm_ft.paths import RunPaths
 from tests.processes import lives, state
 from tests.waiting import until, wait_until
 
@@ -30,7 +23,7 @@ SLEEP = "exec sleep 60"
 
 
 class Host:
-    """The ranks of a host, and how they have ended so far."""
+    """The ranks of a node and their exits so far."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -48,28 +41,28 @@ class Host:
     def log(self, rank: int) -> str:
         return (self.folder / "attempt_1" / f"{rank}.log").read_text()
 
-    async def number(self, name: str) -> int:
-        """A process number that a script has written."""
+    async def read_pid(self, name: str) -> int:
+        """Waits for a script to write a PID to the file `name`, and returns it."""
         file = self.folder / name
         return int(await until(lambda: file.exists() and file.read_text().strip()))
 
 
-def on_a_host(folder: Path, story: Callable[[Host], Awaitable[None]]) -> Host:
+def on_a_host(folder: Path, scenario: Callable[[Host], Awaitable[None]]) -> Host:
     host = Host(folder)
 
-    async def within() -> None:
+    async def main() -> None:
         async with asyncio.timeout(20):
             try:
-                await story(host)
+                await scenario(host)
             finally:
                 await host.ranks.clear(0.0)
 
-    asyncio.run(within())
+    asyncio.run(main())
     return host
 
 
 @pytest.mark.parametrize(
-    ("script", "code", "words"),
+    ("script", "code", "description"),
     [
         ("exit 0", 0, "rank 0 exited with code 0"),
         ("exit 3", 3, "rank 0 exited with code 3"),
@@ -79,13 +72,13 @@ def on_a_host(folder: Path, story: Callable[[Host], Awaitable[None]]) -> Host:
         ("kill -40 $$", -40, "rank 0 was killed by signal 40"),
     ],
 )
-def test_how_a_rank_ended_is_told_in_words(tmp_path: Path, script: str, code: int, words: str) -> None:
-    async def story(host: Host) -> None:
+def test_exit_description(tmp_path: Path, script: str, code: int, description: str) -> None:
+    async def scenario(host: Host) -> None:
         host.start(script)
         await until(lambda: host.exits)
 
-    (end,) = on_a_host(tmp_path, story).exits
-    assert (end.rank, end.code, end.words) == (0, code, words)
+    (end,) = on_a_host(tmp_path, scenario).exits
+    assert (end.rank, end.code, end.description) == (0, code, description)
 
 
 STOPS_ITSELF = """
@@ -99,50 +92,50 @@ while True:
 
 
 def test_the_main_thread_of_a_stopped_rank_handles_the_stack_signal(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+    async def scenario(host: Host) -> None:
         host.ranks.start([host.plan(0, sys.executable, "-c", STOPS_ITSELF)])
         for count in range(1, 21):
             await until(lambda: state(host.ranks.pids[0]) == "T")
             host.ranks.interrupt(signal.SIGUSR1, 0)
             await until(lambda count=count: host.log(0).count("Stack (most recent") == count)
 
-    assert "threading.py" not in on_a_host(tmp_path, story).log(0)
+    assert "threading.py" not in on_a_host(tmp_path, scenario).log(0)
 
 
-def test_ends_are_told_in_the_order_of_ending(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+def test_exits_are_reported_in_order(tmp_path: Path) -> None:
+    async def scenario(host: Host) -> None:
         host.start(f"cd {tmp_path}; until test -e go; do sleep 0.01; done; exit 1", "exit 2")
         await until(lambda: host.exits)
         (tmp_path / "go").touch()
         await until(lambda: len(host.exits) == 2)
         assert not host.ranks
 
-    exits = on_a_host(tmp_path, story).exits
+    exits = on_a_host(tmp_path, scenario).exits
     assert [end.rank for end in exits] == [1, 0]
     assert exits[0].at <= exits[1].at
 
 
-def test_output_of_both_streams_is_in_the_ranks_own_log_and_is_added_to(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+def test_output_is_appended_to_the_rank_log(tmp_path: Path) -> None:
+    async def scenario(host: Host) -> None:
         for _ in range(2):
             host.exits.clear()
             host.start("echo out; echo err >&2", "echo other")
             await until(lambda: len(host.exits) == 2)
 
-    host = on_a_host(tmp_path, story)
+    host = on_a_host(tmp_path, scenario)
     assert host.log(0) == "out\nerr\n" * 2
     assert host.log(1) == "other\n" * 2
 
 
-def test_a_rank_gets_its_arguments_and_environment_literally(tmp_path: Path) -> None:
-    words = ["it's 50% done", "$HOME", "`id`", "a\nb", "", 'say "no"', "*", "ü"]
+def test_arguments_and_environment_are_passed_literally(tmp_path: Path) -> None:
+    args = ["it's 50% done", "$HOME", "`id`", "a\nb", "", 'say "no"', "*", "ü"]
 
-    async def story(host: Host) -> None:
+    async def scenario(host: Host) -> None:
         code = "import os, sys; print(sys.argv[1:], os.environ['NOTE'])"
-        host.ranks.start([host.plan(0, sys.executable, "-c", code, *words, NOTE="$HOME it's", PYTHONUTF8="1")])
+        host.ranks.start([host.plan(0, sys.executable, "-c", code, *args, NOTE="$HOME it's", PYTHONUTF8="1")])
         await until(lambda: host.exits)
 
-    assert on_a_host(tmp_path, story).log(0) == f"{words} $HOME it's\n"
+    assert on_a_host(tmp_path, scenario).log(0) == f"{args} $HOME it's\n"
 
 
 @pytest.mark.parametrize(
@@ -150,89 +143,87 @@ def test_a_rank_gets_its_arguments_and_environment_literally(tmp_path: Path) -> 
     [("no-such-program", 127, "No such file"), ("/no/such/program", 127, "No such file"),
      ("/etc/passwd", 126, "Permission"), ("/", 126, "Permission")],
 )  # fmt: skip
-def test_a_program_that_cannot_be_started_is_the_end_of_its_rank_and_says_why_in_its_log(
-    tmp_path: Path, program: str, code: int, why: str
-) -> None:
-    async def story(host: Host) -> None:
+def test_start_failure_is_reported_and_logged(tmp_path: Path, program: str, code: int, why: str) -> None:
+    async def scenario(host: Host) -> None:
         host.ranks.start([host.plan(0, program), host.plan(1, "sh", "-c", "exit 0")])
         await until(lambda: len(host.exits) == 2)
 
-    host = on_a_host(tmp_path, story)
+    host = on_a_host(tmp_path, scenario)
     assert {end.rank: end.code for end in host.exits} == {0: code, 1: 0}
     assert host.log(0).startswith(f"slurm-ft: cannot start `{program}`: {why}")
 
 
-def test_what_a_dead_rank_leaves_in_its_process_group_is_killed(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+def test_process_group_of_a_dead_rank_is_killed(tmp_path: Path) -> None:
+    async def scenario(host: Host) -> None:
         host.start(f"sleep 60 & echo $! > {tmp_path}/worker; kill -KILL $$")
         await until(lambda: host.exits)
-        worker = await host.number("worker")
+        worker = await host.read_pid("worker")
         await until(lambda: not lives(worker))
 
-    on_a_host(tmp_path, story)
+    on_a_host(tmp_path, scenario)
 
 
-def test_a_rank_is_the_leader_of_a_group_of_its_own(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+def test_rank_leads_its_own_process_group(tmp_path: Path) -> None:
+    async def scenario(host: Host) -> None:
         host.start(f"echo $$ > {tmp_path}/0; {SLEEP}", f"echo $$ > {tmp_path}/1; {SLEEP}")
         for name in "01":
-            pid = await host.number(name)
+            pid = await host.read_pid(name)
             assert os.getpgid(pid) == pid
 
-    on_a_host(tmp_path, story)
+    on_a_host(tmp_path, scenario)
 
 
-def test_clear_asks_first_and_tells_nobody(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+def test_clear_sends_sigterm_and_reports_no_exits(tmp_path: Path) -> None:
+    async def scenario(host: Host) -> None:
         host.start(f"trap 'echo saved; exit 0' TERM; echo > {tmp_path}/ready; while :; do sleep 0.01; done")
         await until((tmp_path / "ready").exists)
         await host.ranks.clear(10.0)
         assert not host.ranks
 
-    host = on_a_host(tmp_path, story)
+    host = on_a_host(tmp_path, scenario)
     assert host.log(0) == "saved\n"
     assert host.exits == []
 
 
-def test_clear_kills_a_rank_that_does_not_listen(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+def test_clear_kills_a_rank_that_ignores_sigterm(tmp_path: Path) -> None:
+    async def scenario(host: Host) -> None:
         host.start(f"trap '' TERM; echo $$ > {tmp_path}/pid; {SLEEP}", "exit 0")
-        pid = await host.number("pid")
+        pid = await host.read_pid("pid")
         await host.ranks.clear(0.1)
         assert not lives(pid)
         assert not host.ranks
 
-    on_a_host(tmp_path, story)
+    on_a_host(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("listens", [True, False])
-def test_clear_ends_a_stopped_rank_too(tmp_path: Path, listens: bool) -> None:
+def test_clear_terminates_a_stopped_rank(tmp_path: Path, listens: bool) -> None:
     trap = "trap 'echo saved; exit 0' TERM" if listens else "trap '' TERM"
 
-    async def story(host: Host) -> None:
+    async def scenario(host: Host) -> None:
         host.start(f"{trap}; echo $$ > {tmp_path}/pid; while :; do sleep 0.01; done")
-        pid = await host.number("pid")
+        pid = await host.read_pid("pid")
         assert host.ranks.signal(signal.SIGSTOP, 0)
         await until(lambda: state(pid) == "T")
         await host.ranks.clear(10.0 if listens else 0.1)
         assert not lives(pid)
 
-    assert on_a_host(tmp_path, story).log(0) == ("saved\n" if listens else "")
+    assert on_a_host(tmp_path, scenario).log(0) == ("saved\n" if listens else "")
 
 
-def test_after_a_clear_the_next_attempt_is_told_of_again(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+def test_exits_are_reported_again_after_clear(tmp_path: Path) -> None:
+    async def scenario(host: Host) -> None:
         host.start(SLEEP)
         await host.ranks.clear(5.0)
         await host.ranks.clear(5.0)  # nothing is left: it returns at once
         host.ranks.start([host.plan(0, "sh", "-c", "exit 4", attempt=2)])
         await until(lambda: host.exits)
 
-    assert [end.code for end in on_a_host(tmp_path, story).exits] == [4]
+    assert [end.code for end in on_a_host(tmp_path, scenario).exits] == [4]
 
 
-def test_a_signal_goes_to_the_rank_that_is_meant_or_says_that_there_is_none(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+def test_signal_returns_whether_it_reached_a_rank(tmp_path: Path) -> None:
+    async def scenario(host: Host) -> None:
         host.start(SLEEP, SLEEP)
         assert host.ranks.signal(signal.SIGKILL, 1)
         await until(lambda: host.exits)
@@ -242,7 +233,7 @@ def test_a_signal_goes_to_the_rank_that_is_meant_or_says_that_there_is_none(tmp_
         await until(lambda: len(host.exits) == 2)
         assert not host.ranks.signal(signal.SIGTERM)
 
-    assert [(end.rank, end.code) for end in on_a_host(tmp_path, story).exits] == [(1, -9), (0, -15)]
+    assert [(end.rank, end.code) for end in on_a_host(tmp_path, scenario).exits] == [(1, -9), (0, -15)]
 
 
 AGENT = """
@@ -274,48 +265,12 @@ def test_a_rank_dies_with_its_agent(tmp_path: Path) -> None:
     wait_until(lambda: not lives(rank))
 
 
-# --- CPUs --------------------------------------------------------------------------------------------------------
-
-
 def test_a_rank_runs_on_the_cpus_of_its_plan(tmp_path: Path) -> None:
-    one = frozenset([min(ALL)])
+    first = frozenset([min(ALL)])
 
-    async def story(host: Host) -> None:
+    async def scenario(host: Host) -> None:
         plan = host.plan(0, sys.executable, "-c", "import os; print(os.sched_getaffinity(0))")
-        host.ranks.start([RankPlan(plan.rank, 0, plan.argv, plan.environment, plan.log, one)])
+        host.ranks.start([RankPlan(plan.rank, 0, plan.argv, plan.environment, plan.log, first)])
         await until(lambda: host.exits)
 
-    assert on_a_host(tmp_path, story).log(0).strip() == str(set(one))
-
-
-def test_neighbouring_cpus_go_together() -> None:
-    assert split_cpus([7, 0, 1, 2, 5], 2) == [{0, 1, 2}, {5, 7}]
-
-
-@given(st.sets(st.integers(0, 300), min_size=1), st.integers(1, 16))
-def test_the_split_of_cpus_is_even_and_complete(cpus: set[int], parts: int) -> None:
-    shares = split_cpus(sorted(cpus), parts)
-    assert len(shares) == parts
-    assert frozenset().union(*shares) == cpus
-    if len(cpus) < parts:
-        assert all(share == cpus for share in shares)
-    else:
-        assert sum(map(len, shares)) == len(cpus)
-        assert max(map(len, shares)) - min(map(len, shares)) <= 1
-
-
-def tracked(folder: Path) -> str:
-    """The W&B run of a rank of the run in this folder."""
-    planner = Planner(RunPaths(folder), RunSpec("r", ReplicaSpec(("true",))), 0, ["a"], 0, "sock", "http://l", "", 0)
-    return planner.plans(1, "a", 1)[0].environment["WANDB_RUN_ID"]
-
-
-def test_trackers_know_a_run_again_in_its_next_job_and_no_other_run_of_its_name(tmp_path: Path) -> None:
-    one, other = tmp_path / "1" / "my run: 7", tmp_path / "2" / "my run: 7"
-    for began, folder in enumerate((one, other), 1):
-        folder.mkdir(parents=True)
-        lease.take(folder / "lease", Claim(1, at=began))
-    before = tracked(one)
-    lease.take(one / "lease", Claim(2, at=9.0))
-    assert tracked(one) == before != tracked(other)
-    assert before.startswith("my_run__7-"), "W&B allows few characters"
+    assert on_a_host(tmp_path, scenario).log(0).strip() == str(set(first))

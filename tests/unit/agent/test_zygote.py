@@ -1,4 +1,4 @@
-"""Ranks forked from a zygote behave as Pythons that were started afresh. Real processes, no torch."""
+"""Ranks forked from a zygote behave like fresh interpreters. Uses real processes, without torch."""
 
 from __future__ import annotations
 
@@ -12,18 +12,16 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.agent.planner import RankPlan
-from slurm_ft.agent.preload import DYNAMO_MODULE, LOCAL_SGD_MODULE, REPLICATED_MODULE, modules_to_preload
 from slurm_ft.agent.ranks import Exit, Ranks
 from slurm_ft.agent.zygote_client import ZygoteSpec
-from slurm_ft.train.titan import PRELOAD, PRELOAD_WITHOUT_GPU
 from tests.processes import lives
 from tests.waiting import until
 
-Story = Callable[["Host"], Coroutine[None, None, None]]
+Scenario = Callable[["Host"], Coroutine[None, None, None]]
 
 
 class Host:
-    """The ranks of one host, whose program is a script of the test's own."""
+    """The ranks of one node, which run the given script."""
 
     def __init__(self, folder: Path, script: str, modules: str = "json,decimal", flags: tuple[str, ...] = ()) -> None:
         self.folder = folder
@@ -31,8 +29,8 @@ class Host:
         self.script.write_text(script)
         self.command = (sys.executable, *flags, str(self.script), "one", "it's 50% done")
         self.environment = {"PATH": os.environ["PATH"], "COLOUR": "red", "PYTHONPATH": str(folder)}
-        self.ends: list[Exit] = []
-        self.ranks = Ranks(self.ends.append, ZygoteSpec(self.command, modules.split(","), self.environment))
+        self.exits: list[Exit] = []
+        self.ranks = Ranks(self.exits.append, ZygoteSpec(self.command, modules.split(","), self.environment))
 
     def plan(self, rank: int = 0, **environment: str) -> RankPlan:
         cpus = frozenset(os.sched_getaffinity(0))
@@ -43,21 +41,23 @@ class Host:
         path = self.folder / f"{rank}.log"
         return path.read_text() if path.exists() else ""
 
-    async def ended(self, count: int = 1) -> list[Exit]:
-        await until(lambda: len(self.ends) >= count, what=f"{count} ranks have ended; logs: {self.log()}")
-        return self.ends
+    async def wait_exits(self, count: int = 1) -> list[Exit]:
+        await until(lambda: len(self.exits) >= count, what=f"{count} ranks have ended; logs: {self.log()}")
+        return self.exits
 
     def zygote(self) -> int:
-        """The zygote's number, by the children of this process."""
+        """Returns the zygote's PID."""
         children = Path(f"/proc/{os.getpid()}/task/{os.getpid()}/children").read_text().split()
         return next(int(pid) for pid in children if b"zygote.py" in Path(f"/proc/{pid}/cmdline").read_bytes())
 
 
-def tell(folder: Path, script: str, story: Story, modules: str = "json,decimal", flags: tuple[str, ...] = ()) -> Host:
+def run_scenario(
+    folder: Path, script: str, scenario: Scenario, modules: str = "json,decimal", flags: tuple[str, ...] = ()
+) -> Host:
     async def main() -> Host:
         host = Host(folder, script, modules, flags)
         try:
-            await asyncio.wait_for(story(host), 30)
+            await asyncio.wait_for(scenario(host), 30)
         finally:
             await host.ranks.clear(0.1)
             host.ranks.close()
@@ -75,11 +75,11 @@ print(os.environ["COLOUR"], os.environ["RANK"], "decimal" in sys.modules, sys.fl
 print(type(pickle.loads(pickle.dumps(Thing()))) is Thing, os.getpgid(0) == os.getpid(), sys.stdin.read() == "")
 """
 
-    async def story(host: Host) -> None:
+    async def scenario(host: Host) -> None:
         host.ranks.start([host.plan(RANK="0", COLOUR="blue")])
-        assert [end.code for end in await host.ended()] == [0]
+        assert [end.code for end in await host.wait_exits()] == [0]
 
-    log = tell(tmp_path, script, story, flags=("-O",)).log()
+    log = run_scenario(tmp_path, script, scenario, flags=("-O",)).log()
     assert log.splitlines() == [
         """__main__ True ['one', "it's 50% done"] True""",
         "blue 0 True 1",
@@ -88,7 +88,7 @@ print(type(pickle.loads(pickle.dumps(Thing()))) is Thing, os.getpgid(0) == os.ge
 
 
 @pytest.mark.parametrize(
-    ("body", "code", "words"),
+    ("body", "code", "output"),
     [
         ("raise SystemExit(7)", 7, ""),
         ("raise SystemExit('no more data')", 1, "no more data"),
@@ -98,97 +98,77 @@ print(type(pickle.loads(pickle.dumps(Thing()))) is Thing, os.getpgid(0) == os.ge
         ("import threading, time; threading.Thread(target=lambda: print('thread done')).start()", 0, "thread done"),
     ],
 )
-def test_a_forked_rank_ends_as_a_python_ends(tmp_path: Path, body: str, code: int, words: str) -> None:
-    async def story(host: Host) -> None:
+def test_forked_rank_exits_like_a_fresh_python(tmp_path: Path, body: str, code: int, output: str) -> None:
+    async def scenario(host: Host) -> None:
         host.ranks.start([host.plan()])
-        assert [end.code for end in await host.ended()] == [code]
+        assert [end.code for end in await host.wait_exits()] == [code]
 
-    assert words in tell(tmp_path, body, story).log()
+    assert output in run_scenario(tmp_path, body, scenario).log()
 
 
 def test_a_traceback_shows_only_the_programs_own_frames(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+    async def scenario(host: Host) -> None:
         host.ranks.start([host.plan()])
-        assert [end.code for end in await host.ended()] == [1]
+        assert [end.code for end in await host.wait_exits()] == [1]
 
-    log = tell(tmp_path, "def f():\n    raise KeyError('lr')\nf()\n", story).log()
+    log = run_scenario(tmp_path, "def f():\n    raise KeyError('lr')\nf()\n", scenario).log()
     assert log.startswith("Traceback (most recent call last):\n  File ")
     assert "program.py" in log and "zygote.py" not in log and "bootstrap.py" not in log
 
 
 def test_ranks_and_attempts_have_different_random_numbers(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+    async def scenario(host: Host) -> None:
         host.ranks.start([host.plan(0), host.plan(1)])
-        await host.ended(2)
+        await host.wait_exits(2)
         host.ranks.start([host.plan(2)])
-        await host.ended(3)
+        await host.wait_exits(3)
 
-    host = tell(tmp_path, "import random; print(random.random())", story, modules="random")
+    host = run_scenario(tmp_path, "import random; print(random.random())", scenario, modules="random")
     assert len({host.log(rank) for rank in range(3)}) == 3
 
 
 def test_a_killed_rank_is_reported_and_its_workers_are_gone(tmp_path: Path) -> None:
     script = "import subprocess, time\nprint(subprocess.Popen(['sleep', '100']).pid, flush=True)\ntime.sleep(100)\n"
 
-    async def story(host: Host) -> None:
+    async def scenario(host: Host) -> None:
         host.ranks.start([host.plan()])
         worker = int(await until(lambda: host.log().strip()))
         host.ranks.signal(signal.SIGKILL, 0)
-        assert [end.signal_name for end in await host.ended()] == ["SIGKILL"]
+        assert [end.signal_name for end in await host.wait_exits()] == ["SIGKILL"]
         await until(lambda: not lives(worker))
 
-    tell(tmp_path, script, story)
+    run_scenario(tmp_path, script, scenario)
 
 
-def test_when_the_zygote_dies_its_ranks_are_reported_and_the_next_attempt_has_a_new_one(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+def test_dead_zygote_fails_its_ranks_and_is_restarted(tmp_path: Path) -> None:
+    async def scenario(host: Host) -> None:
         host.ranks.start([host.plan()])
         rank = int(await until(lambda: host.log().strip()))
         os.kill(host.zygote(), signal.SIGKILL)
-        assert [end.code for end in await host.ended()] == [-signal.SIGKILL]
+        assert [end.code for end in await host.wait_exits()] == [-signal.SIGKILL]
         await until(lambda: not lives(rank))
         (host.folder / "0.log").unlink()
         host.ranks.start([host.plan()])
         await until(lambda: host.log().strip())
 
-    tell(tmp_path, "import os, time\nprint(os.getpid(), flush=True)\ntime.sleep(100)\n", story)
+    run_scenario(tmp_path, "import os, time\nprint(os.getpid(), flush=True)\ntime.sleep(100)\n", scenario)
 
 
-def test_a_stop_that_comes_while_the_zygote_imports_leaves_no_rank_behind(tmp_path: Path) -> None:
+def test_clear_during_imports_leaves_no_rank(tmp_path: Path) -> None:
     (tmp_path / "slow_import.py").write_text("import time\ntime.sleep(100)\n")
 
-    async def story(host: Host) -> None:
+    async def scenario(host: Host) -> None:
         host.ranks.start([host.plan()])
         await host.ranks.clear(0.05)
         assert not host.ranks
-        assert not host.ends
+        assert not host.exits
 
-    assert tell(tmp_path, "print('I run')", story, modules="slow_import").log() == ""
+    assert run_scenario(tmp_path, "print('I run')", scenario, modules="slow_import").log() == ""
 
 
-def test_a_module_that_cannot_be_preloaded_is_left_to_the_program(tmp_path: Path) -> None:
-    async def story(host: Host) -> None:
+def test_preload_failure_is_not_fatal(tmp_path: Path) -> None:
+    async def scenario(host: Host) -> None:
         host.ranks.start([host.plan()])
-        assert [end.code for end in await host.ended()] == [0]
+        assert [end.code for end in await host.wait_exits()] == [0]
 
-    assert tell(tmp_path, "print('I run')", story, modules="no_such_module").log() == "I run\n"
-
-
-def test_what_is_preloaded_follows_from_the_command(tmp_path: Path) -> None:
-    script = tmp_path / "train.py"
-    script.write_text(
-        "import os\nimport torch.nn as nn\nfrom torchft.local_sgd import DiLoCo\ntry:\n import numpy\nfinally:\n ...\n"
-    )
-    assert modules_to_preload(("python", "-u", str(script)), gpu=False) == (
-        "torch.nn",
-        "torchft.local_sgd",
-        "numpy",
-        LOCAL_SGD_MODULE,
-        DYNAMO_MODULE,
-    )
-    script.write_text("import torch\nfrom slurm_ft.train import ReplicatedOptimizer, report")
-    assert modules_to_preload(("python", str(script)), gpu=False) == ("torch", REPLICATED_MODULE, DYNAMO_MODULE)
-    assert modules_to_preload(("titan",), gpu=False) == PRELOAD_WITHOUT_GPU
-    assert modules_to_preload(("titan",), gpu=True) == PRELOAD
-    for command in (("python", "-m", "train"), ("./train.sh",), ("python", str(tmp_path / "none.py"))):
-        assert modules_to_preload(command, gpu=False) == ()
+    assert run_scenario(tmp_path, "print('I run')", scenario, modules="no_such_module").log() == "I run\n"

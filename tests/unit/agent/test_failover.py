@@ -1,4 +1,4 @@
-"""An agent that has heard no controller for long gives the run up only when nobody looks after it."""
+"""An orphaned agent ends the run only if no head renews the lease."""
 
 from __future__ import annotations
 
@@ -29,34 +29,34 @@ def paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunPaths:
     return paths
 
 
-def one(paths: RunPaths) -> HeadFailover:
+def make_failover(paths: RunPaths) -> HeadFailover:
     spec = RunSpec("r", ReplicaSpec(("true",)), 1, cluster="local", policy=Policy(head_timeout=STALE))
     return HeadFailover(paths, spec, 0, "here", lambda: 900.0, lambda: "127.0.0.1", lambda _: None)
 
 
-def test_a_run_that_nobody_looks_after_is_given_up_once(paths: RunPaths) -> None:
-    async def story() -> None:
-        await asyncio.gather(one(paths).give_up(), one(paths).give_up())
+def test_abandoned_run_is_ended_once(paths: RunPaths) -> None:
+    async def scenario() -> None:
+        await asyncio.gather(make_failover(paths).give_up(), make_failover(paths).give_up())
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     claim = leases.newest(paths.lease)
     assert claim is not None and (claim.epoch, claim.ended) == (5, 75)
     assert [event.kind for event in event_log.read(paths.events)] == [Kind.HEAD_STARTED, Kind.RUN_ENDED]
 
 
-def test_a_run_whose_lease_is_renewed_is_left_alone_by_an_agent_that_was_cut_off(paths: RunPaths) -> None:
+def test_partitioned_agent_does_not_end_a_supervised_run(paths: RunPaths) -> None:
     async def renew(lease: Lease) -> None:
         while True:
             lease.renew()
             await asyncio.sleep(STALE / 10)
 
-    async def story() -> None:
+    async def scenario() -> None:
         with contextlib.closing(Lease(paths.lease, leases.read(paths.lease, 4))) as lease:
             head = asyncio.ensure_future(renew(lease))
-            await one(paths).give_up()
+            await make_failover(paths).give_up()
             head.cancel()
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     claim = leases.newest(paths.lease)
     assert claim is not None and (claim.epoch, claim.ended) == (4, None)
     assert list(event_log.read(paths.events)) == []
@@ -65,6 +65,6 @@ def test_a_run_whose_lease_is_renewed_is_left_alone_by_an_agent_that_was_cut_off
 def test_a_run_that_has_ended_is_not_ended_again(paths: RunPaths) -> None:
     with contextlib.closing(Lease(paths.lease, leases.read(paths.lease, 4))) as lease:
         lease.release(0)
-    asyncio.run(one(paths).give_up())
+    asyncio.run(make_failover(paths).give_up())
     claim = leases.newest(paths.lease)
     assert claim is not None and (claim.epoch, claim.ended) == (4, 0)

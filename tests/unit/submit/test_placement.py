@@ -1,3 +1,5 @@
+"""Tests how the batch step determines its nodes, address and run folder."""
+
 import os
 import socket
 import stat
@@ -25,7 +27,7 @@ def no_slurm(tmp_path: Path) -> dict[str, str]:
 
 @pytest.fixture
 def scontrol(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """A Slurm that knows where node1 is."""
+    """A fake scontrol that reports the address of node1."""
     program = tmp_path / "scontrol"
     program.write_text('#!/bin/sh\necho "NodeName=$4 Arch=x86_64 NodeAddr=127.0.0.9 NodeHostName=elsewhere"\n')
     program.chmod(program.stat().st_mode | stat.S_IXUSR)
@@ -34,49 +36,49 @@ def scontrol(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     return {"PATH": path}
 
 
-def test_a_local_place_has_as_many_hosts_as_the_run_needs() -> None:
-    place = local_placement(RunSpec("x", ReplicaSpec(("true",), hosts=2), replicas=2, spares=1, cluster="local"), "L1")
-    assert place.hosts == ("local0", "local1", "local2", "local3", "local4")
-    assert (place.job_id, place.address) == ("L1", "127.0.0.1")
+def test_local_run_gets_enough_nodes() -> None:
+    placement = local_placement(
+        RunSpec("x", ReplicaSpec(("true",), hosts=2), replicas=2, spares=1, cluster="local"), "L1"
+    )
+    assert placement.hosts == ("local0", "local1", "local2", "local3", "local4")
+    assert (placement.job_id, placement.address) == ("L1", "127.0.0.1")
 
 
 @pytest.mark.parametrize("missing", ["SLURM_JOB_ID", "SLURM_JOB_NODELIST"])
-def test_without_an_allocation_it_says_what_to_do(missing: str) -> None:
+def test_missing_allocation_has_a_hint(missing: str) -> None:
     with pytest.raises(UsageError, match="no Slurm allocation") as caught:
         allocation_placement({name: value for name, value in JOB.items() if name != missing})
     assert "--cluster local" in caught.value.hint
 
 
-def test_the_place_of_a_job_is_slurms_word(scontrol: dict[str, str]) -> None:
-    place = allocation_placement({**JOB, **scontrol, "SLURM_JOB_NUM_NODES": "3"})
-    assert place.hosts == ("node1", "node2", "node3")
-    assert (place.job_id, place.host, place.address) == ("4711", "node1", "127.0.0.9")
+def test_placement_comes_from_slurm(scontrol: dict[str, str]) -> None:
+    placement = allocation_placement({**JOB, **scontrol, "SLURM_JOB_NUM_NODES": "3"})
+    assert placement.hosts == ("node1", "node2", "node3")
+    assert (placement.job_id, placement.host, placement.address) == ("4711", "node1", "127.0.0.9")
 
 
-def test_a_hostlist_that_does_not_hold_as_many_hosts_as_slurm_says_is_not_believed(scontrol: dict[str, str]) -> None:
+def test_node_count_mismatch_is_rejected(scontrol: dict[str, str]) -> None:
     with pytest.raises(LaunchError, match="says that the job has 4 nodes") as caught:
         allocation_placement({**JOB, **scontrol, "SLURM_JOB_NUM_NODES": "4"})
     assert "holds 3" in caught.value.message
 
 
-def test_a_hostlist_that_cannot_be_parsed_is_a_usage_error() -> None:
+def test_invalid_hostlist_is_a_usage_error() -> None:
     with pytest.raises(UsageError):
         allocation_placement({**JOB, "SLURM_JOB_NODELIST": "node[1-"})
 
 
-def test_the_users_address_comes_first(scontrol: dict[str, str]) -> None:
+def test_user_address_takes_precedence(scontrol: dict[str, str]) -> None:
     assert head_address("node1", {**scontrol, "SLURM_FT_ADDRESS": "127.0.0.5"}) == "127.0.0.5"
 
 
-def test_an_address_that_cannot_be_resolved_says_what_to_set() -> None:
+def test_unresolvable_address_has_a_hint() -> None:
     with pytest.raises(LaunchError, match="cannot be used") as caught:
         head_address("node1", {"SLURM_FT_ADDRESS": "no such host.invalid"})
     assert "SLURM_FT_ADDRESS" in caught.value.hint
 
 
-def test_without_scontrol_this_hosts_own_name_is_used(
-    no_slurm: dict[str, str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hostname_is_used_without_scontrol(no_slurm: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", no_slurm["PATH"])
     monkeypatch.setattr(socket, "gethostname", lambda: "127.0.0.7")
     assert head_address("node1", no_slurm) == "127.0.0.7"
@@ -84,7 +86,7 @@ def test_without_scontrol_this_hosts_own_name_is_used(
 
 @pytest.fixture
 def debian(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """Names as on Debian: a host's own stands for 127.0.1.1."""
+    """Resolves names as Debian does, where a node's own name is 127.0.1.1."""
     names = {"node1": "127.0.1.1", "node2": "127.0.0.2", "node3": "169.254.7.7"}
 
     def getaddrinfo(name: str, port: object, **_: object) -> list[tuple[object, ...]]:
@@ -96,30 +98,30 @@ def debian(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     return names
 
 
-def test_the_address_of_a_name_that_stands_for_loopback_is_that_towards_another_host(
+def test_loopback_name_falls_back_to_the_routed_address(
     debian: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(network, "address_towards", lambda endpoint: {"udp://127.0.0.2:9": "10.1.0.1"}[endpoint])
     assert head_address("node1", {"SLURM_FT_ADDRESS": "node1"}, ["node2"]) == "10.1.0.1"
-    assert head_address("node1", {"SLURM_FT_ADDRESS": "node1"}) == "127.0.1.1"  # nobody else need reach it
-    assert head_address("node1", {"SLURM_FT_ADDRESS": "127.0.0.5"}, ["node2"]) == "127.0.0.5"  # said so in figures
+    assert head_address("node1", {"SLURM_FT_ADDRESS": "node1"}) == "127.0.1.1"  # single node
+    assert head_address("node1", {"SLURM_FT_ADDRESS": "127.0.0.5"}, ["node2"]) == "127.0.0.5"  # a literal address
 
 
 @pytest.mark.parametrize("name", ["node1", "node3"])
-def test_an_address_that_no_other_host_reaches_is_refused(debian: dict[str, str], name: str) -> None:
-    with pytest.raises(LaunchError, match=f"stands for {debian[name]} here") as caught:
+def test_unreachable_address_is_rejected(debian: dict[str, str], name: str) -> None:
+    with pytest.raises(LaunchError, match=f"resolves to {debian[name]},") as caught:
         head_address(name, {"SLURM_FT_ADDRESS": name}, ["node2", "not known"])
     assert "SLURM_FT_ADDRESS" in caught.value.hint
 
 
-def test_a_task_of_an_array_is_called_so_in_orders_and_by_its_number_in_srun() -> None:
-    found = allocation_from({"SLURM_JOB_ID": "100", "SLURM_ARRAY_JOB_ID": "100", "SLURM_ARRAY_TASK_ID": "1"})
-    assert (found.job_id, found.slurm_id) == ("100", "100_1")
+def test_array_task_has_both_a_job_id_and_a_task_id() -> None:
+    result = allocation_from({"SLURM_JOB_ID": "100", "SLURM_ARRAY_JOB_ID": "100", "SLURM_ARRAY_TASK_ID": "1"})
+    assert (result.job_id, result.slurm_id) == ("100", "100_1")
     assert allocation_from({"SLURM_JOB_ID": "7"}).slurm_id == "7"
     assert Session("s", "100", ("a",), task="100_1").allocation.slurm_id == "100_1"
 
 
-def test_programs_that_a_script_runs_one_after_the_other_have_folders_of_their_own(tmp_path: Path) -> None:
+def test_sequential_programs_get_separate_run_folders(tmp_path: Path) -> None:
     def begin(program: str, job_id: str = "7") -> RunPaths:
         spec = RunSpec("x", ReplicaSpec((program,)))
         paths = folder_in_job(str(tmp_path / "x-7"), spec, job_id)

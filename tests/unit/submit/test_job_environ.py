@@ -19,36 +19,36 @@ JOB = {"SLURM_JOB_ID": "7", "SLURM_MEM_PER_CPU": "4000", "SLURM_ARRAY_JOB_ID": "
 OWN = {"http_proxy": "http://p:1", "CONDA_PROMPT_MODIFIER": "(a b) ", "A B": "x", "NAÏVE": "é", "QUOTES": "'\"`$(x)\n"}
 
 
-def test_what_an_outer_job_left_is_dropped_and_where_slurm_is_stays() -> None:
+def test_outer_job_variables_are_dropped_but_slurm_access_is_kept() -> None:
     dropped = variables_to_drop(JOB | OWN)
     assert set(JOB) - set(dropped) == {"SLURM_CONF", "SLURM_JWT", "SBATCH_ACCOUNT"}
     assert not set(OWN) & set(dropped)
     assert all(dropped.values())
 
 
-def test_an_option_of_the_script_drops_sbatchs_variable_for_it() -> None:
-    surroundings = {"SBATCH_ACCOUNT": "a", "SBATCH_PARTITION": "p"}
-    assert variables_to_drop(surroundings, ("--account=b",)) == {"SBATCH_ACCOUNT": "the option wins"}
+def test_script_option_drops_its_sbatch_variable() -> None:
+    environ = {"SBATCH_ACCOUNT": "a", "SBATCH_PARTITION": "p"}
+    assert variables_to_drop(environ, ("--account=b",)) == {"SBATCH_ACCOUNT": "would override the job's own option"}
 
 
-def test_gpus_and_mpi_of_a_job_around_us_are_dropped_and_those_of_a_plain_shell_stay() -> None:
+def test_gpu_and_mpi_variables_are_dropped_only_inside_a_job() -> None:
     chosen = {"HIP_VISIBLE_DEVICES": "1", "ROCR_VISIBLE_DEVICES": "1", "PMI_RANK": "0"}
     assert variables_to_drop(chosen) == {}
     assert set(variables_to_drop({**chosen, "SLURM_JOB_ID": "1"})) == {*chosen, "SLURM_JOB_ID"}
 
 
-def test_a_rank_that_submits_does_not_hand_on_who_it_is() -> None:
-    place = RankContext(
+def test_job_submitted_by_a_rank_does_not_inherit_its_identity() -> None:
+    context = RankContext(
         "/run", 1, 2, 1, 3, 0, 0, 1, 1, "host", 1, "sock", "http://l", "/e", scratch="/scratch", nodes=("host",)
     )
-    around = rank_environment({"SLURM_JOB_ID": "7"}, place, {}) | {env.MAJORITY: "2"}  # the Planner adds this
+    rank_environ = rank_environment({"SLURM_JOB_ID": "7"}, context, {}) | {env.MAJORITY: "2"}  # the Planner adds this
     names = {item.name for item in env.VARIABLES if item.set_by == "agent"}
-    assert names <= set(variables_to_drop(around)) | {env.STEP}
+    assert names <= set(variables_to_drop(rank_environ)) | {env.STEP}
     assert variables_to_drop({"RANK": "0", "MASTER_ADDR": "x", env.LIGHTHOUSE: "mine", env.RUNS: "r"}) == {}
     assert "TORCHELASTIC_RUN_ID" in variables_to_drop({"TORCHELASTIC_RUN_ID": "none"})
 
 
-def test_the_environment_is_as_before_after_a_submission_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_is_restored_after_a_failed_submission(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SLURM_MEM_PER_CPU", "1")
     before = dict(os.environ)
     with pytest.raises(KeyError), submission_environment():
@@ -57,23 +57,23 @@ def test_the_environment_is_as_before_after_a_submission_that_failed(monkeypatch
     assert dict(os.environ) == before
 
 
-def test_env_lists_what_the_deciding_functions_do_and_no_value() -> None:
+def test_env_command_lists_decisions_without_values() -> None:
     secret = {"SLURM_MEM_PER_CPU": "s3cret", "MY_TOKEN": "s3cret", "SLURM_JOB_ID": "7"}
     result = CliRunner().invoke(env_command, ["--json"], env=secret)
     assert result.exit_code == 0, result.output
     assert "s3cret" not in result.stdout and "MY_TOKEN" not in result.stdout
     rows = json.loads(result.stdout)["variables"]
-    found = {(row["into"], row["variable"]): row["what"] for row in rows}
-    assert found["job", "SLURM_MEM_PER_CPU"] == "dropped"
-    assert found["step", "SLURM_MEM_PER_CPU"] == "dropped"
-    assert ("step", "SLURM_JOB_ID") not in found and "SLURM_JOB_ID" in step_environment(secret, "")
-    assert found["rank", "RANK"] == "set"
-    assert found["rank", env.LIGHTHOUSE] == "set-if-unset"
-    assert found["rank", "no_proxy"] == "extended"
+    actions = {(row["into"], row["variable"]): row["what"] for row in rows}
+    assert actions["job", "SLURM_MEM_PER_CPU"] == "dropped"
+    assert actions["step", "SLURM_MEM_PER_CPU"] == "dropped"
+    assert ("step", "SLURM_JOB_ID") not in actions and "SLURM_JOB_ID" in step_environment(secret, "")
+    assert actions["rank", "RANK"] == "set"
+    assert actions["rank", env.LIGHTHOUSE] == "set-if-unset"
+    assert actions["rank", "no_proxy"] == "extended"
     assert all(row["why"] not in ("", "-") for row in rows)
 
 
-def test_env_of_a_plain_shell_names_the_rule_and_can_be_narrowed() -> None:
+def test_env_command_shows_patterns_outside_a_job() -> None:
     result = CliRunner().invoke(env_command, ["--into", "step"], env={"SLURM_JOB_ID": None})
     assert [line.split()[1] for line in result.stdout.splitlines()[1:4]] == ["SLURM_*", "SRUN_*", "SBATCH_*"]
     assert " rank " not in result.stdout

@@ -178,7 +178,7 @@ class World:
             age=15.0,
         )
 
-    def unhealthy(self, replica: int, index: int = 0, what: str = "0 of 8 GPUs are there") -> None:
+    def unhealthy(self, replica: int, index: int = 0, what: str = "0 of 8 GPUs were found") -> None:
         """Fails a node's health check, which makes its agent exit."""
         host = self.replica(replica).hosts[index]
         self.joined.get(replica, set()).discard(index)

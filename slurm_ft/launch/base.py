@@ -121,7 +121,7 @@ class StepRequest:
 
 @dataclass(frozen=True)
 class StandbyRequest:
-    """What to start on a spare: an agent in readiness (agent/main.py). `number` is another one for each."""
+    """What to start on a spare: an agent in readiness (agent/standby.py). `number` is another one for each."""
 
     paths: RunPaths
     host: str

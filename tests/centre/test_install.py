@@ -54,7 +54,7 @@ def test_the_samples_find_the_installation_that_they_are_part_of(centre: Path, t
     run("sh", str(prolog), folder=tmp_path, SLURM_JOB_GPUS="")
     out = run("sh", str(refusing), folder=tmp_path, code=1, SLURM_JOB_GPUS="0," * 99, SLURMD_NODENAME="n1").stdout
     refusing.unlink()
-    assert "of 99 GPUs are there" in out
+    assert "of 99 GPUs were found" in out
     assert "to drain: scontrol update NodeName=n1 State=DRAIN Reason=" in out
 
 

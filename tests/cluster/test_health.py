@@ -64,7 +64,7 @@ def test_all_hosts_of_a_job_are_checked_by_one_step_with_a_line_for_each_fault(
     well = check(devcluster, tmp_path, "--network", "--storage")
     assert (well.stdout, well.stderr, well.returncode) == ("", "", 0)
     bad = check(devcluster, tmp_path, "--network", "--node", "--gpus", "64", NCCL_SOCKET_IFNAME="hsn7")
-    words = ("0 of 64 GPUs are there", "there is no network interface `hsn7`, which NCCL_SOCKET_IFNAME names")
+    words = ("0 of 64 GPUs were found", "network interface `hsn7` in NCCL_SOCKET_IFNAME does not exist")
     expected = [f"ERROR: node{number}: {word}" for number in (1, 2, 3) for word in words]
     assert [line for line in bad.stdout.splitlines() if "left over" not in line] == expected
     assert bad.returncode == 1
@@ -118,7 +118,7 @@ def test_the_sample_prolog_and_epilog_log_what_is_wrong_and_end_what_a_job_has_l
         (tmp_path / "ill").touch()
         assert run([*srun, "true"]).returncode == 0
         wait_until(lambda: len(log.read_text().splitlines()) == 4, 20, "prolog and epilog have spoken")
-        drain = "to drain: scontrol update NodeName=node1 State=DRAIN Reason='slurm-ft: 3 of 4 GPUs are there'"
+        drain = "to drain: scontrol update NodeName=node1 State=DRAIN Reason='slurm-ft: 3 of 4 GPUs were found'"
         assert log.read_text().splitlines()[1::2] == [drain, drain]
         prolog = share / "prolog.sh"
         prolog.write_text(prolog.read_text().replace("\nrefuse=no\n", "\nrefuse=yes\n"))

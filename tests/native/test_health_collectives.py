@@ -18,12 +18,12 @@ SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
     ("settings", "fault"),
     [
         ({}, ""),
-        ({"FAKE_NCCL_WRONG": 1}, f"GPU {GPUS[1]} computes wrongly: sums over it are not right"),
+        ({"FAKE_NCCL_WRONG": 1}, f"GPU {GPUS[1]} produces wrong all-reduce results"),
         ({"FAKE_NCCL_SLOW": 2}, f"GPU {GPUS[2]} is slow: an all-reduce with it takes "),
-        ({"FAKE_NCCL_WRONG": 1, "FAKE_GPUS": 2}, f"GPU {GPUS[0]} or GPU {GPUS[1]} computes wrongly"),
-        ({"FAKE_NCCL_FAIL": "AllReduce"}, "the 4 GPUs do not work together: rocm: "),
+        ({"FAKE_NCCL_WRONG": 1, "FAKE_GPUS": 2}, f"GPU {GPUS[0]} or GPU {GPUS[1]} produces wrong all-reduce results"),
+        ({"FAKE_NCCL_FAIL": "AllReduce"}, "the all-reduce across 4 GPUs failed: rocm: "),
     ],
-    ids=["all healthy", "one computes wrongly", "one is slow", "one of two", "the library fails"],
+    ids=["all healthy", "one produces wrong all-reduce results", "one is slow", "one of two", "the library fails"],
 )
 def test_faulty_gpu_is_named(settings: dict[str, object], fault: str) -> None:
     environ = toolchain.fake_environ(
@@ -39,7 +39,7 @@ def test_faulty_gpu_is_named(settings: dict[str, object], fault: str) -> None:
 
 def test_node_without_gpus_is_healthy_unless_gpus_are_expected() -> None:
     environ = {**os.environ, "SLURM_FT_NATIVE_LIB": str(toolchain.library("host").parent), "GPU_PLATFORM": "host"}
-    for gpus, message in (("0", ""), ("4", "ERROR: the GPUs cannot be tried: ")):
+    for gpus, message in (("0", ""), ("4", "ERROR: cannot test the GPUs: ")):
         command = [SLURM_FT, "check", "--collectives", "--gpus", gpus]
         output = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60).stdout
         assert output.startswith(message) and bool(output) == bool(message)
@@ -61,6 +61,4 @@ def test_two_faulty_gpus_are_reported_separately() -> None:
         AllReduceResult(frozenset(range(5)), False, 1.0),
         *(AllReduceResult(pair, not pair & {1, 2}, 1.0) for pair in pairs),
     ]
-    assert find_faulty_gpus(sums, "abcde") == [
-        f"GPU {name} computes wrongly: sums over it are not right" for name in "bc"
-    ]
+    assert find_faulty_gpus(sums, "abcde") == [f"GPU {name} produces wrong all-reduce results" for name in "bc"]

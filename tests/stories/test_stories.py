@@ -411,7 +411,7 @@ STORIES = {
         history="unhealthy 0; exit 0; unhealthy 0; exit 0",
         effects="launch 0.1; end 0.1 grace 5; launch 0.2; end 0.2 grace 5",
         ends=97,
-        because="0 of 8 GPUs are there",
+        because="0 of 8 GPUs were found",
     ),
     "a spare that fails its check is not taken; the next one is": Story(
         spares=2,

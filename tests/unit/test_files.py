@@ -60,9 +60,14 @@ def test_json_is_indented(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("content", "message"),
-    [(None, "there is no"), (b"", "cannot be read"), (b"{", "cannot be read"), (b"[1]", "does not contain a JSON object"),
-     (b"\xff", "cannot be read")],
-)  # fmt: skip
+    [
+        (None, "there is no"),
+        (b"", "cannot be read"),
+        (b"{", "cannot be read"),
+        (b"[1]", "does not contain a JSON object"),
+        (b"\xff", "cannot be read"),
+    ],
+)
 def test_missing_or_damaged_json_is_reported(tmp_path: Path, content: bytes | None, message: str) -> None:
     if content is not None:
         (tmp_path / "state.json").write_bytes(content)

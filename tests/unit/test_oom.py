@@ -57,7 +57,7 @@ def test_node_wide_oom_kill_is_only_a_hint(tmp_path: Path) -> None:
 
 
 def test_no_counters_means_no_oom_kill(tmp_path: Path) -> None:
-    assert OomWatch(tmp_path).words() == ""
+    assert OomWatch(tmp_path).describe_kill() == ""
 
 
 HOG = """

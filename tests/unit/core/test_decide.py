@@ -46,7 +46,7 @@ DATA: dict[Kind, dict[str, Any]] = {
     K.AGENT_LOST: {"step": 2, "index": 0, "what": "silent"},
     K.STEP_ENDING: {"step": 2, "then": "STOPPED", "why": "because"},
     K.STEP_EXITED: {"step": 2, "code": 1, "what": "the step exited with code 1"},
-    K.HOST_UNFIT: {"step": 2, "index": 0, "host": "a", "what": "0 of 8 GPUs are there"},
+    K.HOST_UNFIT: {"step": 2, "index": 0, "host": "a", "what": "0 of 8 GPUs were found"},
     K.HOST_FIT: {"host": "a"},
     K.HOST_REPLACED: {"bad": "a", "spare": "s"},
     K.COMMIT: {"attempt": 3, "committed": True},

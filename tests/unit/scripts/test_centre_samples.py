@@ -26,5 +26,5 @@ def test_nhc_hears_nothing_of_a_good_host(tmp_path: Path) -> None:
 
 
 def test_the_first_fault_becomes_the_nodes_note(tmp_path: Path) -> None:
-    heard = called(tmp_path, "echo 'ERROR: 7 of 8 GPUs are there'; echo 'ERROR: more'; exit 1")
-    assert heard == ["die 1 check_slurm_ft: 7 of 8 GPUs are there", "code 1"]
+    heard = called(tmp_path, "echo 'ERROR: 7 of 8 GPUs were found'; echo 'ERROR: more'; exit 1")
+    assert heard == ["die 1 check_slurm_ft: 7 of 8 GPUs were found", "code 1"]

@@ -301,7 +301,7 @@ def test_settings_are_read_however_they_were_saved(tmp_path: Path) -> None:
                 assert read_text_file(file).splitlines()[0] == "# ours"
                 assert config.read(file).values == {"partition": "gr\u00f6\u00dfer"}
     file.write_bytes(text.encode("cp1252"))
-    with pytest.raises(UsageError, match=r"c\.toml, line 2: the byte 0xf6 is no letter in UTF-8"):
+    with pytest.raises(UsageError, match=r"c\.toml, line 2: the byte 0xf6 is not valid UTF-8"):
         config.read(file)
 
 

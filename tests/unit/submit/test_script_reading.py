@@ -319,11 +319,11 @@ def test_the_line_to_write_is_a_script_that_is_taken(folder: Path) -> None:
             "asks Slurm for 4 nodes, and its replicas need 8",
         ),
         ("-N 4", "--replica 4 -- python a.py", "line 3: No such option"),
-        ("-N 1 --gres=gpu:4", "-- torchrun --nproc_per_node 4 a.py", "each would be a `torchrun` of its own"),
+        ("-N 1 --gres=gpu:4", "-- torchrun --nproc_per_node 4 a.py", "each rank would run its own `torchrun`"),
         (
             "-N 1",
             '--ranks-per-node 2 --env "A=b c" -- accelerate launch a.py',
-            "each would be a `accelerate` of its own",
+            "each rank would run its own `accelerate`",
         ),
     ],
 )

@@ -101,7 +101,7 @@ class Planner:
             environment = self._environment(attempt, local_rank, first_host, port)
             if not use_keeper:
                 environment |= {env.KEEPER: "", env.KEEPER_MODE: "off"}
-            # The user's own Lighthouse may also serve replicas that are not ours.
+            # The user's own Lighthouse may also serve replicas outside this run.
             if fencing and self.lighthouse and environment.get(env.LIGHTHOUSE) == self.lighthouse:
                 environment[env.MAJORITY] = str(self.spec.replicas // 2 + 1)
             plans.append(RankPlan(rank, local_rank, argv, environment, log, cpus[local_rank]))

@@ -39,7 +39,7 @@ def test_distinct_inner_mask_is_kept() -> None:
 
 
 @pytest.mark.parametrize(
-    ("surroundings", "count"),
+    ("environ", "count"),
     [
         ({HIP: "0,1,2", CUDA: "0"}, 3),
         ({HIP: "", CUDA: "0"}, 1),

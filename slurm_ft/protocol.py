@@ -11,7 +11,7 @@ Common keys: `index` is the position of a node in its replica, `attempt` counts 
 """
 
 from collections.abc import Sequence
-from typing import Any, Literal, Never, NotRequired, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 VERSION = 1
 """Sent as `v` in every message. Receivers drop messages of another version."""
@@ -38,13 +38,9 @@ class RankOrigin(TypedDict):
     attempt: int
     rank: int
     age: float
-    # mypy allows `**origin` in a report only if it is known not to set the report's optional keys.
-    epoch: NotRequired[Never]
-    n: NotRequired[Never]
-    again: NotRequired[Never]
-    source: NotRequired[Never]
-    source_step: NotRequired[Never]
-    donor: NotRequired[Never]
+    # Never set. mypy allows `**origin` in a report only if it declares the report's optional keys.
+    epoch: NotRequired[int]
+    n: NotRequired[int]
 
 
 class _RankReport(_Report):

@@ -180,7 +180,9 @@ class ReportAggregator:
                 "phase": state.phase,
                 "source": source,
                 "source_step": packet.get("source_step"),
-                **origin,
+                "attempt": self.attempt,
+                "rank": origin["rank"],
+                "age": origin["age"],
             }
             if packet.get("donor"):
                 report["donor"] = packet["donor"]
@@ -189,7 +191,15 @@ class ReportAggregator:
         elif phase:
             state.phase = str(phase)
             if self._update_host_phase(state):
-                self.send({"type": "phase", "phase": self._phase, **origin, "rank": self.first_rank})
+                self.send(
+                    {
+                        "type": "phase",
+                        "phase": self._phase,
+                        "attempt": self.attempt,
+                        "rank": self.first_rank,
+                        "age": origin["age"],
+                    }
+                )
         step = packet.get("step")
         if isinstance(step, int):
             if step != state.step:
@@ -234,7 +244,9 @@ class ReportAggregator:
             return
         vote: Commit = {
             "type": "commit",
-            **origin,
+            "attempt": self.attempt,
+            "rank": origin["rank"],
+            "age": origin["age"],
             "step": packet.get("step"),
             "committed": packet.get("committed"),
             "quorum_id": packet.get("quorum_id"),

@@ -1,7 +1,7 @@
-"""`hydra/launcher=slurm_ft`: the jobs of a hydra sweep, each one repaired in place.
+"""`hydra/launcher=slurm_ft`: runs each job of a Hydra sweep as a fault-tolerant slurm-ft run.
 
-They are tasks of submitit's executor `slurm_ft`, and the settings are those of hydra's `submitit_slurm` with some of
-ours. Hydra imports this file whenever a program of it starts, so submitit and slurm-ft wait until a sweep begins.
+It uses submitit's `slurm_ft` executor, and accepts the settings of Hydra's `submitit_slurm` launcher plus slurm-ft's.
+Hydra imports this file in every application, so submitit and slurm-ft are imported only when a sweep starts.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ SLURM = (
     *("gpus_per_task", "gres", "max_num_timeout", "mem_per_cpu", "mem_per_gpu", "partition", "qos", "setup"),
     *("signal_delay_s", "srun_args"),
 )
-OURS = (
+SLURM_FT = (
     *("hang_after", "keep_saves", "min_replicas", "nodes_per_replica", "restarts_by_step", "restarts_in_place"),
     *("outage_timeout", "reconnect_timeout", "save_every", "spares"),
 )
@@ -47,18 +47,18 @@ ConfigStore.instance().store(
     node={
         "_target_": f"{__name__}.SlurmFTLauncher",
         "submitit_folder": "${hydra.sweep.dir}/.submitit/%j",
-        **dict.fromkeys((*SHARED, *SLURM, *OURS)),
+        **dict.fromkeys((*SHARED, *SLURM, *SLURM_FT)),
         "name": "${hydra.job.name}",
         "timeout_min": 60,
-        "max_num_timeout": 0,  # a function that was not written for it begins again from its start
+        "max_num_timeout": 0,  # a requeued function without checkpoints would start from scratch
     },
 )
 
 log = logging.getLogger(__name__)
 
 
-class SlurmFTLauncher(Launcher):  # type: ignore[misc]  # hydra's types are not read here
-    """`settings` are those above; None is "not set"."""
+class SlurmFTLauncher(Launcher):  # type: ignore[misc]  # hydra's types are skipped by mypy
+    """Launches a sweep through submitit. Settings that are None use the executor's defaults."""
 
     def __init__(self, submitit_folder: str, **settings: Any) -> None:
         self._folder = submitit_folder
@@ -68,7 +68,7 @@ class SlurmFTLauncher(Launcher):  # type: ignore[misc]  # hydra's types are not 
         self._context, self._function, self._config = hydra_context, task_function, config
 
     def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
-        """Submit a job for each set of overrides, and wait for all of them."""
+        """Submits one job per set of overrides, and waits for all of them."""
         import submitit
 
         settings = {name if name in SHARED else f"slurm_{name}": value for name, value in self._settings.items()}
@@ -83,7 +83,7 @@ class SlurmFTLauncher(Launcher):  # type: ignore[misc]  # hydra's types are not 
         return [job.results()[0] for job in jobs]
 
     def __call__(self, overrides: Sequence[str], number: int, singletons: dict[type, Singleton]) -> JobReturn:
-        """In the job: what hydra does for each job of a sweep."""
+        """Runs one configuration of the sweep inside its Slurm job."""
         Singleton.set_state(singletons)
         setup_globals()
         config = self._context.config_loader.load_sweep_config(self._config, overrides)
@@ -98,7 +98,7 @@ class SlurmFTLauncher(Launcher):  # type: ignore[misc]  # hydra's types are not 
         )
 
     def checkpoint(self, *arguments: Any) -> Any:
-        """What submitit submits again when the time limit ends a job: the same."""
+        """Tells submitit to rerun the same call when the job is requeued at its time limit."""
         import submitit
 
         return submitit.helpers.DelayedSubmission(self, *arguments)

@@ -1,23 +1,23 @@
-# A run on a Slurm cluster that SkyPilot reaches: three replicas of one host, and a spare.
+# A run on Slurm through SkyPilot: three replicas of one node each, and a spare node.
 #
-#   sky launch --cluster train skypilot.yaml           # asks Slurm for the hosts
+#   sky launch --cluster train skypilot.yaml           # allocates the nodes
 #   sky exec --num-nodes 1 train skypilot.yaml         # trains on all of them
 #   sky down train
 #
-# SkyPilot runs these lines in one step, which ends when any of its hosts dies. So slurm-ft gets a step of one host.
+# SkyPilot executes `run` in one job step, which ends if any of its nodes fails. `--num-nodes 1` limits it to one node.
 name: train
 num_nodes: 4
 workdir: .
 resources:
   infra: slurm
-  accelerators: MI300X:8                 # as `sky show-gpus --infra slurm` writes it
+  accelerators: MI300X:8                 # as listed by `sky show-gpus --infra slurm`
 config:
   slurm:
     sbatch_options:
-      no-kill: true                      # the job outlives the loss of a host
+      no-kill: true                      # keep the job running when a node fails
       time: "8:00:00"
 run: |
-  [ "$SKYPILOT_NUM_NODES" = 1 ] || exit 0              # `sky launch` comes by here on each host
+  [ "$SKYPILOT_NUM_NODES" = 1 ] || exit 0              # `sky launch` also runs this, on every node
   SLURM_JOB_NODELIST=$(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%N)
   export SLURM_JOB_NODELIST
   exec slurm-ft run --no-requeue --replicas 3 --min-replicas 2 --spares 1 -- python train.py

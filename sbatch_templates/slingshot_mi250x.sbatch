@@ -1,18 +1,18 @@
 #!/bin/bash
-# A Slingshot site with MI250X (eight GPU dies a host), such as LUMI-G or Frontier.
-# Its settings are in the site profile lumi-g: see `slurm-ft config --profile lumi-g`, and docs/settings.md. What
-# you or a module have set already stays.
+# A Slingshot cluster with MI250X GPUs (eight dies per node), such as LUMI-G or Frontier.
+# Uses the site profile lumi-g: see `slurm-ft config --profile lumi-g` and docs/settings.md.
+# The profile does not override variables that you or a module have set.
 #SBATCH --job-name=slingshot_mi250x
 #SBATCH --nodes=4
 #SBATCH --gpus-per-node=8
-#SBATCH --cpus-per-task=56             # of 64: the system keeps eight
-#SBATCH --network=disable_rdzv_get,job_vni,single_node_vni   # alt_read; replicas reach each other
+#SBATCH --cpus-per-task=56             # the system reserves 8 of the 64 cores
+#SBATCH --network=disable_rdzv_get,job_vni,single_node_vni   # enable alt_read and traffic between job steps
 #SBATCH --time=8:00:00
 #SBATCH --ntasks-per-node=1            # slurm-ft starts the ranks itself
-#SBATCH --no-kill                      # the job outlives the loss of a host
+#SBATCH --no-kill                      # keep the job running when a node fails
 #SBATCH --requeue
 #SBATCH --open-mode=append
-#SBATCH --signal=B:USR2@120            # a warning before the time limit, to slurm-ft
+#SBATCH --signal=B:USR2@120            # warn slurm-ft 120 s before the time limit, to save a checkpoint
 # SLURM_FT --replicas=4 --min-replicas=3
 
 export SLURM_FT_SITE=${SLURM_FT_SITE:-lumi-g}

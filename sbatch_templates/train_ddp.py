@@ -1,4 +1,4 @@
-"""Data parallel training that goes on when a replica is lost.
+"""Data parallel training (DDP) that continues when a replica fails.
 
 To try it on one machine, with two replicas of two ranks:
 
@@ -17,7 +17,7 @@ from slurm_ft.train import ReplicatedOptimizer, StepSampler, last_save, on_save,
 
 STEPS = int(sys.argv[1]) if len(sys.argv) > 1 else 2000
 
-# Within a replica all is as under torchrun.
+# Within a replica, set up PyTorch exactly as under torchrun.
 device = torch.device("cpu")
 if torch.cuda.is_available():
     device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
@@ -26,7 +26,7 @@ dist.init_process_group()
 model = torch.nn.Sequential(torch.nn.Linear(32, 256), torch.nn.GELU(), torch.nn.Linear(256, 1)).to(device)
 model = DistributedDataParallel(model)
 
-# This joins the replicas: each step is made with the average gradient of them all.
+# ReplicatedOptimizer connects the replicas: each training step uses their average gradient.
 optimizer = ReplicatedOptimizer(model, torch.optim.AdamW(model.parameters(), lr=1e-3))
 
 # Write a checkpoint every 30 minutes and before the time limit, keep the newest two, and resume from the last one.
@@ -36,8 +36,8 @@ on_save(lambda step: optimizer.save(f"{output}/checkpoints/step-{step}", blockin
 if last := last_save():
     optimizer.load(last.path)
 
-# Your data comes here. The batches follow from the step, so a rank that was started again takes up its place, and each
-# rank of all replicas has a share of its own.
+# Replace this with your dataset. StepSampler derives each batch from the training step, so a restarted rank resumes at
+# the right position. Every rank of every replica gets different samples.
 inputs = torch.randn(10_000, 32, generator=torch.Generator().manual_seed(0))
 data = TensorDataset(inputs, inputs.sin().sum(1, keepdim=True))
 loader = DataLoader(data, batch_sampler=StepSampler(data, 32, optimizer))

@@ -1,11 +1,11 @@
-"""A stream between two hosts of a run, each of which proves to the other that it holds the run's key.
+"""A TCP stream between two nodes of a run, mutually authenticated with the run's key.
 
-    who listens     HELLO, its nonce
-    who connects    its nonce, proof = HMAC-SHA256(key, "receiver", both nonces)
-    who listens     proof = HMAC-SHA256(key, "donor", both nonces)
+    server    HELLO, server nonce
+    client    client nonce, HMAC-SHA256(key, HELLO + "receiver" + both nonces)
+    server    HMAC-SHA256(key, HELLO + "donor" + both nonces)
 
-Neither end parses a word of the other before its proof. The bytes after it are not encrypted, and one who can alter
-packets on their way could alter these. Standard library alone: the keeper uses it too, which imports no torch.
+Neither side parses a message before it has verified the peer. Data after the handshake is neither encrypted nor signed,
+so an attacker on the network path could alter it. The keeper uses this module, so it must not import torch.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ MIN_SECRET_BYTES = 32
 
 
 def derived_key(secret: Path, purpose: bytes) -> bytes:
-    """32 bytes for one purpose, of the secret in this file. Raises UsageError when it cannot be read, or by others."""
+    """Derives a 32-byte key for `purpose`. Raises UsageError if the secret file is unreadable or not private."""
     return hmac.new(retry(_read_secret, secret), purpose, hashlib.sha256).digest()
 
 
@@ -41,19 +41,19 @@ def _read_secret(path: Path) -> bytes:
             mode = os.fstat(file.fileno()).st_mode
             secret = file.read(1 << 16)
     except OSError as error:
-        hint = "the folder `secret` of the run, readable for its owner only, holds it"
+        hint = "it is in the run folder's `secret` directory, which only the run's owner can read"
         raise UsageError(f"the transport's secret `{path}` cannot be read: {error.strerror}", hint) from None
     if stat.S_IMODE(mode) & 0o077:
-        raise UsageError(f"others can read the transport's secret `{path}`", "chmod 600 it, and make a new one")
+        raise UsageError(f"others can read the transport's secret `{path}`", "create a new secret with mode 600")
     if len(secret) < MIN_SECRET_BYTES:
         raise UsageError(
-            f"the transport's secret `{path}` has fewer than {MIN_SECRET_BYTES} bytes", "make a longer one"
+            f"the transport's secret `{path}` has fewer than {MIN_SECRET_BYTES} bytes", "create a longer secret"
         )
     return secret
 
 
 def address_towards(endpoint: str) -> str:
-    """Our address on the way to the controller: what other hosts of the allocation can reach us by."""
+    """Returns the local IP address that routes to `endpoint`, so that the job's other nodes can reach it too."""
     target = urlsplit(endpoint)
     family = socket.AF_INET6 if ":" in (target.hostname or "") else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -67,31 +67,31 @@ PROOF = hashlib.sha256().digest_size
 LENGTH = struct.Struct("<Q")
 TIMEVAL = struct.Struct("@ll")
 MESSAGE_LIMIT = 1 << 28
-"""Bytes of a message. The largest is the skeleton of a state: about 100 bytes a tensor."""
+"""The maximum size of a JSON message in bytes. The largest describes a state dict, at about 100 bytes per tensor."""
 MAX_BUFFERS = 512
-"""Buffers in one system call; Linux allows 1024."""
+"""The maximum number of buffers per sendmsg or recvmsg call. Linux allows 1024."""
 HANDSHAKE_SECONDS = 5.0
 
 
 class TransportError(RuntimeError):
-    """A state could not be given or got."""
+    """A state transfer between nodes failed."""
 
 
 class PeerGone(TransportError):
-    """The connection broke. Another one may do."""
+    """The connection closed or stalled. A retry may succeed."""
 
 
 class Refused(TransportError):
-    """The peer does not hold the run's key, or has no such step. Another try ends in the same way."""
+    """The peer lacks the run's key or the requested state. A retry would fail in the same way."""
 
 
 class Connection:
-    """A stream whose every wait ends at `deadline` (time.monotonic) or after `stall` seconds without a byte.
+    """A socket with an overall `deadline` (time.monotonic) and an inactivity timeout of `stall` seconds.
 
-    Raises TimeoutError at the deadline and PeerGone for a peer that is silent or gone.
+    Raises TimeoutError at the deadline, and PeerGone if the peer stalls or disconnects.
 
-    The kernel keeps the time (SO_RCVTIMEO), so a whole chunk is one system call. Python's own time-outs would
-    make it hundreds, each of which waits for the interpreter's lock and, on a busy host, for a processor.
+    The kernel enforces the timeouts (SO_RCVTIMEO), so a whole chunk takes one system call. Python's socket timeouts
+    would need hundreds, each waiting for the GIL and, on a busy node, for a CPU.
     """
 
     def __init__(self, stream: socket.socket, deadline: float, stall: float) -> None:
@@ -99,45 +99,45 @@ class Connection:
         stream.settimeout(None)
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
-    def _arm(self) -> None:
-        left = self.deadline - time.monotonic()
-        if left <= 0:
+    def _set_timeouts(self) -> None:
+        remaining = self.deadline - time.monotonic()
+        if remaining <= 0:
             raise TimeoutError("no time is left for this transfer")
-        seconds, fraction = divmod(max(min(left, self.stall), 0.001), 1.0)
+        seconds, fraction = divmod(max(min(remaining, self.stall), 0.001), 1.0)
         limit = TIMEVAL.pack(int(seconds), int(fraction * 1e6))
         self.stream.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
         self.stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
 
-    def _broken(self, error: OSError) -> Exception:
-        if isinstance(error, BlockingIOError):  # the kernel's word for a time-out
+    def _translate_error(self, error: OSError) -> Exception:
+        if isinstance(error, BlockingIOError):  # an expired SO_RCVTIMEO or SO_SNDTIMEO gives EAGAIN
             if time.monotonic() >= self.deadline:
-                return TimeoutError("the transfer did not end in time")
+                return TimeoutError("the transfer timed out")
             return PeerGone(f"the peer was silent for {self.stall:g} s")
         return PeerGone(f"the connection broke: {error}")
 
-    def send(self, pieces: Sequence[Any]) -> None:
-        """Send all pieces (bytes or memoryviews) in order."""
-        left = [memoryview(piece).cast("B") for piece in pieces if len(piece)]
-        while left:
-            self._arm()
+    def send(self, buffers: Sequence[Any]) -> None:
+        """Sends all buffers (bytes or memoryviews) in order."""
+        remaining = [memoryview(buffer).cast("B") for buffer in buffers if len(buffer)]
+        while remaining:
+            self._set_timeouts()
             try:
-                sent = self.stream.sendmsg(left[:MAX_BUFFERS], [], socket.MSG_NOSIGNAL)
+                sent = self.stream.sendmsg(remaining[:MAX_BUFFERS], [], socket.MSG_NOSIGNAL)
             except OSError as error:
-                raise self._broken(error) from None
-            left = _skip_bytes(left, sent)
+                raise self._translate_error(error) from None
+            remaining = _skip_bytes(remaining, sent)
 
-    def receive_into(self, pieces: Sequence[memoryview]) -> None:
-        """Fill all pieces in order, straight from the kernel."""
-        left = [piece for piece in pieces if len(piece)]
-        while left:
-            self._arm()
+    def receive_into(self, buffers: Sequence[memoryview]) -> None:
+        """Fills all buffers in order, without an intermediate copy."""
+        remaining = [buffer for buffer in buffers if len(buffer)]
+        while remaining:
+            self._set_timeouts()
             try:
-                got, _, _, _ = self.stream.recvmsg_into(left[:MAX_BUFFERS], 0, socket.MSG_WAITALL)
+                received, _, _, _ = self.stream.recvmsg_into(remaining[:MAX_BUFFERS], 0, socket.MSG_WAITALL)
             except OSError as error:
-                raise self._broken(error) from None
-            if not got:
+                raise self._translate_error(error) from None
+            if not received:
                 raise PeerGone("the peer closed the connection")
-            left = _skip_bytes(left, got)
+            remaining = _skip_bytes(remaining, received)
 
     def receive(self, count: int) -> bytes:
         buffer = bytearray(count)
@@ -155,21 +155,21 @@ class Connection:
         try:
             message = json.loads(self.receive(length))
         except ValueError:
-            raise Refused("the peer's message is not understood") from None
+            raise Refused("the peer's message is malformed") from None
         if not isinstance(message, dict):
-            raise Refused("the peer's message is not understood")
+            raise Refused("the peer's message is malformed")
         return message
 
     def close(self) -> None:
         self.stream.close()
 
 
-def _skip_bytes(pieces: list[memoryview], count: int) -> list[memoryview]:
-    """What is left of the pieces after their first `count` bytes."""
-    for place, piece in enumerate(pieces):
-        if count < len(piece):
-            return [piece[count:], *pieces[place + 1 :]]
-        count -= len(piece)
+def _skip_bytes(buffers: list[memoryview], count: int) -> list[memoryview]:
+    """Returns `buffers` without their first `count` bytes."""
+    for index, buffer in enumerate(buffers):
+        if count < len(buffer):
+            return [buffer[count:], *buffers[index + 1 :]]
+        count -= len(buffer)
     return []
 
 
@@ -178,24 +178,24 @@ def _proof(key: bytes, role: bytes, nonces: bytes) -> bytes:
 
 
 def server_handshake(connection: Connection, key: bytes) -> None:
-    """The half of who listens. Raises Refused for a peer without the key."""
-    mine = secrets.token_bytes(NONCE)
-    connection.send([HELLO, mine])
-    theirs, proof = connection.receive(NONCE), connection.receive(PROOF)
-    if not hmac.compare_digest(proof, _proof(key, b"receiver", mine + theirs)):
+    """Authenticates an accepted connection. Raises Refused if the peer lacks the key."""
+    nonce = secrets.token_bytes(NONCE)
+    connection.send([HELLO, nonce])
+    peer_nonce, proof = connection.receive(NONCE), connection.receive(PROOF)
+    if not hmac.compare_digest(proof, _proof(key, b"receiver", nonce + peer_nonce)):
         raise Refused("a peer without the run's key asked for the weights")
-    connection.send([_proof(key, b"donor", mine + theirs)])
+    connection.send([_proof(key, b"donor", nonce + peer_nonce)])
 
 
 def client_handshake(connection: Connection, key: bytes) -> None:
-    """The half of who connects. Raises Refused when the donor does not hold the key, or does not accept ours."""
+    """Authenticates an outgoing connection. Raises Refused for a wrong server, or PeerGone if it disconnects."""
     if connection.receive(len(HELLO)) != HELLO:
-        raise Refused("the peer is no donor of this kind")
-    theirs, mine = connection.receive(NONCE), secrets.token_bytes(NONCE)
-    connection.send([mine, _proof(key, b"receiver", theirs + mine)])
+        raise Refused("the peer does not use the slurm-ft transport protocol")
+    peer_nonce, nonce = connection.receive(NONCE), secrets.token_bytes(NONCE)
+    connection.send([nonce, _proof(key, b"receiver", peer_nonce + nonce)])
     try:
         proof = connection.receive(PROOF)
     except PeerGone as error:
-        raise PeerGone(f"{error} in the handshake: it is ending, or it has another secret") from None
-    if not hmac.compare_digest(proof, _proof(key, b"donor", theirs + mine)):
+        raise PeerGone(f"{error} in the handshake: the peer is exiting or has a different secret") from None
+    if not hmac.compare_digest(proof, _proof(key, b"donor", peer_nonce + nonce)):
         raise Refused("the peer does not hold the run's key")

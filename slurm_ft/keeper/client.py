@@ -1,21 +1,4 @@
-"""The keeper: a small process per host that holds memory which outlives ranks, attempts and steps (server.py). Here is
-what is said between it and the processes of its run, and the client that says it.
-
-Standard library alone: the keeper imports no torch, opens no GPU, and never maps what it holds.
-
-A SOCK_SEQPACKET Unix socket: one packet is one JSON object, descriptors travel beside it (SCM_RIGHTS). A request
-has `v`, `op` and what the operation needs; the answer has `ok`, and `why` in words when it is refused.
-
-    make  bytes               memory that the keeper has made and filled with pages -> one descriptor
-    put   name meta           hold these descriptors under a name; replaces what was there
-    get   name claim wait     what is held: meta, descriptors; with `claim` the caller becomes its owner, and where a
-                              neighbor holds something newer that is brought first (with `both` two snapshots of it)
-    list                      names, sizes and owners
-    drop  name                let go
-
-The owner of a name is the process that put or claimed it last. While it lives nobody else can put, claim or drop
-that name: a claim waits for its end, at most `wait` seconds. So memory never has two writers.
-"""
+"""The client through which ranks use the keeper on their node."""
 
 from __future__ import annotations
 
@@ -28,16 +11,22 @@ from slurm_ft.keeper.address import check_private_directory
 from slurm_ft.keeper.protocol import VERSION, EntryNotFound, KeeperRefused, Packet, close_all, receive, send
 
 if TYPE_CHECKING:
-    from typing import Self  # newer than the Python of some images
+    from typing import Self  # some container images have a Python older than 3.11
 
 
 REPLY_TIMEOUT = 600.0
-"""Seconds. Memory of many GiB takes as many seconds to be filled with pages."""
+"""Seconds to wait for the keeper's reply. Populating new memory can take about one second per GiB."""
 
 
 class KeeperEntry(NamedTuple):
-    """What was held. The descriptors are the caller's to close; `owner` is the process that had it before, and
-    `neighbor` the host whose keeper had it, where it was not this one's."""
+    """An entry that the keeper returned.
+
+    Attributes:
+        meta: The metadata that was stored with the entry.
+        descriptors: File descriptors of the memory. The caller must close them.
+        owner: The PID of the owner before this request.
+        neighbor: The node from which the entry was fetched, or '' if it was local.
+    """
 
     meta: dict[str, Any]
     descriptors: list[int]
@@ -46,16 +35,19 @@ class KeeperEntry(NamedTuple):
 
 
 class KeeperClient:
-    """A connection to a keeper, for one thread. Raises KeeperRefused in the keeper's words, OSError without one."""
+    """A connection to a keeper. Not thread-safe.
+
+    Methods raise KeeperRefused if the keeper rejects a request, and OSError if the connection fails.
+    """
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
 
     @classmethod
     def connect(cls, path: str | Path, timeout: float = 2.0) -> Self:
-        """Connect; a keeper that is still starting is waited for, up to `within` seconds.
+        """Connects, waiting up to `timeout` seconds for a keeper that is still starting.
 
-        Raises OSError when there is none, or when the socket is not our own user's.
+        Raises OSError if no keeper is listening, or if the socket's directory is not private to this user.
         """
         deadline = time.monotonic() + timeout
         while True:
@@ -85,42 +77,45 @@ class KeeperClient:
         self._socket.close()
 
     def make(self, size: int) -> int:
-        """Memory of `size` bytes that the keeper has filled with pages; the descriptor is the caller's."""
-        _, descriptors = self._ask({"op": "make", "bytes": size})
+        """Allocates `size` bytes in the keeper and returns a descriptor, which the caller must close."""
+        _, descriptors = self._request({"op": "make", "bytes": size})
         return descriptors[0]
 
     def put(self, name: str, meta: Packet, descriptors: list[int]) -> None:
-        """Have them held under this name. The descriptors stay open here."""
-        self._ask({"op": "put", "name": name, "meta": meta}, descriptors)
+        """Stores `descriptors` in the keeper under `name`. The caller's descriptors stay open."""
+        self._request({"op": "put", "name": name, "meta": meta}, descriptors)
 
     def get(self, name: str, claim: bool = False, wait: float = 0.0, both: bool = False) -> KeeperEntry | None:
-        """What is held under a name, or None. With `claim` the caller owns it from now on, once the owner before
-        has ended; that is waited for, `wait` seconds at most, then KeeperRefused is raised."""
+        """Returns the entry `name`, or None if it does not exist.
+
+        With `claim` the caller becomes the owner. Raises KeeperRefused if the previous owner is still alive after
+        `wait` seconds. With `both`, a fetch from a neighbor includes the previous snapshot.
+        """
         try:
-            reply, descriptors = self._ask({"op": "get", "name": name, "claim": claim, "wait": wait, "both": both})
+            reply, descriptors = self._request({"op": "get", "name": name, "claim": claim, "wait": wait, "both": both})
         except EntryNotFound:
             return None
         return KeeperEntry(reply["meta"], descriptors, int(reply["owner"]), str(reply.get("neighbour", "")))
 
     def names(self) -> dict[str, Packet]:
-        reply, _ = self._ask({"op": "list"})
-        held: dict[str, Packet] = reply["held"]
-        return held
+        reply, _ = self._request({"op": "list"})
+        entries: dict[str, Packet] = reply["held"]
+        return entries
 
     def drop(self, name: str) -> None:
-        self._ask({"op": "drop", "name": name})
+        self._request({"op": "drop", "name": name})
 
-    def _ask(self, request: Packet, descriptors: list[int] | tuple[int, ...] = ()) -> tuple[Packet, list[int]]:
+    def _request(self, request: Packet, descriptors: list[int] | tuple[int, ...] = ()) -> tuple[Packet, list[int]]:
         send(self._socket, {"v": VERSION, **request}, descriptors)
         try:
             received = receive(self._socket)
         except ValueError as error:
-            raise OSError(f"the keeper's answer is damaged: {error}") from None
+            raise OSError(f"the keeper's reply is malformed: {error}") from None
         if received is None:
-            raise ConnectionError("the keeper is gone")
-        reply, given = received
+            raise ConnectionError("the keeper closed the connection")
+        reply, attached = received
         if reply.get("ok") is not True:
-            close_all(given)
-            why = str(reply.get("why", "the keeper gave no reason"))
-            raise EntryNotFound(why) if reply.get("absent") else KeeperRefused(why)
-        return reply, given
+            close_all(attached)
+            reason = str(reply.get("why", "the keeper gave no reason"))
+            raise EntryNotFound(reason) if reply.get("absent") else KeeperRefused(reason)
+        return reply, attached

@@ -1,11 +1,10 @@
-"""Copies of a host's snapshots in a neighbor's memory (`--copies 2`): a spare that takes the place of a dead host goes
-on from there.
+"""Replicates snapshots to the keeper on another node (`--copies 2`), so a spare can resume a failed node's state.
 
-Each keeper does three things: it sends what its ranks have kept to the neighbor that neighbors.py names (`run`),
-takes what others send (`_hold`), and when a rank claims a state that is newer elsewhere, brings it first (`bring`).
+Each keeper sends its ranks' snapshots to a neighbor (`run`), stores those that other keepers send (`serve`), and
+fetches a newer remote copy when a rank claims its state (`fetch_if_newer`).
 
-A copy needs as much memory as the state itself: two snapshots, so that one is whole while the other arrives. It is held
-as `copy.NAME` and belongs to the keeper.
+A copy needs as much memory as the original: two snapshots, so that one stays complete while the next arrives. It is
+stored as `copy.NAME` and owned by the keeper process.
 """
 
 from __future__ import annotations
@@ -49,205 +48,213 @@ from slurm_ft.peer_stream import (
 PURPOSE = b"slurm-ft copies of kept state, version 1"
 PREFIX = "copy."
 DUTY_CYCLE = 0.25
-"""Of the time in which a copy is sent. The rest is the training's."""
+"""The fraction of time that a transfer spends sending. The pauses leave CPU and bandwidth for training."""
 POLL_INTERVAL = 0.2
-"""Seconds between two looks for new snapshots, and for the end of the keeper."""
+"""Seconds between checks for new snapshots and for shutdown."""
 STALL_TIMEOUT = 10.0
 CONNECT_TIMEOUT = 2.0
-"""Seconds within which a keeper that is there answers a connection."""
+"""Timeout in seconds for connecting to another keeper."""
 RETRY_DELAY = 30.0
-"""Seconds for which a keeper that failed, or has no room, is not asked again, and a list of neighbors is used."""
+"""Seconds before retrying a keeper that failed or was full. Also the lifetime of the cached neighbor list."""
 STARTUP_DELAY = 3.0
-"""Seconds in which keepers that are started together are all there: before that all might choose the first one."""
+"""Seconds to wait for the other keepers to register. Otherwise all might choose the first one as neighbor."""
 KEEPALIVE = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5),
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 2),
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
 )
-"""A host that is gone without a word is found after 11 s, also while nothing is to be sent."""
+"""TCP keepalive options that detect a dead node after 11 s, even on an idle connection."""
 MAX_UNAUTHENTICATED = 64
-"""Connections that have not proved themselves; more than that are closed at once."""
+"""The limit on connections that have not finished the handshake. Further ones are closed immediately."""
 
 FAILURES = (OSError, TransportError, KeeperRefused, ValueError)
 
 
-def latest_common_snapshots(found: Mapping[str, Sequence[SnapshotInfo]]) -> dict[str, SnapshotInfo]:
-    """For each name its newest snapshot of a step that all ranks of its replica on this host have: what they go on from
-    must be of one step."""
+def latest_common_snapshots(snapshots: Mapping[str, Sequence[SnapshotInfo]]) -> dict[str, SnapshotInfo]:
+    """Selects each entry's snapshot of the latest training step that all local ranks of its replica have.
+
+    The ranks of a replica must all resume from the same training step.
+    """
     groups: dict[str, list[str]] = {}
-    for name in found:
+    for name in snapshots:
         groups.setdefault(re.sub(r"-\d+", "", name, count=1), []).append(name)
     chosen = {}
     for names in groups.values():
-        steps = set.intersection(*({snapshot.step for snapshot in found[name]} for name in names))
+        steps = set.intersection(*({snapshot.step for snapshot in snapshots[name]} for name in names))
         for name in names if steps else ():
-            chosen[name] = next(snapshot for snapshot in found[name] if snapshot.step == max(steps))
+            chosen[name] = next(snapshot for snapshot in snapshots[name] if snapshot.step == max(steps))
     return chosen
 
 
 class RemoteCopy(NamedTuple):
-    """What a neighbor has of a name: in which memory, the number of its newest snapshot there, and its chunks."""
+    """The state of a neighbor's copy: its buffer ID, its latest snapshot number, and its chunk digests."""
 
     memory: str
     number: int
-    known: ChunkDigests
+    digests: ChunkDigests
 
 
 class _Listener(socketserver.ThreadingTCPServer):
-    """Serves keepers on a port of its own, on all addresses of this host."""
+    """Accepts connections from other keepers on an ephemeral port, on all interfaces."""
 
     daemon_threads, block_on_close = True, False
 
-    def __init__(self, copies: Replicator) -> None:
+    def __init__(self, replicator: Replicator) -> None:
         dual = socket.has_dualstack_ipv6()
         self.address_family = socket.AF_INET6 if dual else socket.AF_INET
         super().__init__(("", 0), None, bind_and_activate=False)  # type: ignore[arg-type]
         self.socket.close()
         self.socket = socket.create_server(("", 0), family=self.address_family, backlog=128, dualstack_ipv6=dual)
-        self._copies = copies
+        self._replicator = replicator
 
     def finish_request(self, request: Any, client_address: Any) -> None:
-        self._copies.serve(request)
+        self._replicator.serve(request)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._copies.strangers < MAX_UNAUTHENTICATED
+        return self._replicator.unauthenticated < MAX_UNAUTHENTICATED
 
 
 class Replicator:
-    """The copies of one keeper. Whatever goes wrong with them is a line in the keeper's log."""
+    """Exchanges snapshots with other keepers. Failed transfers are logged and do not affect training."""
 
     def __init__(
-        self, shelf: MemoryStore, directory: KeeperRegistry, host: str, address: str, switch: str, key: bytes
+        self, store: MemoryStore, registry: KeeperRegistry, host: str, address: str, switch: str, key: bytes
     ) -> None:
-        """Listens from now on. Raises OSError."""
-        self._shelf, self._directory, self._host, self._key = shelf, directory, host, key
+        """Binds the listening socket. Raises OSError."""
+        self._store, self._registry, self._host, self._key = store, registry, host, key
         self._listener = _Listener(self)
-        self._place = KeeperAddress(address, self._listener.socket.getsockname()[1], switch)
-        self.strangers = 0
+        self._address = KeeperAddress(address, self._listener.socket.getsockname()[1], switch)
+        self.unauthenticated = 0
         self._lock = threading.Lock()
         self._writers: dict[str, Connection] = {}
-        self._names: dict[str, threading.Lock] = {}
-        self._done: dict[str, SnapshotInfo] = {}
-        self._sent: dict[str, RemoteCopy] = {}
-        self._hurried: set[str] = set()
-        self._whole: dict[str, tuple[tuple[int, int], list[SnapshotInfo]]] = {}
+        self._write_locks: dict[str, threading.Lock] = {}
+        self._copied: dict[str, SnapshotInfo] = {}
+        self._remote_copies: dict[str, RemoteCopy] = {}
+        self._unthrottled: set[str] = set()
+        self._snapshot_cache: dict[str, tuple[tuple[int, int], list[SnapshotInfo]]] = {}
         self._neighbor = ""
-        self._near: list[Neighbor] = []
-        self._near_until = 0.0
-        self._avoided: dict[str, float] = {}
-        self._told: dict[str, str] = {}
-        self._said = ""
+        self._candidates: list[Neighbor] = []
+        self._candidates_expire = 0.0
+        self._retry_at: dict[str, float] = {}
+        self._registered_holders: dict[str, str] = {}
+        self._last_message = ""
 
     def listen(self) -> None:
-        """Take copies of others."""
+        """Starts accepting copies from other keepers, and publishes this keeper's address."""
         threading.Thread(
-            target=self._listener.serve_forever, args=(POLL_INTERVAL,), name="copies of others", daemon=True
+            target=self._listener.serve_forever, args=(POLL_INTERVAL,), name="receive copies", daemon=True
         ).start()
-        self._directory.enter(self._host, self._place)
+        self._registry.register(self._host, self._address)
 
     def start(self) -> None:
-        """Take copies of others, and send our own."""
+        """Starts the background threads that receive and send copies."""
         self.listen()
-        threading.Thread(target=self.run, name="own copies", daemon=True).start()
+        threading.Thread(target=self.run, name="send copies", daemon=True).start()
 
     def close(self) -> None:
-        """Take no more."""
+        """Stops accepting connections."""
         self._listener.shutdown()
         self._listener.server_close()
 
-    def _say(self, words: str) -> None:
-        """Once, as long as it stays the same."""
-        if words != self._said:
-            self._said = words
-            print(f"slurm-ft keeper on {self._host}: {words}", file=sys.stderr, flush=True)
+    def _log(self, message: str) -> None:
+        """Logs `message`, unless it repeats the previous one."""
+        if message != self._last_message:
+            self._last_message = message
+            print(f"slurm-ft keeper on {self._host}: {message}", file=sys.stderr, flush=True)
 
-    # --- what this host sends --------------------------------------------------------------------------
+    # --- Sending local snapshots --------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Send new snapshots until the keeper ends."""
-        self._shelf.stopped.wait(STARTUP_DELAY)
-        while not self._shelf.stopped.wait(POLL_INTERVAL):
-            self.look()
+        """Sends new snapshots until the keeper stops."""
+        self._store.stopped.wait(STARTUP_DELAY)
+        while not self._store.stopped.wait(POLL_INTERVAL):
+            self.send_new()
 
-    def look(self) -> None:
-        """Send what is new."""
-        held = {name: item for name, item in self._shelf.owned().items() if not name.startswith(PREFIX)}
-        found = {}
-        for name, item in held.items():
+    def send_new(self) -> None:
+        """Sends the local ranks' snapshots that have not been copied yet."""
+        entries = {name: entry for name, entry in self._store.owned().items() if not name.startswith(PREFIX)}
+        snapshots = {}
+        for name, entry in entries.items():
             with contextlib.suppress(ValueError, OSError):
-                found[name] = self._snapshots(name, SnapshotFile(item.descriptors[0]))
-        for name, snapshot in latest_common_snapshots(found).items():
-            if self._done.get(name) != snapshot:
-                self._copy(name, held[name], snapshot)
+                snapshots[name] = self._snapshots(name, SnapshotFile(entry.descriptors[0]))
+        for name, snapshot in latest_common_snapshots(snapshots).items():
+            if self._copied.get(name) != snapshot:
+                self._copy(name, entries[name], snapshot)
 
     def _snapshots(self, name: str, source: SnapshotFile) -> list[SnapshotInfo]:
-        """Records are read only when there is a new one."""
-        about = source.inode, source.word
-        if name not in self._whole or self._whole[name][0] != about:
-            self._whole[name] = about, source.snapshots()
-        return self._whole[name][1]
+        """Returns the complete snapshots in `source`, cached until its commit word changes."""
+        version = source.inode, source.commit_word
+        if name not in self._snapshot_cache or self._snapshot_cache[name][0] != version:
+            self._snapshot_cache[name] = version, source.snapshots()
+        return self._snapshot_cache[name][1]
 
-    def _copy(self, name: str, item: Entry, snapshot: SnapshotInfo) -> None:
-        source, begin = SnapshotFile(item.descriptors[0]), time.monotonic()
-        for host, place in self._neighbors():
+    def _copy(self, name: str, entry: Entry, snapshot: SnapshotInfo) -> None:
+        source, started = SnapshotFile(entry.descriptors[0]), time.monotonic()
+        for host, peer in self._neighbors():
             try:
-                self._send(name, item, source, snapshot, host, place)
+                self._send(name, entry, source, snapshot, host, peer)
             except SnapshotOverwritten:
-                # The rank takes its next ones later, and this time nothing is waited for.
-                source.tell_away(2 * (time.monotonic() - begin))
-                if name in self._hurried:
-                    self._say(f"snapshots of {name} come faster than they can be copied; keep(every=...) slows them")
-                self._hurried.add(name)
+                # Ask the rank to take snapshots less often, and send the next one without pauses.
+                source.set_copy_seconds(2 * (time.monotonic() - started))
+                if name in self._unthrottled:
+                    self._log(f"snapshots of {name} come faster than they can be copied; increase keep(every=...)")
+                self._unthrottled.add(name)
                 return
             except FAILURES as error:
-                self._avoided[host] = time.monotonic() + RETRY_DELAY
-                self._sent.pop(name, None)
-                self._say(f"{host} takes no copy of {name}: {error}")
+                self._retry_at[host] = time.monotonic() + RETRY_DELAY
+                self._remote_copies.pop(name, None)
+                self._log(f"cannot copy {name} to {host}: {error}")
                 continue
-            source.tell_away(time.monotonic() - begin)
-            self._hurried.discard(name)
-            self._neighbor, self._done[name] = host, snapshot
+            source.set_copy_seconds(time.monotonic() - started)
+            self._unthrottled.discard(name)
+            self._neighbor, self._copied[name] = host, snapshot
             return
 
     def _neighbors(self) -> list[Neighbor]:
-        """Who may take a copy, the best first."""
+        """Returns the neighbors that have not failed recently, in order of preference."""
         now = time.monotonic()
-        if now >= self._near_until:
-            self._near = self._directory.neighbors(self._host)
-            self._near_until = now + (RETRY_DELAY if self._near else STARTUP_DELAY)
-        able = [item for item in self._near if self._avoided.get(item[0], 0.0) < now]
-        return rank_neighbors(able, self._place.switch, self._neighbor)
+        if now >= self._candidates_expire:
+            self._candidates = self._registry.neighbors(self._host)
+            self._candidates_expire = now + (RETRY_DELAY if self._candidates else STARTUP_DELAY)
+        available = [neighbor for neighbor in self._candidates if self._retry_at.get(neighbor[0], 0.0) < now]
+        return rank_neighbors(available, self._address.switch, self._neighbor)
 
     def _send(
-        self, name: str, item: Entry, source: SnapshotFile, snapshot: SnapshotInfo, host: str, place: KeeperAddress
+        self, name: str, entry: Entry, source: SnapshotFile, snapshot: SnapshotInfo, host: str, peer: KeeperAddress
     ) -> None:
-        with self._connected(place) as connection:
-            about = {"op": "hold", "name": name, "bytes": source.size, "meta": item.meta, "head": layout_digest(source)}
-            answer = _request(connection, about)
-            memory, number = str(answer["memory"]), int(answer["number"])
-            last = self._sent.pop(name, None)
-            known = last.known if last is not None and (last.memory, last.number) == (memory, number) else {}
-            share = 1.0 if name in self._hurried else DUTY_CYCLE
-            send_snapshot(connection, source, snapshot, number + 1, known, share, self._shelf.stopped)
-            self._sent[name] = RemoteCopy(memory, number + 1, known)
-        if self._told.get(name) != host:
-            _, before = self._directory.locate_copy(name)
-            self._directory.tell_copy(name, self._host, host)
-            self._told[name] = host
-            if before not in ("", host):
-                self._give_up(name, before)
+        with self._connected(peer) as connection:
+            request = {
+                "op": "hold",
+                "name": name,
+                "bytes": source.size,
+                "meta": entry.meta,
+                "head": layout_digest(source),
+            }
+            reply = _request(connection, request)
+            memory, number = str(reply["memory"]), int(reply["number"])
+            last = self._remote_copies.pop(name, None)
+            digests = last.digests if last is not None and (last.memory, last.number) == (memory, number) else {}
+            duty_cycle = 1.0 if name in self._unthrottled else DUTY_CYCLE
+            send_snapshot(connection, source, snapshot, number + 1, digests, duty_cycle, self._store.stopped)
+            self._remote_copies[name] = RemoteCopy(memory, number + 1, digests)
+        if self._registered_holders.get(name) != host:
+            _, previous = self._registry.locate_copy(name)
+            self._registry.record_copy(name, self._host, host)
+            self._registered_holders[name] = host
+            if previous not in ("", host):
+                self._drop_remote(name, previous)
 
-    def _give_up(self, name: str, host: str) -> None:
-        """Have the host that held the copy before forget it."""
-        place = self._directory.find(host)
-        if place is not None:
-            with contextlib.suppress(*FAILURES), self._connected(place) as connection:
+    def _drop_remote(self, name: str, host: str) -> None:
+        """Asks the previous holder of a copy to release it."""
+        peer = self._registry.find(host)
+        if peer is not None:
+            with contextlib.suppress(*FAILURES), self._connected(peer) as connection:
                 _request(connection, {"op": "drop", "name": name})
 
     @contextlib.contextmanager
-    def _connected(self, place: KeeperAddress) -> Iterator[Connection]:
-        with socket.create_connection((place.address, place.port), timeout=CONNECT_TIMEOUT) as stream:
+    def _connected(self, peer: KeeperAddress) -> Iterator[Connection]:
+        with socket.create_connection((peer.address, peer.port), timeout=CONNECT_TIMEOUT) as stream:
             for level, option, value in KEEPALIVE:
                 stream.setsockopt(level, option, value)
             connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, STALL_TIMEOUT)
@@ -255,135 +262,137 @@ class Replicator:
             connection.deadline = math.inf
             yield connection
 
-    # --- what comes back -------------------------------------------------------------------------------
+    # --- Fetching a copy ----------------------------------------------------------------------------------------------
 
-    def bring(self, name: str, pid: int, both: bool) -> str:
-        """Have here, for process `pid`, what a neighbor holds of this name, if that is newer than what there is; with
-        `both` the snapshot before the newest, too. Gives the neighbor, or '' when all stays as it is."""
-        self._told.pop(name, None)  # another host may have written since
-        origin, holder = self._directory.locate_copy(name)
-        own = self._newest(name)
-        place = self._directory.find(holder) if holder else None
-        if place is None or (origin == self._host and own >= 0):
+    def fetch_if_newer(self, name: str, pid: int, both: bool) -> str:
+        """Fetches a neighbor's copy of `name` for process `pid`, if it is newer than the local entry.
+
+        With `both`, also fetches the previous snapshot. Returns the neighbor's name, or '' if nothing was fetched.
+        """
+        self._registered_holders.pop(name, None)  # another node may have changed the registry
+        origin, holder = self._registry.locate_copy(name)
+        local_step = self._latest_step(name)
+        peer = self._registry.find(holder) if holder else None
+        if peer is None or (origin == self._host and local_step >= 0):
             return ""
         try:
-            with self._connected(place) as connection:
-                self._fetch(connection, name, pid, both, own)
+            with self._connected(peer) as connection:
+                self._fetch(connection, name, pid, both, local_step)
         except FAILURES as error:
-            self._say(f"{holder} gives no copy of {name}: {error}")
+            self._log(f"cannot fetch the copy of {name} from {holder}: {error}")
             return ""
-        self._directory.tell_copy(name, self._host, holder)
+        self._registry.record_copy(name, self._host, holder)
         return holder
 
-    def _newest(self, name: str) -> int:
-        """The step of the newest snapshot here; -1 when there is none."""
+    def _latest_step(self, name: str) -> int:
+        """Returns the training step of the latest local snapshot, or -1 if there is none."""
         with contextlib.suppress(KeeperRefused, ValueError, OSError):
-            item, _ = self._shelf.get(name, 0, claim=False, wait=0.0)
-            return max((snapshot.step for snapshot in SnapshotFile(item.descriptors[0]).snapshots()), default=-1)
+            entry, _ = self._store.get(name, 0, claim=False, wait=0.0)
+            return max((snapshot.step for snapshot in SnapshotFile(entry.descriptors[0]).snapshots()), default=-1)
         return -1
 
     def _fetch(self, connection: Connection, name: str, pid: int, both: bool, newer_than: int) -> None:
-        answer = _request(connection, {"op": "give", "name": name, "both": both, "newer_than": newer_than})
-        size = int(answer["bytes"])
-        descriptor = self._shelf.make(size)
+        reply = _request(connection, {"op": "give", "name": name, "both": both, "newer_than": newer_than})
+        size = int(reply["bytes"])
+        descriptor = self._store.make(size)
         try:
             send_ready(connection)
-            for _ in range(int(answer["snapshots"])):
+            for _ in range(int(reply["snapshots"])):
                 receive_snapshot(connection, descriptor, size)
                 send_ready(connection)
-            self._shelf.put(name, dict(answer["meta"]), [descriptor], pid)
+            self._store.put(name, dict(reply["meta"]), [descriptor], pid)
         except BaseException:
             os.close(descriptor)
             raise
 
-    # --- what others ask -------------------------------------------------------------------------------
+    # --- Serving other keepers ----------------------------------------------------------------------------------------
 
     def serve(self, stream: socket.socket) -> None:
-        """One connection, from its first byte to its last."""
+        """Authenticates another keeper's connection and handles its request."""
         connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, STALL_TIMEOUT)
         with self._lock:
-            self.strangers += 1
+            self.unauthenticated += 1
         try:
             try:
                 server_handshake(connection, self._key)
-                asked = connection.receive_message()
+                request = connection.receive_message()
             finally:
                 with self._lock:
-                    self.strangers -= 1
+                    self.unauthenticated -= 1
             connection.deadline = math.inf
-            self._answer(connection, asked)
+            self._dispatch(connection, request)
         except (*FAILURES, SnapshotOverwritten) as error:
-            self._say(f"a keeper's connection ended: {error}")
+            self._log(f"a connection from another keeper failed: {error}")
 
-    def _answer(self, connection: Connection, asked: dict[str, Any]) -> None:
-        operations = {"hold": self._hold, "give": self._give, "drop": self._drop}
+    def _dispatch(self, connection: Connection, request: dict[str, Any]) -> None:
+        operations = {"hold": self._receive_copy, "give": self._return_copy, "drop": self._drop}
         try:
-            name = str(asked["name"])
+            name = str(request["name"])
             if not NAME_PATTERN.fullmatch(PREFIX + name):
-                raise KeeperRefused("this is no name")
-            operations[str(asked["op"])](connection, PREFIX + name, asked)
+                raise KeeperRefused("invalid entry name")
+            operations[str(request["op"])](connection, PREFIX + name, request)
         except KeeperRefused as error:
             connection.send_message({"ok": False, "why": str(error)})
         except (KeyError, TypeError, ValueError) as error:
-            connection.send_message({"ok": False, "why": f"this is not understood: {error!r}"})
+            connection.send_message({"ok": False, "why": f"malformed request: {error!r}"})
 
-    def _hold(self, connection: Connection, name: str, asked: dict[str, Any]) -> None:
-        """Take a snapshot into the memory of this name. A new one replaces it when it is whole."""
-        size, meta, head = int(asked["bytes"]), dict(asked["meta"]), str(asked["head"])
+    def _receive_copy(self, connection: Connection, name: str, request: dict[str, Any]) -> None:
+        """Receives a snapshot. If the layout changed, a new buffer replaces the old one after the transfer."""
+        size, meta, digest = int(request["bytes"]), dict(request["meta"]), str(request["head"])
         if len(repr(meta)) > META_BYTES:
             raise KeeperRefused(f"meta has more than {META_BYTES} bytes")
-        with self._alone(name, connection):
-            held = self._held(name)
-            if held is not None and (held.bytes, held.meta["head"], held.meta["meta"]) == (size, head, meta):
-                number = SnapshotFile(held.descriptors[0]).word
-                connection.send_message({"ok": True, "memory": held.meta["memory"], "number": number})
-                receive_snapshot(connection, held.descriptors[0], size)
+        with self._exclusive_writer(name, connection):
+            entry = self._find_entry(name)
+            if entry is not None and (entry.bytes, entry.meta["head"], entry.meta["meta"]) == (size, digest, meta):
+                number = SnapshotFile(entry.descriptors[0]).commit_word
+                connection.send_message({"ok": True, "memory": entry.meta["memory"], "number": number})
+                receive_snapshot(connection, entry.descriptors[0], size)
                 send_ready(connection)
                 return
-            about = {"head": head, "meta": meta, "memory": secrets.token_hex(8)}
-            descriptor = self._shelf.make(size)
+            copy_meta = {"head": digest, "meta": meta, "memory": secrets.token_hex(8)}
+            descriptor = self._store.make(size)
             try:
-                connection.send_message({"ok": True, "memory": about["memory"], "number": 0})
+                connection.send_message({"ok": True, "memory": copy_meta["memory"], "number": 0})
                 receive_snapshot(connection, descriptor, size)
-                self._shelf.put(name, about, [descriptor], os.getpid())
+                self._store.put(name, copy_meta, [descriptor], os.getpid())
             except BaseException:
                 os.close(descriptor)
                 raise
             send_ready(connection)
 
-    def _give(self, connection: Connection, name: str, asked: dict[str, Any]) -> None:
-        held = self._held(name)
-        source = SnapshotFile(held.descriptors[0]) if held is not None else None
-        found = source.snapshots()[: 2 if asked["both"] else 1] if source is not None else []
-        if held is None or source is None or not found:
-            raise KeeperRefused("there is no copy of it here")
-        if found[0].step <= int(asked["newer_than"]):
-            raise KeeperRefused(f"the copy is of step {found[0].step}, which is not newer")
-        about = {"bytes": source.size, "meta": held.meta["meta"], "snapshots": len(found)}
-        connection.send_message({"ok": True, **about})
+    def _return_copy(self, connection: Connection, name: str, request: dict[str, Any]) -> None:
+        entry = self._find_entry(name)
+        source = SnapshotFile(entry.descriptors[0]) if entry is not None else None
+        snapshots = source.snapshots()[: 2 if request["both"] else 1] if source is not None else []
+        if entry is None or source is None or not snapshots:
+            raise KeeperRefused("this keeper has no copy of the entry")
+        if snapshots[0].step <= int(request["newer_than"]):
+            raise KeeperRefused(f"the copy is from training step {snapshots[0].step}, which is not newer")
+        details = {"bytes": source.size, "meta": entry.meta["meta"], "snapshots": len(snapshots)}
+        connection.send_message({"ok": True, **details})
         await_ready(connection)
-        for number, snapshot in enumerate(reversed(found), 1):
-            send_snapshot(connection, source, snapshot, number, {}, 1.0, self._shelf.stopped)
+        for number, snapshot in enumerate(reversed(snapshots), 1):
+            send_snapshot(connection, source, snapshot, number, {}, 1.0, self._store.stopped)
 
-    def _drop(self, connection: Connection, name: str, asked: dict[str, Any]) -> None:
-        self._shelf.drop(name, os.getpid())
+    def _drop(self, connection: Connection, name: str, request: dict[str, Any]) -> None:
+        self._store.drop(name, os.getpid())
         connection.send_message({"ok": True})
 
-    def _held(self, name: str) -> Entry | None:
+    def _find_entry(self, name: str) -> Entry | None:
         with contextlib.suppress(KeeperRefused):
-            return self._shelf.get(name, os.getpid(), claim=False, wait=0.0)[0]
+            return self._store.get(name, os.getpid(), claim=False, wait=0.0)[0]
         return None
 
     @contextlib.contextmanager
-    def _alone(self, name: str, connection: Connection) -> Iterator[None]:
-        """Only one writes a copy: the last who came, since the replica is where he is."""
+    def _exclusive_writer(self, name: str, connection: Connection) -> Iterator[None]:
+        """Makes `connection` the only writer of a copy. The newest connection wins, since the replica moved there."""
         with self._lock:
-            before, self._writers[name] = self._writers.get(name), connection
-            writing = self._names.setdefault(name, threading.Lock())
-        if before is not None:
+            previous, self._writers[name] = self._writers.get(name), connection
+            write_lock = self._write_locks.setdefault(name, threading.Lock())
+        if previous is not None:
             with contextlib.suppress(OSError):
-                before.stream.shutdown(socket.SHUT_RDWR)
-        with writing:
+                previous.stream.shutdown(socket.SHUT_RDWR)
+        with write_lock:
             try:
                 yield
             finally:
@@ -393,10 +402,10 @@ class Replicator:
 
 
 def _request(connection: Connection, message: dict[str, Any]) -> dict[str, Any]:
-    """The answer. Raises Refused in the other keeper's words."""
+    """Sends a request and returns the reply. Raises Refused with the other keeper's reason."""
     connection.send_message(message)
     with allocation_timeout(connection):
-        answer = connection.receive_message()
-    if answer.get("ok") is not True:
-        raise Refused(str(answer.get("why", "it gives no reason")))
-    return answer
+        reply = connection.receive_message()
+    if reply.get("ok") is not True:
+        raise Refused(str(reply.get("why", "the keeper gave no reason")))
+    return reply

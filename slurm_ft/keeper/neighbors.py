@@ -1,11 +1,11 @@
-"""Whose keeper takes the copies of a host's snapshots: one that the same failure does not take along.
+"""Chooses the node that holds copies of this node's snapshots, so that one failure is unlikely to destroy both.
 
-That is a host of another replica, on another switch where Slurm knows the network's topology. Hosts of one switch stand
-beside each other in an allocation, so the search begins half the run's hosts away: there most find what they want at
-the first look, and no two want the same host.
+The preferred neighbor belongs to another replica and, if Slurm knows the topology, to another switch. Nodes on one
+switch are adjacent in an allocation, so the search starts halfway around the node list. That usually succeeds on the
+first candidate, and gives every node a different neighbor.
 
-Each keeper writes into the run folder where it is found, and which host has the copy of a name. So a keeper that is new
-to a replica finds it too, whoever looks after the run by then.
+Keepers record their addresses and the locations of copies in the run folder. A replacement node can therefore find a
+copy without the controller.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from slurm_ft.files import read_json, write_json
 from slurm_ft.paths import RunPaths
 
 MAX_CANDIDATES = 16
-"""Hosts whose files are read in a search, so that a thousand keepers do not read a million."""
+"""How many keepers' address files one search reads. Otherwise 1,000 keepers would read a million files."""
 
 
 class KeeperAddress(NamedTuple):
-    """Where a keeper is reached. `switch` is '' where no topology is known."""
+    """A keeper's TCP address. `switch` is '' if the network topology is unknown."""
 
     address: str
     port: int
@@ -32,66 +32,69 @@ class KeeperAddress(NamedTuple):
 
 
 def switch_of(environ: Mapping[str, str]) -> str:
-    """The switches above this host, as Slurm writes them for each task (`root.leaf.host`)."""
+    """Returns the node's switch path: `root.leaf` for a SLURM_TOPOLOGY_ADDR of `root.leaf.host`."""
     return environ.get("SLURM_TOPOLOGY_ADDR", "").rpartition(".")[0]
 
 
 def host_groups(state: Mapping[str, Any]) -> list[list[str]]:
-    """The hosts of each replica, then each spare alone, from the object in `state.json`."""
+    """Returns the nodes of each replica, then one group per spare, from the contents of `state.json`."""
     spares = [[str(host)] for host in state.get("spares", ())]
     return [[str(host) for host in replica["hosts"]] for replica in state.get("replicas", ())] + spares
 
 
 def candidates(host: str, groups: Sequence[Sequence[str]]) -> list[str]:
-    """The hosts that do not serve the same replica, or where there are none those that do: half the run away first."""
+    """Returns the nodes outside the replica of `host`, starting halfway around the node list.
+
+    If there are none, returns the replica's other nodes.
+    """
     ring = [name for group in groups for name in group]
     if host not in ring:
         return ring
-    begin = (ring.index(host) + len(ring) // 2) % len(ring)
-    others = [name for name in ring[begin:] + ring[:begin] if name != host]
-    together = {name for group in groups if host in group for name in group}
-    return [name for name in others if name not in together] or others
+    start = (ring.index(host) + len(ring) // 2) % len(ring)
+    others = [name for name in ring[start:] + ring[:start] if name != host]
+    same_replica = {name for group in groups if host in group for name in group}
+    return [name for name in others if name not in same_replica] or others
 
 
 Neighbor = tuple[str, KeeperAddress]
 
 
-def rank_neighbors(found: Sequence[Neighbor], switch: str, present: str) -> list[Neighbor]:
-    """Those on another switch first, and among equals the one that has the copy already."""
-    return sorted(found, key=lambda item: (bool(switch) and item[1].switch == switch, item[0] != present))
+def rank_neighbors(neighbors: Sequence[Neighbor], switch: str, holder: str) -> list[Neighbor]:
+    """Sorts neighbors by preference: those on another switch first, with ties going to the current holder."""
+    return sorted(neighbors, key=lambda item: (bool(switch) and item[1].switch == switch, item[0] != holder))
 
 
 class KeeperRegistry:
-    """What keepers tell each other in the run folder. Nothing is raised for a folder that is away."""
+    """Keeper addresses and copy locations, stored in the run folder. File system errors are ignored."""
 
     def __init__(self, paths: RunPaths) -> None:
         self._paths = paths
 
-    def enter(self, host: str, place: KeeperAddress) -> None:
-        self._write(self._paths.keepers / f"{host}.json", place._asdict())
+    def register(self, host: str, address: KeeperAddress) -> None:
+        self._write(self._paths.keepers / f"{host}.json", address._asdict())
 
     def find(self, host: str) -> KeeperAddress | None:
-        about = _read(self._paths.keepers / f"{host}.json")
+        data = _read(self._paths.keepers / f"{host}.json")
         try:
-            return KeeperAddress(str(about["address"]), int(about["port"]), str(about["switch"]))
+            return KeeperAddress(str(data["address"]), int(data["port"]), str(data["switch"]))
         except (KeyError, TypeError, ValueError):
             return None
 
     def neighbors(self, host: str) -> list[Neighbor]:
-        """Who could take this host's copies."""
+        """Returns the registered keepers that could hold copies for `host`."""
         with contextlib.suppress(KeyError, TypeError):
-            near = candidates(host, host_groups(_read(self._paths.state)))[:MAX_CANDIDATES]
-            return [(name, place) for name in near if (place := self.find(name)) is not None]
+            hosts = candidates(host, host_groups(_read(self._paths.state)))[:MAX_CANDIDATES]
+            return [(name, address) for name in hosts if (address := self.find(name)) is not None]
         return []
 
-    def tell_copy(self, name: str, origin: str, holder: str) -> None:
-        """`origin` has the newest state of this name, and `holder` a copy."""
+    def record_copy(self, name: str, origin: str, holder: str) -> None:
+        """Records that node `origin` has the latest state of `name`, and node `holder` has a copy."""
         self._write(self._paths.copies / f"{name}.json", {"origin": origin, "holder": holder})
 
     def locate_copy(self, name: str) -> tuple[str, str]:
-        """(origin, holder) of this name; empty where nobody has a copy."""
-        about = _read(self._paths.copies / f"{name}.json")
-        return str(about.get("origin", "")), str(about.get("holder", ""))
+        """Returns the (origin, holder) nodes of `name`, or empty strings if no copy is recorded."""
+        data = _read(self._paths.copies / f"{name}.json")
+        return str(data.get("origin", "")), str(data.get("holder", ""))
 
     @staticmethod
     def _write(file: Path, value: Mapping[str, Any]) -> None:

@@ -1,20 +1,17 @@
-"""The keeper: a small process per host that holds memory which outlives ranks, attempts and steps (server.py). Here is
-what is said between it and the processes of its run, and the client that says it.
+"""The protocol between a keeper and the ranks on its node.
 
-Standard library alone: the keeper imports no torch, opens no GPU, and never maps what it holds.
+Each packet on the SOCK_SEQPACKET Unix socket is one JSON object, with file descriptors attached as SCM_RIGHTS. A
+request has the version `v`, the operation `op` and its arguments. A reply has `ok` and, on failure, the message `why`.
 
-A SOCK_SEQPACKET Unix socket: one packet is one JSON object, descriptors travel beside it (SCM_RIGHTS). A request
-has `v`, `op` and what the operation needs; the answer has `ok`, and `why` in words when it is refused.
+    make  bytes             Allocates memory with all pages populated, and returns its descriptor.
+    put   name meta         Stores the attached descriptors under `name`, replacing any earlier entry.
+    get   name claim wait   Returns an entry. `claim` makes the caller its owner, and first fetches a neighbor's
+          both              copy if that is newer. `both` fetches the previous snapshot too.
+    list                    Returns the names, sizes and owners of all entries.
+    drop  name              Releases an entry.
 
-    make  bytes               memory that the keeper has made and filled with pages -> one descriptor
-    put   name meta           hold these descriptors under a name; replaces what was there
-    get   name claim wait     what is held: meta, descriptors; with `claim` the caller becomes its owner, and where a
-                              neighbor holds something newer that is brought first (with `both` two snapshots of it)
-    list                      names, sizes and owners
-    drop  name                let go
-
-The owner of a name is the process that put or claimed it last. While it lives nobody else can put, claim or drop
-that name: a claim waits for its end, at most `wait` seconds. So memory never has two writers.
+An entry's owner is the process that last put or claimed it. While the owner is alive, no other process can put, claim
+or drop the entry, so memory never has two writers. A claim waits up to `wait` seconds for the owner to exit.
 """
 
 from __future__ import annotations
@@ -31,7 +28,7 @@ VERSION = 1
 PACKET_BYTES = 64 * 1024
 META_BYTES = 16 * 1024
 MAX_DESCRIPTORS = 32
-"""In one packet, and so under one name. Linux allows 253."""
+"""The limit on file descriptors per packet, and therefore per entry. Linux allows 253."""
 MAX_ENTRIES = 256
 MAX_CLAIM_WAIT = 60.0
 NAME_PATTERN = re.compile(r"[A-Za-z0-9_.=+-]{1,100}")
@@ -40,33 +37,33 @@ Packet = dict[str, Any]
 
 
 class KeeperRefused(Exception):
-    """The keeper said no; the words are its own."""
+    """The keeper rejected a request. The message is the keeper's reason."""
 
 
 class EntryNotFound(KeeperRefused):
-    """There is nothing under this name."""
+    """The keeper has no entry with the requested name."""
 
 
 def send(connection: socket.socket, packet: Packet, descriptors: list[int] | tuple[int, ...] = ()) -> None:
-    """Raises KeeperRefused for a packet that is too large to be sent."""
+    """Sends one packet. Raises KeeperRefused if it is too large or has too many descriptors."""
     data = json.dumps(packet, separators=(",", ":")).encode()
     if len(data) > PACKET_BYTES:
-        raise KeeperRefused(f"a packet of {len(data)} bytes; at most {PACKET_BYTES} are allowed")
+        raise KeeperRefused(f"the packet has {len(data)} bytes; at most {PACKET_BYTES} are allowed")
     if len(descriptors) > MAX_DESCRIPTORS:
-        raise KeeperRefused(f"{len(descriptors)} descriptors at once; at most {MAX_DESCRIPTORS} are allowed")
-    rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
-    connection.sendmsg([data], rights, socket.MSG_NOSIGNAL)
+        raise KeeperRefused(f"the packet has {len(descriptors)} descriptors; at most {MAX_DESCRIPTORS} are allowed")
+    ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))] if descriptors else []
+    connection.sendmsg([data], ancillary, socket.MSG_NOSIGNAL)
 
 
 def receive(connection: socket.socket) -> tuple[Packet, list[int]] | None:
-    """One packet and its descriptors, which are the caller's to close; None at the end of the connection.
+    """Returns the next packet and its descriptors, which the caller must close, or None at end of stream.
 
-    Raises ValueError for what is no packet of ours. Its descriptors are closed.
+    Raises ValueError for a malformed packet, after closing its descriptors.
     """
     integers = array.array("i")
-    room = socket.CMSG_SPACE(MAX_DESCRIPTORS * integers.itemsize)
-    data, rights, flags, _ = connection.recvmsg(PACKET_BYTES + 1, room, socket.MSG_CMSG_CLOEXEC)
-    for level, kind, raw in rights:
+    ancillary_size = socket.CMSG_SPACE(MAX_DESCRIPTORS * integers.itemsize)
+    data, ancillary, flags, _ = connection.recvmsg(PACKET_BYTES + 1, ancillary_size, socket.MSG_CMSG_CLOEXEC)
+    for level, kind, raw in ancillary:
         if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
             integers.frombytes(raw[: len(raw) - len(raw) % integers.itemsize])
     descriptors = list(integers)
@@ -79,7 +76,7 @@ def receive(connection: socket.socket) -> tuple[Packet, list[int]] | None:
             return None
         packet = json.loads(data)
         if not isinstance(packet, dict):
-            raise ValueError("the packet is no object")
+            raise ValueError("the packet is not a JSON object")
     except (ValueError, RecursionError) as error:
         close_all(descriptors)
         raise ValueError(str(error)) from None

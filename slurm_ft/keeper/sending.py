@@ -1,8 +1,8 @@
-"""One snapshot on its way from a keeper to another, over a stream whose ends know each other (slurm_ft/peer_stream.py).
+"""Transfers one snapshot between keepers over an authenticated stream (slurm_ft/peer_stream.py).
 
-What travels are pieces of the memory with their places, in the order in which a rank would store them: the record that
-is replaced is struck out, tensors, the new record, and the commit word last. So whatever breaks off leaves the snapshot
-before it whole, and who receives understands nothing of what it writes.
+The sender transmits (offset, bytes) segments in the order in which a rank writes them: it invalidates the old record,
+then sends the tensors, the new record and finally the commit word. An interrupted transfer therefore leaves the
+previous snapshot intact, and the receiver need not parse the data.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ from slurm_ft.peer_stream import Connection, Refused
 
 try:
     import xxhash
-except ImportError:  # then every chunk is sent
+except ImportError:  # without xxhash, unchanged chunks are sent too
     xxhash = None  # type: ignore[assignment]
 
 CHUNK_BYTES = 4 << 20
 SEGMENT_HEADER = struct.Struct("<QQ")
-"""Place and length of what follows; the length 0 ends a snapshot."""
+"""The offset and length of the segment that follows. A length of 0 ends the snapshot."""
 READY = b"+"
 ALLOCATION_TIMEOUT = 600.0
-"""Seconds for the other end to have its memory: many GiB take as many seconds to be filled with pages."""
+"""Seconds to wait while the peer allocates its buffer, which can take about one second per GiB."""
 
 ChunkDigests = dict[int, bytes]
-"""Digests of what the other end has, by place."""
+"""The digests of the chunks that the receiver already has, by offset."""
 
 
 class SnapshotOverwritten(Exception):
-    """The rank has taken two more snapshots before this one was sent."""
+    """The rank reused the snapshot's slot before the transfer finished."""
 
 
 def layout_digest(source: SnapshotFile) -> str:
-    """Equal for memories with the same tensors at the same places."""
+    """Returns a digest that is equal for buffers with the same tensors at the same offsets."""
     parts = source.parts
     layout = os.pread(source.descriptor, parts.layout_bytes, parts.layout_at)
     return hashlib.sha256(os.pread(source.descriptor, HEADER.size, 0) + layout).hexdigest()
@@ -50,37 +50,38 @@ def send_snapshot(
     source: SnapshotFile,
     snapshot: SnapshotInfo,
     number: int,
-    known: ChunkDigests,
-    share: float,
+    digests: ChunkDigests,
+    duty_cycle: float,
     stopped: threading.Event,
 ) -> None:
-    """Send it, to be snapshot `number` there. With a `share` below 1 the way is used for that part of the time.
+    """Sends `snapshot`, which the receiver stores as snapshot `number`, and waits for the acknowledgment.
 
-    Returns when it has arrived. Raises WrittenOver, and what the connection raises; `known` is of no use then.
+    Chunks that match `digests` are skipped. `duty_cycle` is the fraction of time spent sending. Raises
+    SnapshotOverwritten or a connection error, after which `digests` is invalid.
     """
     record, parts = source.record(snapshot.number), source.parts
     if not record:
         raise SnapshotOverwritten
-    place = parts.record_at(number)
+    record_at = parts.record_at(number)
     for at, size in ((0, HEADER.size), (parts.layout_at, parts.layout_bytes)):
         _send(connection, at, os.pread(source.descriptor, size, at))
-    _send(connection, place, WORD.pack(0))
+    _send(connection, record_at, WORD.pack(0))
     buffer = memoryview(bytearray(min(CHUNK_BYTES, source.slot_bytes)))
     for offset in range(0, source.slot_bytes, CHUNK_BYTES):
-        begin = time.monotonic()
+        started = time.monotonic()
         chunk = buffer[: source.slot_bytes - offset]
         os.preadv(source.descriptor, [chunk], source.slot_at(snapshot.number) + offset)
         at = source.slot_at(number) + offset
-        mark = xxhash.xxh3_128_digest(chunk) if xxhash is not None else b""
-        if not mark or known.get(at) != mark:
+        digest = xxhash.xxh3_128_digest(chunk) if xxhash is not None else b""
+        if not digest or digests.get(at) != digest:
             _send(connection, at, chunk)
-        known[at] = mark
-        if stopped.wait((time.monotonic() - begin) * (1 / share - 1)):
+        digests[at] = digest
+        if stopped.wait((time.monotonic() - started) * (1 / duty_cycle - 1)):
             raise SnapshotOverwritten
     if not source.holds(snapshot.number):
         raise SnapshotOverwritten
-    _send(connection, place + WORD.size, record)
-    _send(connection, place, WORD.pack(number))
+    _send(connection, record_at + WORD.size, record)
+    _send(connection, record_at, WORD.pack(number))
     _send(connection, COMMIT_AT, WORD.pack(number))
     connection.send([SEGMENT_HEADER.pack(0, 0)])
     await_ready(connection)
@@ -91,37 +92,39 @@ def _send(connection: Connection, at: int, data: bytes | memoryview) -> None:
 
 
 def receive_snapshot(connection: Connection, descriptor: int, size: int) -> None:
-    """Write one into this memory of `size` bytes; `ready` is to follow. Raises what the connection raises, and
-    Refused for a piece that has no place there."""
+    """Receives a snapshot into the `size`-byte buffer `descriptor`. The caller must then call `send_ready`.
+
+    Raises a connection error, or Refused if a segment lies outside the buffer.
+    """
     buffer = memoryview(bytearray(CHUNK_BYTES))
     while True:
         at, length = SEGMENT_HEADER.unpack(connection.receive(SEGMENT_HEADER.size))
         if not length:
             return
         if at + length > size:
-            raise Refused(f"a piece of {length} bytes at {at} has no place in {size} bytes")
+            raise Refused(f"a segment of {length} bytes at offset {at} exceeds the {size}-byte buffer")
         while length:
-            piece = buffer[:length]
-            connection.receive_into([piece])
-            os.pwrite(descriptor, piece, at)
-            at, length = at + len(piece), length - len(piece)
+            chunk = buffer[:length]
+            connection.receive_into([chunk])
+            os.pwrite(descriptor, chunk, at)
+            at, length = at + len(chunk), length - len(chunk)
 
 
 def send_ready(connection: Connection) -> None:
-    """Tell the other end that there is memory for a snapshot, or that it is there and held."""
+    """Tells the peer that the buffer is allocated, or that the snapshot has been stored."""
     connection.send([READY])
 
 
 def await_ready(connection: Connection) -> None:
-    """Raises Refused when the other end says something else."""
+    """Waits for the peer's `send_ready`. Raises Refused if the peer sends anything else."""
     with allocation_timeout(connection):
         if connection.receive(len(READY)) != READY:
-            raise Refused("it could not hold the snapshot")
+            raise Refused("the peer could not store the snapshot")
 
 
 @contextlib.contextmanager
 def allocation_timeout(connection: Connection) -> Iterator[None]:
-    """Within, a silence is no fault; a host that is gone is found by the kernel."""
+    """Temporarily raises the stall timeout to ALLOCATION_TIMEOUT. TCP keepalive still detects a dead node."""
     connection.stall, stall = ALLOCATION_TIMEOUT, connection.stall
     try:
         yield

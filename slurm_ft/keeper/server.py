@@ -1,12 +1,11 @@
-"""The keeper's process: `python -m slurm_ft.keeper.server --run-dir DIR --host NAME`.
+"""The keeper process: `python -m slurm_ft.keeper.server --run-dir DIR --host NAME`.
 
-It holds descriptors under names (shelf.py), and answers on a socket (`slurm_ft.keeper`), one thread a connection. Only
-processes of its own user are served. With `--copies` it sends its snapshots to another host's keeper too (copies.py).
-One keeper serves a run on a host: a second one that is started finds the first one's lock and leaves with code 0.
+It stores file descriptors by name (store.py) and serves processes of the same user on a Unix socket (protocol.py), with
+one thread per connection. With `--copies 2` it also replicates snapshots to another node (copies.py). A lock allows one
+keeper per run and node; a second one exits with code 0.
 
-It ends when it is told to (SIGTERM), or by itself when nobody is connected and the run's controller has written no
-state.json for `--orphan-timeout` seconds: then whoever would have told it is gone. Memory that it held lives on only as
-long as somebody else has it mapped.
+The keeper exits on SIGTERM. It also exits if no client is connected and the controller has not updated state.json for
+`--orphan-timeout` seconds. Its memory is then freed, unless another process still has it mapped.
 """
 
 from __future__ import annotations
@@ -50,12 +49,12 @@ from slurm_ft.stdio import ignore_stdio_errors
 MAX_CONNECTIONS = 512
 TICK = 1.0
 MAX_POLL_INTERVAL = 30.0
-"""Seconds between two looks at state.json: it lies on a file system that all hosts share."""
+"""The longest interval in seconds between checks of state.json. Checks are rare to spare the shared file system."""
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 class _StopRequested(Exception):
-    """A signal that asks us to end has come."""
+    """The keeper received one of STOP_SIGNALS."""
 
 
 def _raise_stop(*_: object) -> None:
@@ -63,47 +62,50 @@ def _raise_stop(*_: object) -> None:
 
 
 def handle_request(
-    shelf: MemoryStore, packet: Packet, descriptors: list[int], pid: int, copies: Replicator | None = None
+    store: MemoryStore, packet: Packet, descriptors: list[int], pid: int, replicator: Replicator | None = None
 ) -> tuple[Packet, list[int], Any]:
-    """(answer, descriptors for it, what must live until they are sent). Raises KeeperRefused.
+    """Returns the reply, the descriptors to attach, and an object that keeps them open until they are sent.
 
-    Descriptors of the packet that are held are taken out of the list; the rest is the caller's to close.
+    Descriptors that the store takes over are removed from `descriptors`; the caller must close the rest. Raises
+    KeeperRefused.
     """
     if packet.get("v") != VERSION:
-        raise KeeperRefused(f"version {packet.get('v')!r}; this keeper speaks {VERSION}")
+        raise KeeperRefused(f"unsupported protocol version {packet.get('v')!r}; this keeper uses {VERSION}")
     operation = packet.get("op")
     if operation == "make":
-        made = shelf.make(_read_number(packet, "bytes", 1, 1 << 50))
-        return {"ok": True}, [made], _OwnedDescriptor(made)
+        descriptor = store.make(_read_number(packet, "bytes", 1, 1 << 50))
+        return {"ok": True}, [descriptor], _OwnedDescriptor(descriptor)
     if operation == "list":
-        return {"ok": True, "held": shelf.names()}, [], None
+        return {"ok": True, "held": store.names()}, [], None
     name = packet.get("name")
     if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
-        raise KeeperRefused("a name has 1 to 100 letters, digits and _ . = + -")
+        raise KeeperRefused("a name must consist of 1 to 100 letters, digits or _ . = + -")
     if operation == "put":
         meta = packet.get("meta", {})
         if not isinstance(meta, dict) or len(repr(meta)) > META_BYTES:
-            raise KeeperRefused(f"meta is no object of at most {META_BYTES} bytes")
+            raise KeeperRefused(f"meta must be an object of at most {META_BYTES} bytes")
         if not descriptors:
-            raise KeeperRefused("there is no descriptor to hold")
-        shelf.put(name, meta, descriptors, pid)
+            raise KeeperRefused("the request has no descriptor to store")
+        store.put(name, meta, descriptors, pid)
         descriptors.clear()
         return {"ok": True}, [], None
     if operation == "get":
         wait = float(_read_number(packet, "wait", 0, MAX_CLAIM_WAIT))
         claim = packet.get("claim") is True
-        neighbor = copies.bring(name, pid, packet.get("both") is True) if copies is not None and claim else ""
-        item, owner = shelf.get(name, pid, claim, wait)
-        about = {"meta": item.meta, "owner": owner, "bytes": item.bytes, "neighbour": neighbor}
-        return {"ok": True, **about}, item.descriptors, item
+        neighbor = (
+            replicator.fetch_if_newer(name, pid, packet.get("both") is True) if replicator is not None and claim else ""
+        )
+        entry, owner = store.get(name, pid, claim, wait)
+        details = {"meta": entry.meta, "owner": owner, "bytes": entry.bytes, "neighbour": neighbor}
+        return {"ok": True, **details}, entry.descriptors, entry
     if operation == "drop":
-        shelf.drop(name, pid)
+        store.drop(name, pid)
         return {"ok": True}, [], None
     raise KeeperRefused(f"the operation {str(operation)[:40]!r} is unknown")
 
 
 class _OwnedDescriptor:
-    """Closes a descriptor with itself."""
+    """Closes a file descriptor when this object is garbage collected."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -112,61 +114,61 @@ class _OwnedDescriptor:
         os.close(self._descriptor)
 
 
-def _read_number(packet: Packet, name: str, least: float, most: float) -> Any:
+def _read_number(packet: Packet, name: str, minimum: float, maximum: float) -> Any:
     value = packet.get(name, 0)
-    if isinstance(value, bool) or not isinstance(value, int | float) or not least <= value <= most:
-        raise KeeperRefused(f"{name} is no number between {least:g} and {most:g}")
+    if isinstance(value, bool) or not isinstance(value, int | float) or not minimum <= value <= maximum:
+        raise KeeperRefused(f"{name} must be a number between {minimum:g} and {maximum:g}")
     return value if name == "wait" else int(value)
 
 
 class KeeperServer:
-    """Listens, and ends when nobody needs it any more. Raises OSError when the socket cannot be had."""
+    """Serves the keeper's socket until it is stopped or orphaned. Raises OSError if it cannot bind."""
 
-    copies: Replicator | None = None
-    """Asked first when a rank claims what is kept of it."""
+    replicator: Replicator | None = None
+    """Fetches a newer copy from a neighbor when a rank claims its state."""
 
-    def __init__(self, path: Path, shelf: MemoryStore, state: Path, orphan_timeout: float) -> None:
-        self._path, self._shelf, self._state, self._orphan_timeout = path, shelf, state, orphan_timeout
+    def __init__(self, path: Path, store: MemoryStore, state: Path, orphan_timeout: float) -> None:
+        self._path, self._store, self._state, self._orphan_timeout = path, store, state, orphan_timeout
         self._connections = 0
         self._lock = threading.Lock()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
         with contextlib.suppress(FileNotFoundError):
-            path.unlink()  # of a keeper that was killed: we hold the lock, so none lives
-        before = os.umask(0o177)
+            path.unlink()  # stale socket: this process holds the lock, so no other keeper is running
+        old_umask = os.umask(0o177)
         try:
             self._socket.bind(str(path))
         finally:
-            os.umask(before)
+            os.umask(old_umask)
         self._socket.listen(64)
         self._socket.settimeout(TICK)
 
     def run(self) -> str:
-        """Serve; gives the reason why it ended. Meanwhile, and only then, ENDING signals are taken."""
+        """Serves requests and returns the reason for stopping. STOP_SIGNALS are unblocked only during this call."""
         try:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
             return self._run()
         except _StopRequested:
-            return "it was told to"
+            return "it received a stop signal"
         finally:
             signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-            self._shelf.stopped.set()
+            self._store.stopped.set()
 
     def _run(self) -> str:
-        seen, changed = self._written(), time.monotonic()
-        look, every = changed, min(max(self._orphan_timeout / 10, TICK), MAX_POLL_INTERVAL)
+        last_mtime, last_activity = self._state_mtime(), time.monotonic()
+        next_check, interval = last_activity, min(max(self._orphan_timeout / 10, TICK), MAX_POLL_INTERVAL)
         while True:
             with contextlib.suppress(TimeoutError):
-                self._take(self._socket.accept()[0])
+                self._accept(self._socket.accept()[0])
             now = time.monotonic()
             if self._connections:
-                changed = now
+                last_activity = now
                 continue
-            if now < look:
+            if now < next_check:
                 continue
-            look, written = now + every, self._written()
-            if written != seen:
-                seen, changed = written, now
-            if now - changed > self._orphan_timeout:
+            next_check, mtime = now + interval, self._state_mtime()
+            if mtime != last_mtime:
+                last_mtime, last_activity = mtime, now
+            if now - last_activity > self._orphan_timeout:
                 return f"the run has had no controller for {self._orphan_timeout:g} s"
 
     def close(self) -> None:
@@ -174,13 +176,13 @@ class KeeperServer:
             self._path.unlink()
         self._socket.close()
 
-    def _written(self) -> int:
+    def _state_mtime(self) -> int:
         try:
             return os.stat(self._state).st_mtime_ns
         except OSError:
             return 0
 
-    def _take(self, connection: socket.socket) -> None:
+    def _accept(self, connection: socket.socket) -> None:
         pid, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         with self._lock:
             if uid != os.getuid() or self._connections >= MAX_CONNECTIONS:
@@ -192,25 +194,25 @@ class KeeperServer:
     def _serve(self, connection: socket.socket, pid: int) -> None:
         try:
             with connection, contextlib.suppress(OSError):
-                while self._one(connection, pid):
+                while self._serve_request(connection, pid):
                     pass
         finally:
             with self._lock:
                 self._connections -= 1
 
-    def _one(self, connection: socket.socket, pid: int) -> bool:
-        """Take and answer one request; False at the end of the connection."""
+    def _serve_request(self, connection: socket.socket, pid: int) -> bool:
+        """Handles one request. Returns False when the client has disconnected."""
         try:
             received = receive(connection)
         except ValueError as error:
-            send(connection, {"ok": False, "why": f"this is no request: {error}"})
+            send(connection, {"ok": False, "why": f"malformed request: {error}"})
             return True
         if received is None:
             return False
         packet, descriptors = received
         try:
-            reply, given, _alive = handle_request(self._shelf, packet, descriptors, pid, self.copies)
-            send(connection, reply, given)
+            reply, attached, _alive = handle_request(self._store, packet, descriptors, pid, self.replicator)
+            send(connection, reply, attached)
         except KeeperRefused as error:
             send(connection, {"ok": False, "why": str(error), "absent": isinstance(error, EntryNotFound)})
         finally:
@@ -218,9 +220,9 @@ class KeeperServer:
         return True
 
 
-def acquire_lock(folder: Path) -> int | None:
-    """The lock of this host's keeper of the run, or None when another one has it."""
-    descriptor = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+def acquire_lock(directory: Path) -> int | None:
+    """Locks the keeper's directory and returns the lock's descriptor, or None if another keeper holds it."""
+    descriptor = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -229,30 +231,34 @@ def acquire_lock(folder: Path) -> int | None:
     return descriptor
 
 
-def start_replicator(paths: RunPaths, shelf: MemoryStore, host: str) -> Replicator | None:
-    """None, with a word, when there can be none: what ranks keep here is kept all the same."""
+def start_replicator(paths: RunPaths, store: MemoryStore, host: str) -> Replicator | None:
+    """Starts replication to a neighbor. On failure, logs the error and returns None; local storage still works."""
     try:
         address = address_towards(paths.endpoint.read_text())
         key = derived_key(paths.transport_secret, PURPOSE)
-        copies = Replicator(shelf, KeeperRegistry(paths), host, address, switch_of(os.environ), key)
+        replicator = Replicator(store, KeeperRegistry(paths), host, address, switch_of(os.environ), key)
     except (OSError, UsageError) as error:
-        print(f"slurm-ft keeper: there are no copies of what {host} keeps: {error}", file=sys.stderr)
+        print(f"slurm-ft keeper: cannot replicate the snapshots of {host}: {error}", file=sys.stderr)
         return None
-    copies.start()
-    return copies
+    replicator.start()
+    return replicator
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--run-dir", required=True)
-    parser.add_argument("--host", help="the name of this host; Slurm's by default")
+    parser.add_argument("--host", help="This node's name. Default: SLURMD_NODENAME.")
     parser.add_argument("--orphan-timeout", type=float, default=120.0, metavar="SECONDS")
-    parser.add_argument("--limit", type=int, default=0, metavar="BYTES", help="hold at most; the host's memory if 0")
-    parser.add_argument("--copies", type=int, default=1, metavar="N", help="2: send snapshots to another host, too")
+    parser.add_argument(
+        "--limit", type=int, default=0, metavar="BYTES", help="Memory limit. Default: the node's physical memory."
+    )
+    parser.add_argument(
+        "--copies", type=int, default=1, metavar="N", help="Use 2 to also copy snapshots to another node."
+    )
     options = parser.parse_args()
     signal.pthread_sigmask(
         signal.SIG_BLOCK, STOP_SIGNALS
-    )  # told to end while it starts, it still takes its folder away
+    )  # defer signals during startup, so that the directory is still cleaned up
     ignore_stdio_errors()
     host = options.host or os.environ.get("SLURMD_NODENAME") or socket.gethostname().split(".")[0]
     path = socket_path(options.run_dir, host)
@@ -260,29 +266,29 @@ def main() -> int:
         make_private_directory(path.parent)
         lock = acquire_lock(path.parent)
         if lock is None:
-            print("slurm-ft keeper: there is one already", file=sys.stderr)
+            print("slurm-ft keeper: another keeper is already running", file=sys.stderr)
             return 0
-        shelf = MemoryStore(options.limit or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
+        store = MemoryStore(options.limit or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
         for number in STOP_SIGNALS:
             signal.signal(number, _raise_stop)
-        for each in {int(signal.SIGUSR1), int(signal.SIGUSR2), job_signals.step_warning_signal(os.environ)} - {0}:
-            signal.signal(each, signal.SIG_IGN)  # Slurm's word to all steps that the time limit is near
-        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        for warning in {int(signal.SIGUSR1), int(signal.SIGUSR2), job_signals.step_warning_signal(os.environ)} - {0}:
+            signal.signal(warning, signal.SIG_IGN)  # Slurm may send the time limit warning to all job steps
+        maximum = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (maximum, maximum))
         paths = RunPaths(options.run_dir)
-        server = KeeperServer(path, shelf, paths.state, options.orphan_timeout)
+        server = KeeperServer(path, store, paths.state, options.orphan_timeout)
     except OSError as error:
         print(f"slurm-ft keeper: cannot listen on {path}: {error.strerror or error}", file=sys.stderr)
         return 1
     if options.copies > 1:
-        server.copies = start_replicator(paths, shelf, host)
-    why = server.run()
+        server.replicator = start_replicator(paths, store, host)
+    reason = server.run()
     server.close()
-    print(f"slurm-ft keeper: leaves, since {why}", file=sys.stderr, flush=True)
+    print(f"slurm-ft keeper: exiting because {reason}", file=sys.stderr, flush=True)
     with contextlib.suppress(OSError):
         (path.parent / "lock").unlink()
         path.parent.rmdir()
-    os._exit(0)  # threads that wait for requests, or fill memory, are not waited for
+    os._exit(0)  # do not wait for threads that are serving or allocating
 
 
 if __name__ == "__main__":

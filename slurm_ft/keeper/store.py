@@ -1,4 +1,4 @@
-"""What a keeper holds: descriptors of memory under names, each with an owner of whom it is known whether he lives."""
+"""The keeper's storage: named file descriptors of memory, each owned by a process whose exit can be detected."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ ALLOCATION_CHUNK_BYTES = 256 << 20
 
 
 class Owner:
-    """A process, known by a descriptor of it: numbers are given away again."""
+    """The process that owns an entry, tracked by a handle because PIDs can be reused."""
 
     def __init__(self, pid: int) -> None:
-        """Raises KeeperRefused for a process of another container: nobody could tell when it has ended."""
+        """Raises KeeperRefused for a process in an invisible PID namespace, whose exit could not be detected."""
         self.pid = pid
         self._handle: ProcessHandle | None = None
         if pid <= 0:
@@ -28,8 +28,8 @@ class Owner:
         with contextlib.suppress(OSError):
             self._handle = ProcessHandle(pid)
 
-    def gone(self, wait: float = 0.0) -> bool:
-        """Has it ended? Waits for that, at most so many seconds. A zombie has: its memory is given back."""
+    def has_exited(self, wait: float = 0.0) -> bool:
+        """Returns whether the process exits within `wait` seconds. A zombie counts, since its memory is unmapped."""
         return self._handle is None or self._handle.wait(wait)
 
     def __del__(self) -> None:
@@ -39,7 +39,7 @@ class Owner:
 
 @dataclass
 class Entry:
-    """One name's descriptors. They are closed when the last one who uses them lets go of this object."""
+    """The descriptors stored under one name. They are closed when the last reference to this object is dropped."""
 
     meta: dict[str, Any]
     descriptors: list[int]
@@ -53,24 +53,27 @@ class Entry:
 
 
 def size_of(descriptor: int) -> int:
-    """Bytes behind a descriptor of memory. Raises KeeperRefused for one that is no memory (a socket, say)."""
-    found = os.fstat(descriptor)
+    """Returns the size in bytes of the memory behind `descriptor`. Raises KeeperRefused for a socket or the like."""
+    info = os.fstat(descriptor)
     # A memfd is a regular file, a dma-buf has no type, and memory of an NVIDIA GPU is a descriptor of its device.
     kinds = (0, stat.S_IFREG, stat.S_IFCHR)
-    if stat.S_IFMT(found.st_mode) not in kinds or os.isatty(descriptor):
-        raise KeeperRefused("only memory can be held: this descriptor is something else")
-    return found.st_size
+    if stat.S_IFMT(info.st_mode) not in kinds or os.isatty(descriptor):
+        raise KeeperRefused("the descriptor does not refer to memory")
+    return info.st_size
 
 
 def allocate_memfd(size: int, stopped: threading.Event) -> int:
-    """A sealed memfd of `size` bytes with all its pages, taken by this process: they are charged to its cgroup,
-    and a lack of memory is an error here and no signal in a rank later. Raises OSError."""
+    """Returns a sealed memfd of `size` bytes with all pages allocated. Raises OSError.
+
+    Allocating here charges the pages to the keeper's cgroup. It also makes a lack of memory an error now, instead of a
+    signal in a rank later.
+    """
     descriptor = memfd_create("slurm-ft-kept")
     try:
         os.ftruncate(descriptor, size)
         for offset in range(0, size, ALLOCATION_CHUNK_BYTES):
             if stopped.is_set():
-                raise OSError(0, "the keeper is leaving")
+                raise OSError(0, "the keeper is shutting down")
             os.posix_fallocate(descriptor, offset, min(ALLOCATION_CHUNK_BYTES, size - offset))
         seal_size(descriptor)
     except BaseException:
@@ -80,84 +83,85 @@ def allocate_memfd(size: int, stopped: threading.Event) -> int:
 
 
 class MemoryStore:
-    """All that is held, at most `limit` bytes of it. Safe to use from several threads."""
+    """A thread-safe store of named entries, limited to `limit` bytes in total."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._items: dict[str, Entry] = {}
-        self._making = 0
+        self._entries: dict[str, Entry] = {}
+        self._allocating = 0
         self._lock = threading.Lock()
         self.stopped = threading.Event()
 
     def make(self, size: int) -> int:
-        """New memory, which belongs to the caller until it is put."""
+        """Allocates memory and returns its descriptor, which belongs to the caller until it is passed to `put`."""
         with self._lock:
-            held = sum(item.bytes for item in self._items.values()) + self._making
-            if held + size > self._limit:
-                raise KeeperRefused(f"{size} bytes more than the {held} held would be above the limit of {self._limit}")
-            self._making += size
+            used = sum(entry.bytes for entry in self._entries.values()) + self._allocating
+            if used + size > self._limit:
+                raise KeeperRefused(f"cannot allocate {size} bytes: {used} are in use and the limit is {self._limit}")
+            self._allocating += size
         try:
             return allocate_memfd(size, self.stopped)
         except OSError as error:
-            raise KeeperRefused(f"{size} bytes cannot be had: {error.strerror}") from None
+            raise KeeperRefused(f"cannot allocate {size} bytes: {error.strerror}") from None
         finally:
             with self._lock:
-                self._making -= size
+                self._allocating -= size
 
     def put(self, name: str, meta: dict[str, Any], descriptors: list[int], pid: int) -> None:
-        """Takes the descriptors over. Raises KeeperRefused, and then they stay the caller's."""
+        """Stores an entry and takes over its descriptors. After KeeperRefused, the caller must close them."""
         for descriptor in descriptors:
             size_of(descriptor)
         with self._lock:
-            self._must_be_free(name, pid)
-            if name not in self._items and len(self._items) >= MAX_ENTRIES:
-                raise KeeperRefused(f"{MAX_ENTRIES} names are held already")
+            self._check_owner(name, pid)
+            if name not in self._entries and len(self._entries) >= MAX_ENTRIES:
+                raise KeeperRefused(f"the keeper already has its maximum of {MAX_ENTRIES} entries")
             new = Entry(meta, list(descriptors), Owner(pid))
-            held = sum(item.bytes for key, item in self._items.items() if key != name)
-            if held + new.bytes > self._limit:
+            used = sum(entry.bytes for key, entry in self._entries.items() if key != name)
+            if used + new.bytes > self._limit:
                 new.descriptors = []
-                raise KeeperRefused(
-                    f"{new.bytes} bytes more than the {held} held would be above the limit of {self._limit}"
-                )
-            self._items[name] = new
+                raise KeeperRefused(f"cannot store {new.bytes} bytes: {used} are in use and the limit is {self._limit}")
+            self._entries[name] = new
 
     def get(self, name: str, pid: int, claim: bool, wait: float) -> tuple[Entry, int]:
-        """What is held, and who owned it before. Raises KeeperRefused when it lives on or none is held."""
+        """Returns an entry and its previous owner's PID. With `claim`, process `pid` becomes the owner.
+
+        Raises EntryNotFound, or KeeperRefused if the owner of a claimed entry is still alive after `wait` seconds.
+        """
         deadline = time.monotonic() + wait
         while True:
             with self._lock:
-                item = self._items.get(name)
-                if item is None:
-                    raise EntryNotFound(f"nothing is held under the name {name}")
-                owner = item.owner
+                entry = self._entries.get(name)
+                if entry is None:
+                    raise EntryNotFound(f"the keeper has no entry named {name}")
+                owner = entry.owner
                 if not claim:
-                    return item, owner.pid
-                if owner.pid == pid or owner.gone():
-                    item.owner = Owner(pid)
-                    return item, owner.pid
-            if not owner.gone(deadline - time.monotonic()) and time.monotonic() >= deadline:
-                raise KeeperRefused(f"process {owner.pid} owns {name} and lives on after {wait:g} s")
+                    return entry, owner.pid
+                if owner.pid == pid or owner.has_exited():
+                    entry.owner = Owner(pid)
+                    return entry, owner.pid
+            if not owner.has_exited(deadline - time.monotonic()) and time.monotonic() >= deadline:
+                raise KeeperRefused(f"process {owner.pid} owns {name} and is still running after {wait:g} s")
 
     def drop(self, name: str, pid: int) -> None:
         with self._lock:
-            self._must_be_free(name, pid)
-            if self._items.pop(name, None) is None:
-                raise EntryNotFound(f"nothing is held under the name {name}")
+            self._check_owner(name, pid)
+            if self._entries.pop(name, None) is None:
+                raise EntryNotFound(f"the keeper has no entry named {name}")
 
     def names(self) -> Packet:
-        """For people: metas are left out, a list must fit a packet."""
+        """Returns each entry's size and owner for diagnostics. Metadata is omitted so that it fits in one packet."""
         with self._lock:
             return {
-                name: {"bytes": item.bytes, "owner": item.owner.pid, "owned": not item.owner.gone()}
-                for name, item in sorted(self._items.items())
+                name: {"bytes": entry.bytes, "owner": entry.owner.pid, "owned": not entry.owner.has_exited()}
+                for name, entry in sorted(self._entries.items())
             }
 
     def owned(self) -> dict[str, Entry]:
-        """What belongs to processes that live."""
+        """Returns the entries whose owners are alive."""
         with self._lock:
-            return {name: item for name, item in self._items.items() if not item.owner.gone()}
+            return {name: entry for name, entry in self._entries.items() if not entry.owner.has_exited()}
 
-    def _must_be_free(self, name: str, pid: int) -> None:
-        item = self._items.get(name)
-        if item is not None and item.owner.pid != pid and not item.owner.gone():
-            raise KeeperRefused(f"process {item.owner.pid} owns {name} and lives")
+    def _check_owner(self, name: str, pid: int) -> None:
+        entry = self._entries.get(name)
+        if entry is not None and entry.owner.pid != pid and not entry.owner.has_exited():
+            raise KeeperRefused(f"process {entry.owner.pid} owns {name} and is still running")

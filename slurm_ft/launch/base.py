@@ -1,13 +1,4 @@
-"""How a step is started: by `srun` in an allocation (srun.py), or as processes of this machine (local.py). Here is what
-both share: the allocation, what to start, how a process is watched, and how a host is checked.
-
-`Session` is `session.json`, written once by a session's first head for heads on other hosts. The first one finds the
-job in its surroundings (the batch step); one that takes over runs in a step of its own, and must not depend on what
-Slurm says there.
-
-A health check is any command: 0 says fit, anything else unfit, and what it printed says why (`ERROR: ...` first, as
-`slurm-ft check` does).
-"""
+"""The interface that all launchers implement, and the types that describe a job and its job steps."""
 
 from __future__ import annotations
 
@@ -26,9 +17,15 @@ from slurm_ft.slurm.hostlist import compress
 
 @dataclass(frozen=True)
 class Allocation:
-    """What a step asks for on each host: all that the job has there. `options` are the site's own, and come last.
-    `task` is how Slurm calls the job where it is a task of an array (`100_1`): its number may be that of the whole
-    array, and an order to that would reach all tasks."""
+    """The Slurm job in which job steps start. An agent's job step requests all of the job's resources on its nodes.
+
+    Attributes:
+        job_id: The value of SLURM_JOB_ID.
+        cpus_per_host: CPUs that the job has on every node.
+        gpus_per_host: GPUs that the job has on every node.
+        options: The site's extra srun options. They come last on the command line, so they take precedence.
+        task: The array task ID, such as `100_1`, or '' outside a job array.
+    """
 
     job_id: str
     cpus_per_host: int
@@ -38,19 +35,34 @@ class Allocation:
 
     @property
     def gpus(self) -> tuple[str, ...]:
-        """The option by which a step sees all GPUs that the job has on its hosts."""
+        """The srun option that gives a job step all of the job's GPUs on its nodes."""
         return (f"--gres=gpu:{self.gpus_per_host}",) if self.gpus_per_host else ()
 
     @property
     def slurm_id(self) -> str:
-        """What orders and questions to Slurm call the job."""
+        """The ID to pass to scancel, scontrol and squeue.
+
+        An array task's `job_id` can equal the ID of the whole array, and a command sent to it would affect all tasks.
+        """
         return self.task or self.job_id
 
 
 @dataclass(frozen=True)
 class Session:
-    """`id` tells this session from others in the log; `hosts` are all hosts of the job. `copy` is the folder on each
-    for a copy of the Python environment (slurm_ft/staging), or ''."""
+    """The contents of `session.json`: the job in which the run currently executes.
+
+    The first head reads these values from the batch step's environment and writes the file once. After a failover the
+    new head runs in its own job step, where Slurm's variables differ, so it reads the file.
+
+    Attributes:
+        id: Distinguishes this session from earlier ones in the event log.
+        job_id: The value of SLURM_JOB_ID.
+        hosts: All nodes of the job.
+        cpus_per_host: CPUs that the job has on every node.
+        gpus_per_host: GPUs that the job has on every node.
+        task: The array task ID, such as `100_1`, or '' outside a job array.
+        copy: The node-local directory of the staged Python environment, or '' without staging.
+    """
 
     id: str
     job_id: str
@@ -69,7 +81,7 @@ class Session:
 
     @staticmethod
     def read(paths: RunPaths) -> Session:
-        """Raises RunFolderError."""
+        """Reads `session.json`. Raises RunFolderError if it is missing or damaged."""
         value = read_json(paths.session)
         try:
             return Session(**{**value, "hosts": tuple(value["hosts"])})
@@ -78,8 +90,10 @@ class Session:
 
 
 class Request(Protocol):
-    """What a launcher must know of a step: one process is started on each of `hosts` by `agent_argv`. No other step of
-    the job, and none of the folder `paths.root`, has its name."""
+    """Describes a job step to a launcher, which runs `agent_argv()` once on each of `hosts`.
+
+    `name` must be unique within both the job and the run folder.
+    """
 
     @property
     def paths(self) -> RunPaths: ...
@@ -98,7 +112,7 @@ class Request(Protocol):
 
 @dataclass(frozen=True)
 class StepRequest:
-    """What to start: one agent on each of `hosts`, for step number `step` of a replica."""
+    """A request for job step number `step` of a replica, with one agent on each of `hosts`."""
 
     paths: RunPaths
     replica: int
@@ -121,7 +135,7 @@ class StepRequest:
 
 @dataclass(frozen=True)
 class StandbyRequest:
-    """What to start on a spare: an agent in readiness (agent/standby.py). `number` is another one for each."""
+    """A request for a standby agent on a spare node. `number` uniquely identifies the standby."""
 
     paths: RunPaths
     host: str
@@ -140,15 +154,18 @@ class StandbyRequest:
         return self.paths.spare_log(self.number)
 
     def agent_argv(self) -> list[str]:
-        whose = f"--run-dir={self.paths.root}", f"--hosts={self.host}", f"--standby={self.number}"
-        return [sys.executable, "-m", "slurm_ft.agent.main", *whose]
+        options = f"--run-dir={self.paths.root}", f"--hosts={self.host}", f"--standby={self.number}"
+        return [sys.executable, "-m", "slurm_ft.agent.main", *options]
 
 
 @dataclass(frozen=True)
 class Ended:
-    """How a step ended: its exit code (-n for signal n, None when it was not our child) and in words.
+    """The result of a job step.
 
-    `unanswered` means that it was never started, because Slurm did not answer.
+    Attributes:
+        code: The exit code, -N for signal N, or None if the process was not a child of this one.
+        what: A description of the exit for the user.
+        unanswered: The job step never started, because Slurm was unreachable.
     """
 
     code: int | None
@@ -157,7 +174,7 @@ class Ended:
 
 
 class StepHandle(Protocol):
-    """A step that was started. `wait` returns when no process of it is left, or none that matters."""
+    """A running job step. `wait` returns when its processes have exited or can no longer affect the run."""
 
     pid: int
 
@@ -166,23 +183,25 @@ class StepHandle(Protocol):
     async def terminate(self) -> None: ...
 
     async def kill(self, unreachable: bool = False) -> None:
-        """`unreachable`: nothing answers on its hosts, so its end is not to be awaited."""
+        """Kills the job step. If its nodes are `unreachable`, `wait` returns without confirming the exit."""
         ...
 
     def mark_agents_exited(self) -> None:
-        """Its agents have said that they leave: where nothing else tells of its end, this does."""
+        """Records that all agents announced their exit. This ends `wait` if no local process tracks the job step."""
         ...
 
     def detach(self) -> None:
-        """Somebody else looks after the step: end the process that stands for it here, and not the step."""
+        """Stops the local client, such as srun, and leaves the job step running for another controller."""
         ...
 
 
 class Launcher(Protocol):
-    """Starts steps, and finds those that an earlier controller has started. Slurm alone has an allocation.
+    """Starts job steps, and adopts those that an earlier controller started.
 
-    `can_probe_hosts`: a host's kernel may be asked whether the host is there. `note` is told what the run's owner should
-    know of a step that does not start.
+    Attributes:
+        can_probe_hosts: Whether a network probe can determine if a node is up.
+        note: Called with a message for the user when a job step is slow to start.
+        allocation: The Slurm job, or None for launchers that do not use Slurm.
     """
 
     can_probe_hosts: bool
@@ -192,18 +211,17 @@ class Launcher(Protocol):
     def allocation(self) -> Allocation | None: ...
 
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
-        """The hosts of each step of keepers that the controller has to start for these."""
+        """Groups `hosts` into the keeper job steps that the controller must start."""
         ...
 
     def launch(self, request: Request) -> StepHandle:
-        """Start a step. Raises LaunchError when not even its first process can be started."""
+        """Starts a job step. Raises LaunchError if its first process cannot be created."""
         ...
 
     def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]] | None:
-        """The command line that runs a health check on a host without a step, and its environment; None where such a
-        host cannot be looked at."""
+        """Returns the argv and environment that run `command` on an idle node, or None if that is unsupported."""
         ...
 
     def adopt(self, request: Request, pid: int) -> StepHandle:
-        """Take over a step whose first process is, or was, `pid`, maybe on another host."""
+        """Returns a handle for an existing job step. Its first process, `pid`, may be dead or on another node."""
         ...

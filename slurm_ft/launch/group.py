@@ -1,6 +1,6 @@
-"""Several single-node steps that act as the step of one replica.
+"""Several single-node job steps that act as the job step of one replica.
 
-Slurm cannot add a node to a step, so a replica of several nodes that restarts from standby agents has a step on each.
+Slurm cannot add a node to a job step, so a multi-node replica that restarts from standby agents has one on each node.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from slurm_ft.launch.base import Ended, StepHandle
 
 
 class StepGroup:
-    """`steps` are by name, in the order of the replica's nodes."""
+    """A StepHandle for several job steps. `steps` maps names to handles, in the order of the replica's nodes."""
 
     def __init__(self, steps: Mapping[str, StepHandle]) -> None:
         self._steps = list(steps.values())

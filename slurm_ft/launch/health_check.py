@@ -1,12 +1,7 @@
-"""How a step is started: by `srun` in an allocation (srun.py), or as processes of this machine (local.py). Here is what
-both share: the allocation, what to start, how a process is watched, and how a host is checked.
+"""Runs a node's health check command.
 
-`Session` is `session.json`, written once by a session's first head for heads on other hosts. The first one finds the
-job in its surroundings (the batch step); one that takes over runs in a step of its own, and must not depend on what
-Slurm says there.
-
-A health check is any command: 0 says fit, anything else unfit, and what it printed says why (`ERROR: ...` first, as
-`slurm-ft check` does).
+Any shell command can be a health check. Exit code 0 means healthy. Otherwise its output gives the reason: the first
+line that starts with `ERROR: `, as printed by `slurm-ft check`, or else the last line.
 """
 
 from __future__ import annotations
@@ -29,34 +24,36 @@ def check_argv(command: str) -> list[str]:
     return ["/bin/sh", "-c", command]
 
 
-def check_environment(surroundings: Mapping[str, str]) -> dict[str, str]:
-    """The check's environment: its `slurm-ft` is found although no module was loaded here."""
-    path = f"{surroundings.get('PATH', os.defpath)}:{Path(sys.executable).parent}"
-    return {**surroundings, "PATH": path}
+def check_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns `environ` with this Python's directory added to PATH, so `slurm-ft` is found without `module load`."""
+    path = f"{environ.get('PATH', os.defpath)}:{Path(sys.executable).parent}"
+    return {**environ, "PATH": path}
 
 
 async def check_host(
-    argv: Sequence[str], environ: Mapping[str, str], seconds: float, again: bool = False, patience: float = 0.0
+    argv: Sequence[str], environ: Mapping[str, str], seconds: float, retry: bool = False, grace: float = 0.0
 ) -> str:
-    """What is wrong, in one line, or '' when the check passes within `seconds`. With `again` it is asked until then, as
-    long as there is time for another try like the last one: the memory of a program that was killed is freed a moment
-    later. What it said last counts, and that it hung only when it has said nothing yet. One that has not answered by
-    then has `patience` more seconds."""
+    """Runs a health check and returns a one-line failure reason, or '' if the check passes within `seconds`.
+
+    With `retry`, a failed check is repeated while there is time for another attempt, because the memory of a killed
+    process is freed with a delay. The latest reason is returned; a timeout is reported only if no attempt finished. An
+    attempt that is still running at the deadline gets `grace` more seconds.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
-    said = f"the check did not answer within {seconds + patience:g} s"
+    reason = f"the check timed out after {seconds + grace:g} s"
     while True:
-        began = loop.time()
-        found = await _run_check(argv, environ, deadline + patience - began)
-        took = loop.time() - began
-        said = said if found is None else found
-        if not said or not again or loop.time() + RETRY_INTERVAL + took >= deadline:
-            return said
+        started = loop.time()
+        result = await _run_check(argv, environ, deadline + grace - started)
+        elapsed = loop.time() - started
+        reason = reason if result is None else result
+        if not reason or not retry or loop.time() + RETRY_INTERVAL + elapsed >= deadline:
+            return reason
         await asyncio.sleep(RETRY_INTERVAL)
 
 
-async def _run_check(argv: Sequence[str], environ: Mapping[str, str], left: float) -> str | None:
-    """What one try says is wrong, or ''; None when it does not answer in the time that is left."""
+async def _run_check(argv: Sequence[str], environ: Mapping[str, str], timeout: float) -> str | None:
+    """Runs the check once. Returns its failure reason, '' if it passed, or None if it timed out."""
     try:
         process = await asyncio.create_subprocess_exec(
             *argv,
@@ -69,25 +66,25 @@ async def _run_check(argv: Sequence[str], environ: Mapping[str, str], left: floa
     except OSError as error:
         return f"the check cannot be started: {error.strerror}"
     try:
-        out, _ = await asyncio.wait_for(process.communicate(), left)
+        out, _ = await asyncio.wait_for(process.communicate(), timeout)
     except TimeoutError:
         return None
     finally:
-        # Also what the check has left behind, and also when we are cancelled.
+        # Kill the check's leftover children too, even if this task is cancelled.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
-        with contextlib.suppress(TimeoutError):  # what hangs in a dead file system is left to the kernel
+        with contextlib.suppress(TimeoutError):  # a process stuck on a dead file system cannot be reaped
             await asyncio.wait_for(process.communicate(), KILL_TIMEOUT)
     return failure_reason(out.decode("utf-8", errors="replace"), process.returncode or 0)
 
 
 def failure_reason(text: str, code: int) -> str:
-    """The reason in a check's output, '' for code 0. Pure."""
+    """Extracts the failure reason from a check's output. Returns '' for exit code 0."""
     if code == 0:
         return ""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
-    marked = [line.removeprefix(ERROR_PREFIX) for line in lines if line.startswith(ERROR_PREFIX)]
-    if marked:
-        more = f" (and {len(marked) - 1} more)" if len(marked) > 1 else ""
-        return marked[0][:MAX_REASON_CHARS] + more
+    errors = [line.removeprefix(ERROR_PREFIX) for line in lines if line.startswith(ERROR_PREFIX)]
+    if errors:
+        more = f" (and {len(errors) - 1} more)" if len(errors) > 1 else ""
+        return errors[0][:MAX_REASON_CHARS] + more
     return lines[-1][:MAX_REASON_CHARS] if lines else f"the check exited with code {code}"

@@ -1,13 +1,4 @@
-"""Steps by `srun` inside an allocation: the replicas' and, one on each host beside them, the keepers'.
-
-No SLURM_* variable of the batch step that srun would take for an option is handed on. `SLURM_EXIT_ERROR` tells srun's
-own failure from the program's.
-
-The srun client runs in a session of its own, so it outlives the controller. When it is gone (killed, or its host died,
-or another head has started it) the step goes on without it: it is *detached*, and nothing is lost but what its agents
-would print, and that nobody ends it when one of them fails. It has ended when its agents have said that they leave,
-when we have ended it, or when Slurm no longer lists it, which all detached steps are asked about together.
-"""
+"""Starts keepers. They run outside the replicas' job steps, so their memory survives a replica's restart."""
 
 from __future__ import annotations
 
@@ -31,8 +22,7 @@ KEEPER_MODULE = "slurm_ft.keeper.server"
 
 @dataclass(frozen=True)
 class KeeperRequest:
-    """What to start: a keeper on each of `hosts`, outside of every replica's step, so that those may come and go. Its
-    `start` is counted from 1."""
+    """A request for one keeper on each of `hosts`. `start` numbers the keeper launches of a run, from 1."""
 
     paths: RunPaths
     hosts: tuple[str, ...]
@@ -61,25 +51,27 @@ class KeeperRequest:
 
 
 def keeper_argv(request: Request, allocation: Allocation, cpus: int = 1) -> list[str]:
-    """The srun command line of the keepers' step, or of another that stands beside the replicas. Unlike theirs it does
-    not end when one of its hosts dies or one of its tasks ends. What is kept is charged to it. Pure."""
+    """Returns the srun command line for keepers, or for another service that runs beside the replicas.
+
+    This job step survives the loss of a node or a task. The keepers' memory is charged to its cgroup.
+    """
     options = ("--gres=none", "--exact", "--no-kill", "--unbuffered", *INDEPENDENT_TASKS)
     return srun_argv(allocation, request.name, request.hosts, request.agent_argv(), *options, cpus=cpus)
 
 
 def launch_service_step(request: Request, allocation: Allocation, cpus: int = 1) -> list[StepHandle]:
-    """Raises LaunchError when srun cannot be started."""
+    """Starts a job step for keepers or a similar service. Raises LaunchError if srun cannot start."""
     environ = step_environment(os.environ, str(request.paths.root))
     process = _start_keeper(keeper_argv(request, allocation, cpus), environ, request.log)
     return [SrunStep(request, StepListing(allocation.slurm_id), WatchedProcess(process.pid, process))]
 
 
 def launch_local_keepers(request: KeeperRequest) -> list[StepHandle]:
-    """Each is a process with the mark by which what is left of a run is found. Raises LaunchError."""
+    """Starts one local keeper per node name, marked so that `local.sweep` finds it. Raises LaunchError."""
     handles: list[StepHandle] = []
     for host in request.hosts:
-        surroundings = {**os.environ, env.STEP: f"{request.paths.root}#keeper.{host}"}
-        process = _start_keeper([*request.agent_argv(), f"--host={host}"], surroundings, request.log)
+        environ = {**os.environ, env.STEP: f"{request.paths.root}#keeper.{host}"}
+        process = _start_keeper([*request.agent_argv(), f"--host={host}"], environ, request.log)
         handles.append(LocalKeeper(WatchedProcess(process.pid, process)))
     return handles
 
@@ -107,13 +99,13 @@ class LocalKeeper:
         self._watched.signal(signal.SIGKILL)
 
     def mark_agents_exited(self) -> None:
-        """It has no agents."""
+        """Does nothing: a keeper has no agents."""
 
     def detach(self) -> None:
-        """Nothing stands for it."""
+        """Does nothing: a local keeper has no client process."""
 
 
 def adopt_keeper(request: KeeperRequest, allocation: Allocation | None, pid: int) -> StepHandle:
-    """Take over a keeper, or a keepers' step, that an earlier controller has started."""
+    """Returns a handle for a local keeper or a keeper job step that an earlier controller started."""
     watched = watch_if_same(pid, KEEPER_MODULE)
     return LocalKeeper(watched) if allocation is None else SrunStep(request, StepListing(allocation.slurm_id), watched)

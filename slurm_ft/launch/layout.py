@@ -1,13 +1,4 @@
-"""How a step is started: by `srun` in an allocation (srun.py), or as processes of this machine (local.py). Here is what
-both share: the allocation, what to start, how a process is watched, and how a host is checked.
-
-`Session` is `session.json`, written once by a session's first head for heads on other hosts. The first one finds the
-job in its surroundings (the batch step); one that takes over runs in a step of its own, and must not depend on what
-Slurm says there.
-
-A health check is any command: 0 says fit, anything else unfit, and what it printed says why (`ERROR: ...` first, as
-`slurm-ft check` does).
-"""
+"""Assigns the nodes of a job to replicas and spares."""
 
 from __future__ import annotations
 
@@ -20,7 +11,7 @@ from slurm_ft.slurm.hostlist import compress
 
 
 class Layout(NamedTuple):
-    """The hosts of each replica, and the spares."""
+    """The nodes of each replica, and the spare nodes."""
 
     replicas: tuple[tuple[str, ...], ...]
     spares: tuple[str, ...]
@@ -33,47 +24,44 @@ def assign(
     spares: int = 0,
     ranks_per_host: int = 1,
 ) -> Layout:
-    """Lay replicas over hosts in the given order: Slurm lists neighbours of the network next to each other.
+    """Gives each replica consecutive nodes, because Slurm lists nodes in the order of the network topology.
 
-    Every host beyond the replicas is a spare, and `spares` is the least number of them. Raises SpecError that lists all
-    that is wrong.
+    All remaining nodes become spares; `spares` is the minimum number. Raises SpecError with every problem found.
     """
     counts = [
         ("replicas", replicas, 1),
-        ("hosts per replica", hosts_per_replica, 1),
+        ("nodes per replica", hosts_per_replica, 1),
         ("spares", spares, 0),
-        ("ranks per host", ranks_per_host, 1),
+        ("ranks per node", ranks_per_host, 1),
     ]
-    problems = [(f"{value} {what}", f"give {least} or more") for what, value, least in counts if value < least]
+    problems = [(f"{value} {what}", f"use {minimum} or more") for what, value, minimum in counts if value < minimum]
     names = Counter(hosts)
     if len(names) < len(hosts):
-        twice = compress([host for host, count in names.items() if count > 1])
-        problems.append(
-            (f"{len(hosts)} hosts but only {len(names)} names: {twice} more than once", "name each host once")
-        )
+        duplicates = compress([host for host, count in names.items() if count > 1])
+        problems.append((f"the node list contains {duplicates} more than once", "list each node once"))
     if not problems:
         problems = _fit_problems(len(hosts), replicas, hosts_per_replica, spares)
     if problems:
         raise SpecError(problems)
     used = replicas * hosts_per_replica
-    cut = [tuple(hosts[start : start + hosts_per_replica]) for start in range(0, used, hosts_per_replica)]
-    return Layout(tuple(cut), tuple(hosts[used:]))
+    groups = [tuple(hosts[start : start + hosts_per_replica]) for start in range(0, used, hosts_per_replica)]
+    return Layout(tuple(groups), tuple(hosts[used:]))
 
 
 def _fit_problems(hosts: int, replicas: int, hosts_per_replica: int, spares: int) -> list[tuple[str, str]]:
     needed = replicas * hosts_per_replica + spares
     if needed <= hosts:
         return []
-    what = f"{_pluralize(replicas, 'replica')} of {_pluralize(hosts_per_replica, 'host')}"
+    what = f"{_pluralize(replicas, 'replica')} of {_pluralize(hosts_per_replica, 'node')}"
     if spares:
         what += f" and {_pluralize(spares, 'spare')}"
     verb = "needs" if replicas == 1 and not spares else "need"
-    have = f"there {'is' if hosts == 1 else 'are'} {hosts}"
+    available = f"there {'is' if hosts == 1 else 'are'} {hosts}"
     hint = f"ask Slurm for {_pluralize(needed, 'node')}"
     fitting = max(0, hosts - spares) // hosts_per_replica
     if fitting:
         hint += f", or run {_pluralize(fitting, 'replica')}"
-    return [(f"{what} {verb} {_pluralize(needed, 'host')}, and {have}", hint)]
+    return [(f"{what} {verb} {_pluralize(needed, 'node')}, but {available}", hint)]
 
 
 def _pluralize(count: int, noun: str) -> str:

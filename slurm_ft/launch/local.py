@@ -1,8 +1,7 @@
-"""Steps as processes of this machine: for a laptop, and for tests. Needs no root and no network.
+"""Runs job steps as processes on this machine, for laptops and tests. Needs neither root nor a network.
 
-A local host is a name. A step is `localstep.py` in a session of its own with one agent per host. Its
-processes carry its marker in their environment; when it has ended, whatever still carries it is killed, so
-that nothing of an attempt outlives it.
+A local node is only a name. A job step is `localstep.py` in a new session, with one agent per node. All of its
+processes inherit a marker in their environment. When the job step exits, every process with that marker is killed.
 """
 
 from __future__ import annotations
@@ -35,20 +34,20 @@ class LocalLauncher:
     allocation: Allocation | None = None
     can_probe_hosts = False
 
-    def __init__(self, copy: str = "") -> None:
-        self._copy = copy
+    def __init__(self, staging_dir: str = "") -> None:
+        self._staging_dir = staging_dir
         self.note: Callable[[str], None] = print
 
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
         return [[host] for host in hosts]
 
     def launch(self, request: Request) -> LocalStep:
-        agent = start_argv(self._copy, request.agent_argv())
-        argv = start_argv(self._copy, [sys.executable, STEP_SCRIPT, *request.hosts, "--", *agent])
+        agent = start_argv(self._staging_dir, request.agent_argv())
+        argv = start_argv(self._staging_dir, [sys.executable, STEP_SCRIPT, *request.hosts, "--", *agent])
         try:
             process = start_detached(argv, {**os.environ, env.STEP: _step_marker(request)}, request.log)
         except OSError as error:
-            raise LaunchError(f"a local step cannot be started: {error}") from None
+            raise LaunchError(f"cannot start a local job step: {error}") from None
         return LocalStep(request, WatchedProcess(process.pid, process))
 
     def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
@@ -60,12 +59,12 @@ class LocalLauncher:
 
 
 def _step_marker(request: Request) -> str:
-    """What the processes of a step have in their environment, and no others."""
-    return f"{request.paths.root}#{request.name}#"  # so that no marker is the beginning of another
+    """Returns the environment value that identifies the processes of this job step."""
+    return f"{request.paths.root}#{request.name}#"  # the final '#' keeps a marker from being another's prefix
 
 
 class LocalStep:
-    """A step on this machine; its first process has the number `pid` and leads the session `pid`."""
+    """A job step on this machine. `pid` is its first process, which is also the session leader."""
 
     def __init__(self, request: Request, leader: WatchedProcess, pid: int = 0) -> None:
         self.pid = pid or leader.pid
@@ -74,11 +73,11 @@ class LocalStep:
 
     async def wait(self) -> Ended:
         code = await self._leader.wait()
-        while left := members(self._marker):
-            for member in left:
+        while survivors := members(self._marker):
+            for member in survivors:
                 member.kill()
             await asyncio.sleep(0.01)
-        return Ended(code, f"the step {describe_exit(code)}")
+        return Ended(code, f"the job step {describe_exit(code)}")
 
     async def terminate(self) -> None:
         self._leader.signal(signal.SIGTERM)
@@ -87,44 +86,44 @@ class LocalStep:
         self._leader.signal(signal.SIGKILL)
 
     def mark_agents_exited(self) -> None:
-        """Its first process tells of its end."""
+        """Does nothing: `wait` observes the exit of the session leader directly."""
 
     def detach(self) -> None:
-        """Its first process is the step itself, and needs nobody."""
+        """Does nothing: a local job step has no client process."""
 
 
 @dataclass(frozen=True)
 class _Member:
-    """A living process of a run's steps. Its number alone would not do: numbers are given away again."""
+    """A live process of a local job step. The marker guards against PID reuse."""
 
     pid: int
     marker: str
 
     @staticmethod
     def find(pid: int, marker: str) -> _Member | None:
-        """The process, if it lives and its step's marker begins with `marker`."""
+        """Returns process `pid` if it is alive and its marker starts with `marker`."""
         try:
             state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
             environment = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
         except OSError:
             return None
-        found = any(item.startswith(f"{env.STEP}={marker}".encode()) for item in environment)
-        return _Member(pid, marker) if found and state not in "ZX" else None
+        matches = any(item.startswith(f"{env.STEP}={marker}".encode()) for item in environment)
+        return _Member(pid, marker) if matches and state not in "ZX" else None
 
     def kill(self) -> None:
-        """Kill it, unless its PID has been reused."""
+        """Kills the process, unless its PID has been reused."""
         with contextlib.suppress(OSError), ProcessHandle(self.pid) as handle:
             if _Member.find(self.pid, self.marker) == self:
                 handle.send_signal(signal.SIGKILL)
 
 
 def members(marker: str) -> list[_Member]:
-    """The living processes whose step's marker begins with `marker`."""
-    found = (_Member.find(int(name), marker) for name in os.listdir("/proc") if name.isdigit())
-    return [member for member in found if member is not None]
+    """Returns the live processes whose marker starts with `marker`."""
+    candidates = (_Member.find(int(name), marker) for name in os.listdir("/proc") if name.isdigit())
+    return [member for member in candidates if member is not None]
 
 
 def sweep(root: Path) -> None:
-    """Kill whatever is left of a run's steps on this machine."""
+    """Kills all remaining processes of the run's job steps on this machine."""
     for member in members(f"{root}#"):
         member.kill()

@@ -1,7 +1,7 @@
-"""The local twin of `srun`: starts one agent per local host and waits: `python localstep.py HOST... -- AGENT-ARGV`.
+"""A local substitute for srun that starts one agent per node name: `python localstep.py HOST... -- AGENT-ARGV`.
 
-As with `srun --kill-on-bad-exit`, the bad end of one agent ends the others. The agents die with this process, and their
-ranks with them. Uses the standard library alone and is run by its path, so that it starts in a moment.
+As with `srun --kill-on-bad-exit`, one failing agent causes the others to be killed. The agents die with this process,
+and their ranks die with them. To start quickly, this file is run by path and imports only the standard library.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 def main() -> int:
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited "ignore" would hide how agents end
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the agents' exit codes
     split = sys.argv.index("--")
     hosts, command = sys.argv[1:split], sys.argv[split + 1 :]
     libc = ctypes.CDLL(None)
@@ -29,26 +29,26 @@ def main() -> int:
 
     agents = [subprocess.Popen([*command, f"--host={host}"], preexec_fn=die_with_leader) for host in hosts]
 
-    def pass_on(number: int, _: object) -> None:
+    def forward_signal(number: int, _: object) -> None:
         for agent in agents:
             if agent.poll() is None:
                 agent.send_signal(number)
 
-    signal.signal(signal.SIGTERM, pass_on)
+    signal.signal(signal.SIGTERM, forward_signal)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    worst, left = 0, {agent.pid for agent in agents}
-    while left:
+    highest_code, running = 0, {agent.pid for agent in agents}
+    while running:
         pid, status = os.wait()
-        if pid not in left:
+        if pid not in running:
             continue
-        left.discard(pid)
+        running.discard(pid)
         code = os.waitstatus_to_exitcode(status)
         code = 128 - code if code < 0 else code
-        worst = max(worst, code)
+        highest_code = max(highest_code, code)
         if code:
-            for other in left:
+            for other in running:
                 os.kill(other, signal.SIGKILL)
-    return worst
+    return highest_code
 
 
 if __name__ == "__main__":

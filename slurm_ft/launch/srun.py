@@ -1,12 +1,12 @@
-"""Steps by `srun` inside an allocation: the replicas' and, one on each host beside them, the keepers'.
+"""Starts job steps with srun inside a Slurm allocation.
 
-No SLURM_* variable of the batch step that srun would take for an option is handed on. `SLURM_EXIT_ERROR` tells srun's
-own failure from the program's.
+srun does not inherit the batch step's SLURM_* variables that it would interpret as options. `SLURM_EXIT_ERROR` gives
+srun's own failures an exit code that differs from the program's.
 
-The srun client runs in a session of its own, so it outlives the controller. When it is gone (killed, or its host died,
-or another head has started it) the step goes on without it: it is *detached*, and nothing is lost but what its agents
-would print, and that nobody ends it when one of them fails. It has ended when its agents have said that they leave,
-when we have ended it, or when Slurm no longer lists it, which all detached steps are asked about together.
+The srun client runs in a new session, so it outlives the controller. If the client is killed, loses its node or belongs
+to an earlier head, the job step keeps running *detached*. The agents' output is then lost, and one agent's failure no
+longer kills the others. A detached job step counts as ended when its agents announce their exit, when the controller
+kills it, or when Slurm stops listing it. One query to Slurm covers all detached job steps.
 """
 
 from __future__ import annotations
@@ -36,42 +36,48 @@ from slurm_ft.staging.layout import start_argv
 log = logging.getLogger("slurm_ft.controller")
 
 CANCEL_TIMEOUT = 5.0
-"""Seconds for which a cancelled step is awaited. Slurm lists a dead host's steps for longer: that list is
-not to be believed, and a step that does not go is left to Slurm."""
+"""Seconds to wait for a cancelled job step to disappear.
+
+Slurm keeps listing the job steps of a dead node for much longer, so after this time the cleanup is left to Slurm.
+"""
 
 FIRST_POLL_DELAYS = (0.0, 2.0, 5.0)
-"""Seconds after which a step that has just lost its client is looked up: whoever killed the client may have
-ended the step too. srun's own guard, its second process, does."""
+"""Seconds before each of the first polls of a job step that has just lost its srun client.
+
+The job step may have died with the client: srun's watchdog child cancels it when srun is killed.
+"""
 LOG_READ_TIMEOUT = 2.0
 SLURM_TIMEOUT = 20.0
-"""For one question to Slurm about a step."""
+"""Timeout in seconds for one Slurm command about a job step."""
 POLL_INTERVAL = 60.0
-"""Seconds between two questions to Slurm about all detached steps."""
+"""Seconds between polls of Slurm for detached job steps."""
 
 JOB_ID_VARIABLES = {"SLURM_JOB_ID", "SLURM_JOBID", "SLURM_CLUSTERS", "SLURM_CLUSTER_NAME", "SLURM_HET_SIZE"}
 INHERITED_VARIABLES = SLURM_CONF_VARS | JOB_ID_VARIABLES
-"""The only variables of Slurm's that a step's srun sees: where Slurm is, and in which job. Of a heterogeneous job srun
-takes the first component, if it knows by the last of these that it is one."""
+"""The Slurm variables that srun needs to find the cluster and the job.
+
+SLURM_HET_SIZE tells srun that the job is heterogeneous, so that it selects the first component.
+"""
 
 JOB_INFO_VARIABLES = re.compile(r"SLURM_(ARRAY|SUBMIT)_\w+|SLURM_TMPDIR|SLURM_RESTART_COUNT")
-"""What programs ask of their job, and srun takes for no option."""
+"""Variables that describe the job to user programs and that srun does not interpret as options."""
 
 
 COUPLED_TASKS = ("--exact", "--kill-on-bad-exit=1", "--wait=60", "--unbuffered")
-"""Of a step that is over when one of its tasks is."""
+"""srun options for a job step that should end when one of its tasks does."""
 INDEPENDENT_TASKS = ("--kill-on-bad-exit=0", "--wait=0")
-"""Of a step whose tasks do not depend on each other."""
+"""srun options for a job step whose tasks keep running when another one exits."""
 PROBE_OPTIONS = ("--time=1", *INDEPENDENT_TASKS)
-"""Of a look at hosts: Slurm ends it after a minute, in case that whoever waits for it is gone."""
+"""srun options for short checks of nodes. The one-minute limit ends the job step even if its caller has died."""
 
 
 def srun_argv(
     allocation: Allocation, name: str, hosts: Sequence[str], argv: Sequence[str], *options: str, cpus: int = 1
 ) -> list[str]:
-    """The complete srun command line of any step: one task on each of `hosts`. Pure.
+    """Returns the srun command line that runs `argv` once on each of `hosts`.
 
-    What Slurm would otherwise take from the environment or from slurm.conf is written out: CPUs per task are not
-    inherited in 22.05, and much else is a site's choice. Steps share the CPUs and the memory of their hosts.
+    Options that Slurm would take from the environment or slurm.conf are explicit, because defaults vary by site and
+    version: Slurm 22.05 does not inherit CPUs per task. Job steps share the CPUs and memory of their nodes.
     """
     return [
         "srun",
@@ -94,33 +100,35 @@ def srun_argv(
     ]
 
 
-def step_argv(request: Request, allocation: Allocation, copy: str = "") -> list[str]:
-    """The srun command line of an agent's step. `copy` as in Session."""
-    options, argv = (*allocation.gpus, *COUPLED_TASKS), start_argv(copy, request.agent_argv())
+def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -> list[str]:
+    """Returns the srun command line for a job step of agents, using the environment in `staging_dir` if given."""
+    options, argv = (*allocation.gpus, *COUPLED_TASKS), start_argv(staging_dir, request.agent_argv())
     if len(request.hosts) > 1:  # if the head's node dies, the other agents must survive to elect a new head
         options += ("--no-kill",)
     return srun_argv(allocation, request.name, request.hosts, argv, *options, cpus=allocation.cpus_per_host)
 
 
 def sbcast_argv(allocation: Allocation, source: str, target: str) -> list[str]:
-    """The command line that sends a file to the disk of each host. Hosts of a devcluster share theirs, so it must write
-    over what is there. Pure."""
+    """Returns the sbcast command line that copies a file to each node's local disk.
+
+    It overwrites the target, because the nodes of a devcluster share one disk.
+    """
     return ["sbcast", f"--jobid={allocation.job_id}", "--force", "--compress", source, target]
 
 
 def head_argv(host: str, epoch: int, allocation: Allocation, argv: Sequence[str]) -> list[str]:
-    """The srun command line that starts a head in a step of its own. Pure.
+    """Returns the srun command line that starts a head in its own job step.
 
-    It may use all of the host's CPUs, as the agent beside it may, and none of its GPUs.
+    The head shares all of the node's CPUs with the agent there, and gets no GPUs.
     """
     options = ("--gres=none", *COUPLED_TASKS)
     return srun_argv(allocation, f"sft-head-{epoch}", [host], argv, *options, cpus=allocation.cpus_per_host)
 
 
 def detach_srun(pid: int) -> None:
-    """End an srun client and leave its step alone.
+    """Kills an srun client without ending its job step.
 
-    srun's second process, a child of the first, ends the step when it sees the first one die: it goes first.
+    srun forks a watchdog that cancels the job step when srun dies, so the watchdog is killed first.
     """
     with contextlib.suppress(OSError, ValueError):
         for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
@@ -129,25 +137,25 @@ def detach_srun(pid: int) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
-def step_environment(surroundings: Mapping[str, str], run: str) -> dict[str, str]:
+def step_environment(environ: Mapping[str, str], run: str) -> dict[str, str]:
     inherited = {
         name: value
-        for name, value in surroundings.items()
+        for name, value in environ.items()
         if name in INHERITED_VARIABLES
         or JOB_INFO_VARIABLES.fullmatch(name)
         or name.startswith("SLURM_FT_")
         or not name.startswith(("SLURM_", "SRUN_", "SBATCH_"))
     }
-    if "SLURM_JOB_NAME" in surroundings:
-        inherited.setdefault(env.JOB_NAME, surroundings["SLURM_JOB_NAME"])
+    if "SLURM_JOB_NAME" in environ:
+        inherited.setdefault(env.JOB_NAME, environ["SLURM_JOB_NAME"])
     return {**inherited, env.RUN: run, "SLURM_EXIT_ERROR": str(EXIT_LAUNCH)}
 
 
 class SrunLauncher:
     can_probe_hosts = True
 
-    def __init__(self, allocation: Allocation, copy: str = "") -> None:
-        self.allocation, self._copy = allocation, copy
+    def __init__(self, allocation: Allocation, staging_dir: str = "") -> None:
+        self.allocation, self._staging_dir = allocation, staging_dir
         self._listing = StepListing(allocation.slurm_id)
         self.note: Callable[[str], None] = print
 
@@ -157,9 +165,9 @@ class SrunLauncher:
     def launch(self, request: Request) -> SrunStep:
         environ = step_environment(os.environ, str(request.paths.root))
         try:
-            process = start_detached(step_argv(request, self.allocation, self._copy), environ, request.log)
+            process = start_detached(step_argv(request, self.allocation, self._staging_dir), environ, request.log)
         except OSError as error:
-            raise LaunchError(f"srun cannot be started: {error.strerror}", "is Slurm's client on the PATH?") from None
+            raise LaunchError(f"cannot start srun: {error.strerror}", "check that srun is on the PATH") from None
         return SrunStep(request, self._listing, WatchedProcess(process.pid, process))
 
     def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
@@ -171,128 +179,131 @@ class SrunLauncher:
         return SrunStep(request, self._listing, watch_if_same(pid, f"--job-name={request.name}"))
 
 
-def watch_if_same(pid: int, word: str) -> WatchedProcess:
-    """A process that is known by a number from the log, if that is still the one with this word in its command line."""
+def watch_if_same(pid: int, argument: str) -> WatchedProcess:
+    """Watches a PID from the event log. It counts as exited unless its command line still contains `argument`."""
     try:
-        same = word.encode() in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        same = argument.encode() in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:
         same = False
     return WatchedProcess(pid if same else 0)
 
 
 class StepListing:
-    """The steps of a job as Slurm lists them, asked for all at once and not more often than need be.
+    """A cache of the job steps that Slurm lists for a job, shared to limit the number of queries.
 
-    Slurm goes on listing a dead host's steps: that a step is listed says little, that it is not says that it
-    has ended.
+    A job step that is missing from the list has ended. One that is listed may still be dead, because Slurm keeps
+    listing the job steps of a failed node.
     """
 
     def __init__(self, job_id: str, slurm: SlurmClient | None = None) -> None:
         self._job_id = job_id
         self._slurm = slurm or SlurmClient(timeout=SLURM_TIMEOUT)
-        self._at = float("-inf")
+        self._queried_at = float("-inf")
         self._ids: dict[str, list[str]] | None = None
-        self._asking = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def ids(self, name: str, max_age: float) -> list[str] | None:
-        """The ids of the steps of this name, as they were at most `max_age` seconds ago; None when Slurm does
-        not answer, which is no answer."""
-        async with self._asking:
-            if time.monotonic() - self._at > max_age:
-                self._ids, self._at = await asyncio.to_thread(self._by_name), time.monotonic()
+        """Returns the IDs of the job steps named `name`, or None if Slurm is unreachable.
+
+        The result may come from a query up to `max_age` seconds old.
+        """
+        async with self._lock:
+            if time.monotonic() - self._queried_at > max_age:
+                self._ids, self._queried_at = await asyncio.to_thread(self._query), time.monotonic()
         return None if self._ids is None else self._ids.get(name, [])
 
-    def _by_name(self) -> dict[str, list[str]] | None:
+    def _query(self) -> dict[str, list[str]] | None:
         steps = self._slurm.steps(self._job_id)
         if isinstance(steps, Unreachable):
             return None
-        found: dict[str, list[str]] = {}
+        ids: dict[str, list[str]] = {}
         for step in () if isinstance(steps, Unknown) else steps:
-            found.setdefault(step.name, []).append(step.step_id)
-        return found
+            ids.setdefault(step.name, []).append(step.step_id)
+        return ids
 
     async def signal(self, step_id: str, number: signal.Signals) -> None:
-        """Send a signal to a step. It only helps: nothing depends on it."""
+        """Sends a signal to a job step. Errors are ignored, because recovery does not depend on the delivery."""
         job, _, step = step_id.rpartition(".")
         with contextlib.suppress(SlurmFTError, ValueError):
             await asyncio.to_thread(self._slurm.signal_step, job, int(step), number)
 
 
 class SrunStep:
-    """A step, and the srun client that stands for it as long as there is one."""
+    """A Slurm job step, tracked through its srun client or, once that is gone, by polling Slurm."""
 
     def __init__(self, request: Request, listing: StepListing, client: WatchedProcess) -> None:
         self.pid = client.pid
         self.request = request
         self._listing = listing
         self._client = client
-        self._left = self._killed = False
-        self._told = asyncio.Event()  # one of the two
-        self._order: asyncio.Task[None] | None = None
+        self._agents_exited = self._killed = False
+        self._ending = asyncio.Event()  # set when the agents exit or the job step is killed
+        self._cancel_task: asyncio.Task[None] | None = None
 
     async def wait(self) -> Ended:
         code = await self._client.wait()
         if code is not None and code >= 0:
             errors: list[str] = []
-            # The log is in the run folder, whose file system may be away.
-            with contextlib.suppress(TimeoutError), contextlib.closing(IOThread("words")) as aside:
-                errors = await asyncio.wait_for(aside.do(self._errors), LOG_READ_TIMEOUT)
+            # Read the log in a thread, because the run folder's file system may hang.
+            with contextlib.suppress(TimeoutError), contextlib.closing(IOThread("srun log")) as reader:
+                errors = await asyncio.wait_for(reader.do(self._errors), LOG_READ_TIMEOUT)
             unanswered = code == EXIT_LAUNCH and any(map(SLURMCTLD_UNREACHABLE.search, errors))
             return Ended(code, ": ".join([f"srun {describe_exit(code)}", *root_cause(errors)]), unanswered)
-        log.info("%s goes on without its srun client, which %s", self.request.name, describe_exit(code))
-        looks = iter(FIRST_POLL_DELAYS)
-        while not self._told.is_set():
-            pause = next(looks, POLL_INTERVAL)
+        log.info("%s keeps running without its srun client, which %s", self.request.name, describe_exit(code))
+        delays = iter(FIRST_POLL_DELAYS)
+        while not self._ending.is_set():
+            delay = next(delays, POLL_INTERVAL)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._told.wait(), pause)
-            if await self._listing.ids(self.request.name, max(0.5, pause - 1.0)) == []:
-                return Ended(None, f"Slurm no longer has the step, whose srun {describe_exit(code)}")
+                await asyncio.wait_for(self._ending.wait(), delay)
+            if await self._listing.ids(self.request.name, max(0.5, delay - 1.0)) == []:
+                return Ended(None, f"Slurm no longer lists the job step, whose srun {describe_exit(code)}")
         if self._killed:
-            await self._make_sure_it_is_gone()
-        return Ended(None, "its agents have left" if self._left else "the step was ended")
+            await self._cancel_until_gone()
+        return Ended(None, "the job step's agents exited" if self._agents_exited else "the job step was cancelled")
 
     async def terminate(self) -> None:
         await self._cancel(signal.SIGTERM)
 
     async def kill(self, unreachable: bool = False) -> None:
         self._killed = not unreachable
-        self._told.set()
-        self._order_kill()
+        self._ending.set()
+        self._start_cancel()
         self._client.signal(signal.SIGKILL)
 
-    def _order_kill(self) -> None:
-        """Have Slurm kill the step, one order at a time. It is not waited for: to a host that does not answer it
-        takes scancel many seconds."""
-        if self._order is None or self._order.done():
-            self._order = asyncio.ensure_future(self._cancel(signal.SIGKILL))
+    def _start_cancel(self) -> None:
+        """Starts scancel unless one is in progress. It runs in the background because a dead node makes it slow."""
+        if self._cancel_task is None or self._cancel_task.done():
+            self._cancel_task = asyncio.ensure_future(self._cancel(signal.SIGKILL))
 
     def mark_agents_exited(self) -> None:
-        self._left = True
-        self._told.set()
+        self._agents_exited = True
+        self._ending.set()
 
     def detach(self) -> None:
         if not self._client.over:
             detach_srun(self.pid)
 
-    async def _make_sure_it_is_gone(self) -> None:
-        """Cancel it until Slurm has forgotten it, for GONE_WITHIN; the time in which Slurm does not answer does
-        not count, since a new step must wait for Slurm too."""
-        left = CANCEL_TIMEOUT
-        while left > 0:
-            began = time.monotonic()
+    async def _cancel_until_gone(self) -> None:
+        """Repeats scancel until Slurm stops listing the job step, for at most CANCEL_TIMEOUT seconds.
+
+        Time during which Slurm is unreachable does not count: a replacement could not start then either.
+        """
+        remaining = CANCEL_TIMEOUT
+        while remaining > 0:
+            started = time.monotonic()
             ids = await self._listing.ids(self.request.name, 0.2)
             if ids == []:
                 return
-            self._order_kill()
+            self._start_cancel()
             await asyncio.sleep(0.5)
-            left -= 0.0 if ids is None else time.monotonic() - began
+            remaining -= 0.0 if ids is None else time.monotonic() - started
 
     async def _cancel(self, number: signal.Signals) -> None:
         for step_id in await self._listing.ids(self.request.name, 0.2) or ():
             await self._listing.signal(step_id, number)
 
     def _errors(self) -> list[str]:
-        """srun's own error lines, since its exit code alone does not say what was wrong."""
+        """Returns srun's error lines from the log. The exit code alone does not identify the failure."""
         try:
             lines = self.request.log.read_text(encoding="utf-8", errors="replace").splitlines()
         except OSError:
@@ -301,36 +312,38 @@ class SrunStep:
 
 
 def root_cause(errors: Sequence[str]) -> list[str]:
-    """The one of srun's error lines that says why the step has ended, if there is one. That is a host that Slurm has
-    given up, or the first agent that died: the others were ended after it."""
+    """Returns at most one srun error line that explains why the job step ended.
+
+    It prefers a node failure, then the first agent that died, because srun killed the others in response.
+    """
     for pattern in (NODE_FAILURE, AGENT_DIED):
-        if found := [line for line in errors if pattern.search(line)]:
-            return found[:1]
+        if matches := [line for line in errors if pattern.search(line)]:
+            return matches[:1]
     return list(errors[-1:])
 
 
-def allocation_from(surroundings: Mapping[str, str], options: Sequence[str] = ()) -> Allocation:
-    """The allocation around us, from the batch step's environment.
+def allocation_from(environ: Mapping[str, str], options: Sequence[str] = ()) -> Allocation:
+    """Builds the Allocation from the batch step's environment.
 
-    The smallest host decides the CPUs of a step: all hosts of a step must be able to give them.
+    The CPU count is that of the smallest node, because a job step requests the same number on every node.
     """
-    cpus = surroundings.get("SLURM_JOB_CPUS_PER_NODE") or surroundings.get("SLURM_CPUS_ON_NODE") or "1"
-    gpus = surroundings.get("SLURM_GPUS_ON_NODE", "")
+    cpus = environ.get("SLURM_JOB_CPUS_PER_NODE") or environ.get("SLURM_CPUS_ON_NODE") or "1"
+    gpus = environ.get("SLURM_GPUS_ON_NODE", "")
     return Allocation(
-        job_id=surroundings["SLURM_JOB_ID"],
-        cpus_per_host=min(int(part.partition("(")[0]) for part in cpus.split(",")),  # of `72(x2),36`
+        job_id=environ["SLURM_JOB_ID"],
+        cpus_per_host=min(int(part.partition("(")[0]) for part in cpus.split(",")),  # format: `72(x2),36`
         gpus_per_host=int(gpus) if gpus.isdigit() else 0,
         options=tuple(options),
-        task=array_task(surroundings),
+        task=array_task(environ),
     )
 
 
-def site_allocation(surroundings: Mapping[str, str]) -> Allocation:
-    """The same, with the site's own options for every srun (the setting `srun_args`)."""
-    return allocation_from(surroundings, config.settings(surroundings, Path.cwd()).get_list("srun_args"))
+def site_allocation(environ: Mapping[str, str]) -> Allocation:
+    """Returns the current Allocation, with the srun options from the `srun_args` setting."""
+    return allocation_from(environ, config.settings(environ, Path.cwd()).get_list("srun_args"))
 
 
-def array_task(surroundings: Mapping[str, str]) -> str:
-    """`100_1` in a task of a job array, else ''."""
-    array, task = surroundings.get("SLURM_ARRAY_JOB_ID"), surroundings.get("SLURM_ARRAY_TASK_ID")
+def array_task(environ: Mapping[str, str]) -> str:
+    """Returns the array task ID, such as `100_1`, or '' outside a job array."""
+    array, task = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
     return f"{array}_{task}" if array and task else ""

@@ -1,1 +1,1 @@
-"""How a run gets to where it happens: as a Slurm job, in the allocation around us, or on this machine."""
+"""Submits and starts runs: as a Slurm job, inside an existing allocation, on Kubernetes or on this machine."""

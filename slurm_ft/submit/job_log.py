@@ -1,17 +1,7 @@
-"""Where a run happens, and what `slurm-ft run` does in a batch step beside looking after the run.
+"""Streams a run's events into the Slurm job log, where users follow them with `tail -f`.
 
-**The warning before the time limit.** `#SBATCH --signal=B:USR2@120` goes to the process of the batch script alone.
-With `exec slurm-ft run` that is slurm-ft. Without it that is bash, which dies of the signal, and the job with it; a
-bash with a trap runs it only when its child has ended, unless the child is in the background and bash waits for it
-with `wait`. Without `B:` the signal goes to all processes of all steps, and not to the batch script. So the head
-looks at the clock as well (`alarm`), and early enough that the run is over before a warning that would end it.
-
-**Several of us.** `srun slurm-ft run` in a script starts one on each host. The first looks after the run, the others
-wait: many sites end a step some seconds after its first task has ended.
-
-**The log of the job** is what people follow with `tail -f`: the run tells its events there, by threads that read them
-from the run folder. A log that cannot be written, or a run folder that is away, costs lines and never holds the run
-up.
+Background threads read the events from the run folder. If the log or the run folder is unavailable, lines are lost but
+the run never blocks.
 """
 
 from __future__ import annotations
@@ -35,52 +25,54 @@ FLUSH_TIMEOUT = 5.0
 
 @contextlib.contextmanager
 def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False) -> Iterator[None]:
-    """For as long as the run goes on here, write its events to stderr, and what `rank` prints: a selector as
-    `slurm-ft logs` takes it. What earlier sessions have told is not told again. Raises UsageError for the selector.
+    """Writes the run's new events, and the output of `rank`, to stderr while the context is active.
 
-    Now and then the log is read for those who will ask (`events.by_snapshot`)."""
-    # A descriptor of their own: a thread that is stuck in a write must not hold the lock of the stream that we use.
+    `rank` is a selector as in `slurm-ft logs`; an invalid one raises UsageError. Another thread periodically refreshes
+    the event log's cached summary, which keeps `slurm-ft status` fast.
+    """
+    # Use a separate descriptor, so that a thread stuck in a write does not hold the lock of sys.stderr.
     raw = io.FileIO(os.dup(sys.stderr.fileno()), "w")
     out = io.TextIOWrapper(cast(BinaryIO, raw), errors="replace", write_through=True)
-    over = threading.Event()
-    begins = [log_size(paths.events)]
+    stopped = threading.Event()
+    initial_offset = [log_size(paths.events)]
 
     def pause(seconds: float) -> None:
-        over.wait(max(seconds, POLL_INTERVAL))
+        stopped.wait(max(seconds, POLL_INTERVAL))
 
-    def events() -> None:
-        since = begins.pop() if begins else log_size(paths.events)
-        live.follow(paths, out, False, over.is_set, wait=pause, since=since, verbose=verbose)
+    def follow_events() -> None:
+        since = initial_offset.pop() if initial_offset else log_size(paths.events)
+        live.follow(paths, out, False, stopped.is_set, wait=pause, since=since, verbose=verbose)
 
-    work = [events]
+    workers = [follow_events]
     if rank:
         target = logs.LogTarget.parse(rank)
-        work.append(lambda: logs.follow(paths, target, cast(BinaryIO, raw), over.is_set, lines=0, wait=pause))
+        workers.append(lambda: logs.follow(paths, target, cast(BinaryIO, raw), stopped.is_set, lines=0, wait=pause))
 
-    def read_ahead() -> None:
-        while not over.wait(SNAPSHOT_INTERVAL):
+    def refresh_cache() -> None:
+        while not stopped.wait(SNAPSHOT_INTERVAL):
             ledger_of(paths)
 
-    work.append(read_ahead)
+    workers.append(refresh_cache)
     threads = [
-        threading.Thread(target=_retry_on_io_error, args=(each, over), name="job log", daemon=True) for each in work
+        threading.Thread(target=_retry_on_io_error, args=(worker, stopped), name="job log", daemon=True)
+        for worker in workers
     ]
     for thread in threads:
         thread.start()
     try:
         yield
     finally:
-        over.set()
+        stopped.set()
         for thread in threads:
             thread.join(FLUSH_TIMEOUT)
         if not any(thread.is_alive() for thread in threads):
             out.close()
 
 
-def _retry_on_io_error(work: Callable[[], None], over: threading.Event) -> None:
+def _retry_on_io_error(work: Callable[[], None], stopped: threading.Event) -> None:
     while True:
         with contextlib.suppress(OSError):
             work()
             return
-        if over.wait(POLL_INTERVAL):
+        if stopped.wait(POLL_INTERVAL):
             return

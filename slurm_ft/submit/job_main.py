@@ -1,15 +1,4 @@
-"""From a RunSpec and a few choices to one Slurm job for the run, or a chain of jobs in one run folder.
-
-`slurm-ft submit` and the Python API share `prepare`, which looks at nothing but its arguments, and `to_slurm`.
-
-submitit pickles `LookAfter`, submits our script and starts it again in the job's batch step; the script is rendered
-from `sbatch_templates/`, so what `--dry-run` shows is what is submitted.
-
-All links of a chain are submitted at once, each to begin when the one before it has ended in whatever way
-(`--dependency=afterany`). So what ends a link, the loss of its head host too, cannot end the chain, and each link
-gathers priority in the queue while its forerunners run. A run that has ended cancels the links that are left; one
-that slips through finds the run ended and leaves (controller/requeue.py).
-"""
+"""The callable that submitit pickles at submission and runs in the job's batch step."""
 
 from __future__ import annotations
 
@@ -33,8 +22,17 @@ from slurm_ft.submit.time_limit import time_limit_alarm, warning_seconds
 
 @dataclass(frozen=True)
 class SuperviseRun:
-    """What the job runs, on its first host. Leaves with the run's exit code, which is then the job's. `signal` is a
-    --signal of the user's own and `tail` the rank whose output goes into the job's log, '' without one."""
+    """Runs the head on the job's first node, and exits with the run's exit code.
+
+    Queued jobs hold a pickle of this class, so its import path and field names must not change.
+
+    Attributes:
+        spec: The RunSpec as JSON.
+        run_dir: The run folder. `%j` stands for the job ID.
+        signal: The user's own sbatch --signal value, or ''.
+        tail: The rank whose output is copied to the job log, or ''.
+        verbose: Whether the job log shows all events.
+    """
 
     spec: dict[str, Any]
     run_dir: str
@@ -46,23 +44,23 @@ class SuperviseRun:
         spec = RunSpec.from_json(self.spec)
         try:
             os.environ.setdefault(env.SIGNAL, self.signal or f"B:USR2@{warning_seconds(spec.policy)}")
-            place = allocation_placement(os.environ)
-            check_gpus(place, os.environ)
-            paths = RunPaths(self.run_dir.replace("%j", place.job_id))
-            over = skip_reason(paths, os.environ)
-            if over:
-                print(over, file=sys.stderr)
+            placement = allocation_placement(os.environ)
+            check_gpus(placement, os.environ)
+            paths = RunPaths(self.run_dir.replace("%j", placement.job_id))
+            reason = skip_reason(paths, os.environ)
+            if reason:
+                print(reason, file=sys.stderr)
                 return
             open_run(paths, spec)
-            for words in job_warnings():
-                print(f"warning: {words}", file=sys.stderr)
+            for warning in job_warnings():
+                print(f"warning: {warning}", file=sys.stderr)
             with stream_to_job_log(paths, self.tail, self.verbose):
-                code = supervise_run(paths, place, *time_limit_alarm(spec.policy, place.job_id), spec=spec)
+                code = supervise_run(paths, placement, *time_limit_alarm(spec.policy, placement.job_id), spec=spec)
             print(*exit_summary(paths, code), sep="\n", file=sys.stderr)
         except SlurmFTError as error:
             error.show()
             code = error.exit_code
         cancel_job_if_stopped(code, os.environ)
         if code:
-            # Not an exception for submitit: its traceback would hide the report of what really failed.
+            # For any other exception submitit prints a traceback, which would bury the run's failure report.
             raise SystemExit(code)

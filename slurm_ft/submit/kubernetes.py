@@ -1,11 +1,8 @@
-"""A run on Kubernetes: what `submit` creates there, how it is followed, and its head.
+"""The head of a run on Kubernetes: `python -m slurm_ft.submit.kubernetes RUN-DIR RUN TAIL [EPOCH HOST]`.
 
-`submit` makes a Job for the head and a Secret with the run's description, its keys, the pod of its agents and this
-slurm-ft, for images without it. The head is `python -m slurm_ft.submit.kubernetes RUN-DIR RUN`.
-
-Where the head's process or pod dies, its Job makes another. Where its node dies, Kubernetes may keep the pod for as
-long as the node is on its list, so an agent takes over, as on Slurm. A head that comes while somebody looks after the
-run waits for its end, since the Job ends with the run's exit code.
+If the head's process or pod dies, its Job starts another. If its node dies, Kubernetes may keep the pod as long as the
+node is registered, so an agent starts a new head, as on Slurm. A head that finds another one active waits for the run
+to end, because the Job must finish with the run's exit code.
 """
 
 from __future__ import annotations
@@ -37,40 +34,40 @@ from slurm_ft.submit.takeover import take_over
 
 
 def main() -> None:
-    """The Job's head, or with an epoch and a host as further words the one that an agent has started."""
+    """Runs the Job's head or, if EPOCH and HOST are given, a replacement head that an agent started."""
     verbose = "--verbose" in sys.argv
-    run_dir, run, tail, *claimed = (arg for arg in sys.argv[1:] if arg != "--verbose")
+    run_dir, run, tail, *failover = (arg for arg in sys.argv[1:] if arg != "--verbose")
     paths = RunPaths(run_dir)
     try:
         spec = RunSpec.from_json(read_json(Path(SECRET_DIR, SPEC_FILE)))
         open_run(paths, spec)
         for name in os.listdir(KEYS_DIR):
             with contextlib.suppress(FileExistsError):
-                (paths.secret / name).symlink_to(Path(KEYS_DIR, name))  # so the keys are on no volume
+                (paths.secret / name).symlink_to(Path(KEYS_DIR, name))  # keeps the keys off the shared volume
         address = os.environ[env.ADDRESS]
         with stream_to_job_log(paths, tail, verbose):
-            if claimed:
-                code = take_over(paths, int(claimed[0]), claimed[1], address)
+            if failover:
+                code = take_over(paths, int(failover[0]), failover[1], address)
             else:
                 code = _supervise_or_wait(paths, HeadLocation(run, tuple(hosts(spec.hosts)), "head", address), spec)
         print(*exit_summary(paths, code), sep="\n", flush=True)
-        if claimed:
+        if failover:
             finish_job(Api(), run)
     except SlurmFTError as error:
         error.show()
         code = error.exit_code
-    sys.exit(code if code < 128 else 1)  # the Job takes the others for the end of its pod, and makes a new one
+    sys.exit(code if code < 128 else 1)  # the Job would treat a signal's exit code as a killed pod, and restart it
 
 
-def _supervise_or_wait(paths: RunPaths, place: HeadLocation, spec: RunSpec) -> int:
-    """Be the run's head, or wait for its end while another is; gives the run's exit code."""
+def _supervise_or_wait(paths: RunPaths, placement: HeadLocation, spec: RunSpec) -> int:
+    """Supervises the run, or waits while another head holds the lease. Returns the run's exit code."""
     while True:
         claim = leases.newest(paths.lease)
-        same_job = paths.session.exists() and Session.read(paths).job_id == place.job_id
+        same_job = paths.session.exists() and Session.read(paths).job_id == placement.job_id
         if same_job and claim is not None and claim.ended is not None:
             return claim.ended
         try:
-            return supervise_run(paths, place, same_session=same_job, spec=spec)
+            return supervise_run(paths, placement, same_session=same_job, spec=spec)
         except leases.Held:
             time.sleep(RENEW)
 

@@ -1,11 +1,7 @@
-"""A run on Kubernetes: what `submit` creates there, how it is followed, and its head.
+"""Submits a run to Kubernetes and follows its output.
 
-`submit` makes a Job for the head and a Secret with the run's description, its keys, the pod of its agents and this
-slurm-ft, for images without it. The head is `python -m slurm_ft.submit.kubernetes RUN-DIR RUN`.
-
-Where the head's process or pod dies, its Job makes another. Where its node dies, Kubernetes may keep the pod for as
-long as the node is on its list, so an agent takes over, as on Slurm. A head that comes while somebody looks after the
-run waits for its end, since the Job ends with the run's exit code.
+`submit` creates a Job for the head and a Secret. The Secret holds the RunSpec, the run's keys, the pod manifests, and a
+copy of slurm-ft for images that lack it.
 """
 
 from __future__ import annotations
@@ -61,15 +57,15 @@ from slurm_ft.text_files import read_text_file
 
 HEAD_SCRIPT = "kubernetes_head.sh"
 LAUNCH_TIMEOUT = 900.0
-"""Seconds until a step's agents must have reported: a node may have to pull a large image first."""
+"""Seconds for a job step's agents to connect. A node may have to pull a large image first."""
 POLL_INTERVAL = 1.0
 FINAL_CONDITIONS = {"Complete", "Failed"}
-"""What a Job that has ended says of itself."""
+"""The condition types of a finished Job."""
 
 
 @dataclass(frozen=True)
 class Request:
-    """What to create. `account` is a ServiceAccount that is there already, or ''."""
+    """The objects to create for a run. `account` names an existing ServiceAccount, or is '' to create one."""
 
     run: str
     run_dir: str
@@ -78,14 +74,14 @@ class Request:
     account: str = ""
 
     def manifests(self, namespace: str) -> list[Manifest]:
-        """All of it, with the sizes of files in place of their content."""
+        """Returns all manifests for display, with the Secret's contents replaced by their sizes."""
         data = {name: f"({len(text) * 3 // 4} bytes)" for name, text in self.secret["data"].items()}
         return [*([] if self.account else rbac_manifests(namespace)), {**self.secret, "data": data}, self.job]
 
 
 def prepare(
     spec: RunSpec,
-    wanted: PodOptions,
+    options: PodOptions,
     runs: str,
     run_dir: str | None,
     setup: Sequence[str] = (),
@@ -93,58 +89,60 @@ def prepare(
     account: str = "",
     verbose: bool = False,
 ) -> Request:
-    """The objects of a run. Raises UsageError."""
+    """Builds a run's Job and Secret without contacting the cluster. Raises UsageError."""
     run = f"{object_name(spec.name)}-{secrets.token_hex(3)}"
-    places = [PurePosixPath(path) for _, path in wanted.volumes]
-    if not places:
-        raise UsageError("no volume is named for the run folder", "give --volume CLAIM:/PATH, a ReadWriteMany claim")
-    folder = PurePosixPath(run_dir) if run_dir else places[0] / PurePosixPath(runs if runs != "runs" else "") / run
-    if not any(folder.is_relative_to(place) for place in places):
+    mounts = [PurePosixPath(path) for _, path in options.volumes]
+    if not mounts:
         raise UsageError(
-            f"the run folder {folder} is on none of the volumes", f"choose one below {places[0]}, as {places[0] / run}"
+            "no volume is specified for the run folder", "pass --volume CLAIM:/PATH, a ReadWriteMany claim"
         )
-    patient = replace(spec.policy, launch_timeout=LAUNCH_TIMEOUT, orphan_timeout=2 * LAUNCH_TIMEOUT, requeue=False)
-    spec = replace(spec, policy=patient)
-    place = folder.parent / ".slurm-ft" / __version__
+    folder = PurePosixPath(run_dir) if run_dir else mounts[0] / PurePosixPath(runs if runs != "runs" else "") / run
+    if not any(folder.is_relative_to(mount) for mount in mounts):
+        raise UsageError(
+            f"the run folder {folder} is on none of the volumes", f"choose one below {mounts[0]}, as {mounts[0] / run}"
+        )
+    policy = replace(spec.policy, launch_timeout=LAUNCH_TIMEOUT, orphan_timeout=2 * LAUNCH_TIMEOUT, requeue=False)
+    spec = replace(spec, policy=policy)
+    install_dir = folder.parent / ".slurm-ft" / __version__
     script = "\n".join([*setup, files_of("slurm_ft").joinpath("submit", HEAD_SCRIPT).read_text()])
     files = {
         SPEC_FILE: json.dumps(spec.to_json()).encode(),
-        POD_FILE: json.dumps(agent_pod(wanted, run, account or APP_NAME)).encode(),
-        HEAD_FILE: json.dumps(base_pod(wanted, run, account or APP_NAME)).encode(),
+        POD_FILE: json.dumps(agent_pod(options, run, account or APP_NAME)).encode(),
+        HEAD_FILE: json.dumps(base_pod(options, run, account or APP_NAME)).encode(),
         HEAD_SCRIPT: script.encode(),
         PACKAGE_FILE: package_archive(),
         REQUIREMENTS_FILE: requirements().encode(),
         **generate_keys(),
     }
     encoded = {name: base64.b64encode(content).decode() for name, content in files.items()}
-    argv = ["/bin/sh", f"{SECRET_DIR}/{HEAD_SCRIPT}", __version__, str(place), str(folder), run, tail]
+    argv = ["/bin/sh", f"{SECRET_DIR}/{HEAD_SCRIPT}", __version__, str(install_dir), str(folder), run, tail]
     argv += ["--verbose"] if verbose else []
-    job = head_job(wanted, run, account or APP_NAME, argv)
+    job = head_job(options, run, account or APP_NAME, argv)
     return Request(run, str(folder), job, secret(run, encoded), account)
 
 
 def as_yaml(manifests: Sequence[Manifest]) -> str:
-    """The manifests as `kubectl apply -f` reads them."""
+    """Formats manifests for `kubectl apply -f`."""
     yaml = _import_yaml()
-    return "".join(f"---\n{yaml.safe_dump(each, sort_keys=False, width=120)}" for each in manifests)
+    return "".join(f"---\n{yaml.safe_dump(item, sort_keys=False, width=120)}" for item in manifests)
 
 
 def read_template(path: str) -> Manifest:
-    """The pod in this file. Raises UsageError."""
+    """Reads a YAML file that contains exactly one Pod. Raises UsageError."""
     yaml = _import_yaml()
-    hint = "write one Pod, with its `spec`"
+    hint = "the template must be exactly one Pod with a `spec`"
     try:
-        found = without_nulls(list(yaml.safe_load_all(read_text_file(Path(path)))))
+        documents = without_nulls(list(yaml.safe_load_all(read_text_file(Path(path)))))
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         where = f"{path}, line {mark.line + 1}," if mark else path
-        raise UsageError(f"{where} is no YAML: {getattr(error, 'problem', None) or error}", hint) from None
-    kinds = [each.get("kind") if isinstance(each, dict) else type(each).__name__ for each in found]
-    if kinds != ["Pod"] or not isinstance(found[0].get("spec"), dict):
-        raise UsageError(f"{path} holds {', '.join(map(str, kinds)) or 'nothing'}", hint)
-    if wrong := find_type_error(found[0]):
-        raise UsageError(f"{path}: {wrong}", "`kubectl explain pod.spec` shows the form of a Pod")
-    return dict(found[0])
+        raise UsageError(f"{where} is not valid YAML: {getattr(error, 'problem', None) or error}", hint) from None
+    kinds = [item.get("kind") if isinstance(item, dict) else type(item).__name__ for item in documents]
+    if kinds != ["Pod"] or not isinstance(documents[0].get("spec"), dict):
+        raise UsageError(f"{path} contains {', '.join(map(str, kinds)) or 'nothing'}", hint)
+    if problem := find_type_error(documents[0]):
+        raise UsageError(f"{path}: {problem}", "`kubectl explain pod.spec` shows the schema of a Pod")
+    return dict(documents[0])
 
 
 def _import_yaml() -> Any:
@@ -152,13 +150,16 @@ def _import_yaml() -> Any:
         import yaml
     except ImportError:
         hint = "pip install 'slurm-ft[kubernetes]'"
-        raise UsageError("the client for Kubernetes is not installed here", hint) from None
+        raise UsageError("the Kubernetes client is not installed", hint) from None
     return yaml
 
 
 @functools.cache
 def package_archive() -> bytes:
-    """This slurm-ft, for images that have none. Native libraries are another platform's perhaps, and stay here."""
+    """Returns this slurm-ft package as a tar.gz.
+
+    Native libraries are omitted, since the image's platform may differ.
+    """
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as archive:
         archive.add(
@@ -170,13 +171,13 @@ def package_archive() -> bytes:
 
 
 def requirements() -> str:
-    """What pip has to install beside it."""
-    needs = metadata.requires("slurm-ft") or []
-    return "\n".join([*(line for line in needs if "extra ==" not in line), "kubernetes"])
+    """Returns the requirements.txt that installs slurm-ft's dependencies in an image."""
+    dependencies = metadata.requires("slurm-ft") or []
+    return "\n".join([*(line for line in dependencies if "extra ==" not in line), "kubernetes"])
 
 
 def generate_keys() -> dict[str, bytes]:
-    """The run's keys, each with the name of its file."""
+    """Generates the run's keys and returns them by file name."""
     with tempfile.TemporaryDirectory() as folder:
         paths = RunPaths(folder)
         paths.secret.mkdir()
@@ -185,21 +186,21 @@ def generate_keys() -> dict[str, bytes]:
 
 
 def submit(request: Request, api: Api) -> None:
-    """Create the objects of a run; those that a failure leaves are taken back. Raises Refused and Busy."""
+    """Creates the run's objects, and deletes the Job again if the Secret fails. Raises Refused or Busy."""
     if not request.account:
         _create_rbac(api)
     job = api.create(request.job)
     owner = {"apiVersion": "batch/v1", "kind": "Job", "name": request.run, "uid": job["metadata"]["uid"]}
     manifest = {**request.secret, "metadata": {**request.secret["metadata"], "ownerReferences": [owner]}}
     try:
-        api.create(manifest)  # the head's pod waits for it
+        api.create(manifest)  # the head pod stays pending until the Secret exists
     except SlurmFTError:
         api.delete("Job", request.run)
         raise
 
 
 def _create_rbac(api: Api) -> None:
-    """The ServiceAccount of all heads and agents in the namespace, with its Role, unless they are there."""
+    """Creates the namespace's shared ServiceAccount, Role and RoleBinding, unless they exist."""
     for manifest in rbac_manifests(api.namespace):
         try:
             api.create(manifest)
@@ -208,70 +209,70 @@ def _create_rbac(api: Api) -> None:
                 continue
             if error.status != 403:
                 raise
-            hint = "whoever administers the namespace can apply what `--dry-run` prints, or name a --service-account"
+            hint = "ask the namespace's administrator to apply the output of `--dry-run`, or pass --service-account"
             raise Refused(error.status, error.message, hint) from None
 
 
 def _exists(api: Api, manifest: Manifest) -> bool:
-    """An administrator may have made what the user may not."""
+    """Returns whether an object exists. An administrator may have created one that the user cannot create."""
     with contextlib.suppress(Refused):
         return api.get(manifest["kind"], manifest["metadata"]["name"]) is not None
-    return True  # the head will tell
+    return True  # not allowed to check; the head reports it if the object is missing
 
 
 def follow(api: Api, run: str, show: Callable[[str], None], warn: Callable[[str], None]) -> int:
-    """Show what the run's heads print until its Job has ended; gives the run's exit code."""
-    said = ""
+    """Shows the head pods' output until the Job finishes, and returns the run's exit code."""
+    last_warning = ""
     shown: dict[str, int] = {}
 
-    def once(words: str) -> None:
-        nonlocal said
-        if words and words != said:
-            warn(words)
-        said = words
+    def warn_once(message: str) -> None:
+        nonlocal last_warning
+        if message and message != last_warning:
+            warn(message)
+        last_warning = message
 
     while True:
         try:
             pods, _ = api.pods(f"{RUN}={run},{STEP}={HEAD}")
-            for pod in sorted(pods, key=lambda each: each["metadata"]["creationTimestamp"]):
-                if words := pending_reason(pod):
-                    once(words)
+            for pod in sorted(pods, key=lambda item: item["metadata"]["creationTimestamp"]):
+                if message := pending_reason(pod):
+                    warn_once(message)
                 elif pod["status"].get("phase", "Pending") != "Pending":
                     _show_log(api, pod["metadata"]["name"], shown, show)
             if not pods:
-                once(_head_creation_error(api, run))
+                warn_once(_head_creation_error(api, run))
             job = api.get("Job", run)
             if job is None:
-                raise SlurmFTError(f"the Job {run} was deleted, and its run with it")
-            holds = {each["type"] for each in job["status"].get("conditions") or () if each["status"] == "True"}
-            if holds & FINAL_CONDITIONS:
+                raise SlurmFTError(f"the Job {run} was deleted, which ended the run")
+            conditions = {item["type"] for item in job["status"].get("conditions") or () if item["status"] == "True"}
+            if conditions & FINAL_CONDITIONS:
                 codes = [ended[0] for pod in pods if (ended := exit_status(pod)) and ended[0] not in KILLED_EXIT_CODES]
-                if "Complete" not in holds:
+                if "Complete" not in conditions:
                     warn(_describe_failure(job, pods, api.namespace))
-                return codes[-1] if codes else int("Complete" not in holds)
+                return codes[-1] if codes else int("Complete" not in conditions)
         except Busy as error:
-            once(error.message)
+            warn_once(error.message)
         time.sleep(POLL_INTERVAL)
 
 
 def _describe_failure(job: Manifest, pods: Sequence[Any], namespace: str) -> str:
-    """Why a Job has failed. Its log alone may not say: the head can be killed before it prints anything."""
+    """Explains why a Job failed. Its log may be empty, because the head can be killed before it prints anything."""
     name = job["metadata"]["name"]
     causes = [ended[1] for pod in pods if (ended := exit_status(pod))]
-    causes = causes or [each.get("message") or each["type"] for each in job["status"]["conditions"]]
+    causes = causes or [item.get("message") or item["type"] for item in job["status"]["conditions"]]
     return f"the Job {name} has failed: {causes[-1]}; log: `kubectl -n {namespace} logs job/{name}`"
 
 
 def _head_creation_error(api: Api, run: str) -> str:
-    """What keeps the run's Job from making a pod; '' where nothing does, or we may not know."""
+    """Returns why the Job cannot create the head pod, or '' if no such event is visible."""
     with contextlib.suppress(Refused):
-        failed = [each["message"] for each in api.events(run) if each.get("reason") == "FailedCreate"]
+        failed = [item["message"] for item in api.events(run) if item.get("reason") == "FailedCreate"]
         return describe_head_failure(failed[-1], api.namespace) if failed else ""
     return ""
 
 
 def _show_log(api: Api, pod: str, shown: dict[str, int], show: Callable[[str], None]) -> None:
-    """Show what this pod prints until it ends, from the line after those that were shown."""
+    """Streams a pod's log until the pod exits, skipping the lines that were already shown."""
     for number, line in enumerate(api.log(pod, follow=True), 1):
         if number > shown.get(pod, 0):
             shown[pod] = number

@@ -1,7 +1,7 @@
-"""A run on this machine, without Slurm.
+"""Starts a run on this machine, without Slurm.
 
-Its head is `python -m slurm_ft.submit.local_run RUN-DIR JOB-ID`, in the background and in a session of its own, so that
-it outlives the terminal. A spec in JSON on its standard input replaces the folder's.
+The head is `python -m slurm_ft.submit.local_run RUN-DIR JOB-ID`. It runs in the background in a new session, so it
+outlives the terminal. A JSON RunSpec on its standard input replaces the one in the run folder.
 """
 
 from __future__ import annotations
@@ -30,46 +30,46 @@ START_TIMEOUT = 120.0
 
 
 def new_job_id(runs: Path, name: str) -> str:
-    """A number for a run on this machine, as a job has one; no other folder has it."""
+    """Returns a job ID of the form `L<n>` that no run called `name` uses yet."""
     number = os.getpid()
     while (runs / f"{name}-L{number}").exists():
         number += 1
     return f"L{number}"
 
 
-def start(spec: RunSpec, place: Submitted) -> Submitted:
-    """Start a run in the background of this machine; returns when its head has written its first event.
+def start(spec: RunSpec, submission: Submitted) -> Submitted:
+    """Starts a local run in the background, and returns once its head has written the first event.
 
-    Raises LaunchError, with the head's own words, when it ends before that.
+    Raises LaunchError with the head's output if the head exits before that.
     """
-    paths = place.paths
+    paths = submission.paths
     clear_stop(paths)
     open_run(paths, spec)
     size = paths.events.stat().st_size if paths.events.exists() else 0
     with open(paths.head_log, "ab") as log, tempfile.TemporaryFile("w+") as request:
         json.dump(spec.to_json(), request)
         request.seek(0)
-        before = log.tell()
+        log_offset = log.tell()
         head = subprocess.Popen(
-            [sys.executable, "-m", "slurm_ft.submit.local_run", str(paths.root), place.job_id],
+            [sys.executable, "-m", "slurm_ft.submit.local_run", str(paths.root), submission.job_id],
             stdin=request,
             stdout=log,
             stderr=log,
             start_new_session=True,
         )
-    give_up = time.monotonic() + START_TIMEOUT
+    deadline = time.monotonic() + START_TIMEOUT
     while session_start(paths, size) is None:
-        if head.poll() is not None or time.monotonic() > give_up:
-            head.terminate()  # what comes up late must not run without anybody knowing
+        if head.poll() is not None or time.monotonic() > deadline:
+            head.terminate()  # a slow head must not start the run after the failure was reported
             head.wait()
-            words = paths.head_log.read_bytes()[before:].decode(errors="replace").strip()
-            timed_out = time.monotonic() > give_up
-            words = f"timeout after {START_TIMEOUT:g} s" if timed_out else words or f"exit code {head.returncode}"
-            raise LaunchError(f"the run did not start: {words.removeprefix('error: ')}", f"see {paths.head_log}")
+            reason = paths.head_log.read_bytes()[log_offset:].decode(errors="replace").strip()
+            timed_out = time.monotonic() > deadline
+            reason = f"timeout after {START_TIMEOUT:g} s" if timed_out else reason or f"exit code {head.returncode}"
+            raise LaunchError(f"the run did not start: {reason.removeprefix('error: ')}", f"see {paths.head_log}")
         time.sleep(0.02)
-    # It outlives us; as long as we are there, its end leaves no zombie.
+    # Reap the head if it exits before this process, so that it leaves no zombie.
     threading.Thread(target=head.wait, name="slurm-ft head", daemon=True).start()
-    return place
+    return submission
 
 
 def main() -> None:
@@ -87,7 +87,7 @@ def main() -> None:
 
 
 def new_submission(spec: RunSpec, runs: Path, run_dir: str | None) -> Submitted:
-    """The number and the folder that a run on this machine is to have."""
+    """Chooses the job ID and the run folder of a local run."""
     job_id = new_job_id(runs, spec.name)
     return Submitted(job_id, RunPaths(run_dir or runs / f"{spec.name}-{job_id}"))
 

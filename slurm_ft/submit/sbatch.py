@@ -1,15 +1,4 @@
-"""From a RunSpec and a few choices to one Slurm job for the run, or a chain of jobs in one run folder.
-
-`slurm-ft submit` and the Python API share `prepare`, which looks at nothing but its arguments, and `to_slurm`.
-
-submitit pickles `LookAfter`, submits our script and starts it again in the job's batch step; the script is rendered
-from `sbatch_templates/`, so what `--dry-run` shows is what is submitted.
-
-All links of a chain are submitted at once, each to begin when the one before it has ended in whatever way
-(`--dependency=afterany`). So what ends a link, the loss of its head host too, cannot end the chain, and each link
-gathers priority in the queue while its forerunners run. A run that has ended cancels the links that are left; one
-that slips through finds the run ended and leaves (controller/requeue.py).
-"""
+"""Runs sbatch and interprets its output."""
 
 from __future__ import annotations
 
@@ -29,47 +18,49 @@ def run_sbatch(
     return subprocess.run(argv, input=script, env=environ, capture_output=True, text=True, errors="replace")
 
 
-def rejection_reason(done: subprocess.CompletedProcess[str]) -> str:
-    """Slurm's reason in one line; '' when it took what was asked."""
-    if not done.returncode:
+def rejection_reason(result: subprocess.CompletedProcess[str]) -> str:
+    """Returns sbatch's error as one line, or '' if it accepted the job."""
+    if not result.returncode:
         return ""
-    return strip_error_prefixes(done.stderr) or f"sbatch ended with {done.returncode}"
+    return strip_error_prefixes(result.stderr) or f"sbatch exited with code {result.returncode}"
 
 
 def strip_error_prefixes(stderr: str) -> str:
-    """sbatch's own words without what stands before each of them."""
+    """Joins sbatch's error lines, without prefixes such as `sbatch: error:`."""
     return " ".join(ERROR_PREFIXES.sub("", stderr).split())
 
 
-def submitted_job(answer: str, name: str) -> SubmittedJob:
-    """The job that sbatch has taken. A site's wrapper may swallow its answer: then it is the newest job of ours with
-    this name. Raises LaunchError where there is none."""
+def submitted_job(output: str, name: str) -> SubmittedJob:
+    """Returns the job that sbatch's `output` names. Raises LaunchError if it cannot be identified.
+
+    A site's sbatch wrapper may hide the job ID. The fallback is the user's newest job called `name`.
+    """
     try:
-        return read_submission(answer)
+        return read_submission(output)
     except LaunchError:
         jobs = SlurmClient().my_jobs()
-        found = [int(view.job_id) for view in jobs if view.name == name] if isinstance(jobs, list) else []
-        if not found:
+        job_ids = [int(view.job_id) for view in jobs if view.name == name] if isinstance(jobs, list) else []
+        if not job_ids:
             raise
-        return SubmittedJob(str(max(found)))
+        return SubmittedJob(str(max(job_ids)))
 
 
-def is_unreachable(words: str) -> bool:
-    return "contact slurm controller" in words or "timed out" in words
+def is_unreachable(reason: str) -> bool:
+    return "contact slurm controller" in reason or "timed out" in reason
 
 
-def rejection_error(words: str, doubt: str, hint: str) -> SlurmFTError:
-    """The error for a job that sbatch did not take. `doubt` is what the test said before, '' when it was content."""
-    if is_unreachable(words):
-        return TryAgain(f"Slurm does not answer: {words}", "try again in a few minutes")
-    if doubt:
-        return UsageError(f"Slurm cannot give what was asked: {words}", hint)
-    return LaunchError(f"Slurm refused the job: {words}", "see the call with `slurm-ft submit --dry-run`")
+def rejection_error(reason: str, preflight_error: str, hint: str) -> SlurmFTError:
+    """Returns the exception for a rejected job. `preflight_error` is the error of `sbatch --test-only`, or ''."""
+    if is_unreachable(reason):
+        return TryAgain(f"Slurm is unreachable: {reason}", "try again in a few minutes")
+    if preflight_error:
+        return UsageError(f"Slurm cannot satisfy the request: {reason}", hint)
+    return LaunchError(f"Slurm refused the job: {reason}", "`slurm-ft submit --dry-run` shows the sbatch command")
 
 
-def nodes_unavailable_warning(doubt: str) -> str:
-    """What to say of a job that is in the queue and could not start today."""
+def nodes_unavailable_warning(preflight_error: str) -> str:
+    """Returns the warning for a job that was queued but cannot start on the nodes that are up."""
     return (
-        f"with the nodes that are up the job could not start ({doubt}); it waits in the queue, and `sinfo -R` says "
-        "which nodes are away"
+        f"the job cannot start on the nodes that are up ({preflight_error}); it waits in the queue, and "
+        "`sinfo -R` shows which nodes are unavailable"
     )

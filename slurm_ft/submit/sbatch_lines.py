@@ -1,8 +1,8 @@
-"""How sbatch reads a script: which lines, which words in them, and which options these are. Pure.
+"""Parses #SBATCH lines in the same way as sbatch.
 
-It reads `#SBATCH` lines from the top to the first command, cuts them into words with quoting rules of its own, and
-hands these to getopt_long: a name may be shortened as long as one option fits, `-N2` is `-N 2`, and `-HQ` is two
-options. A line `#SBATCH hetjob` begins the next component of a heterogeneous job.
+sbatch reads these lines up to the first command, splits them with its own quoting rules, and passes them to
+getopt_long. So a long option can be any unambiguous prefix, `-N2` means `-N 2`, and `-HQ` is two options. `#SBATCH
+hetjob` starts the next component of a heterogeneous job.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ NO_VALUE = names(
 )
 """Options without a value."""
 OPTIONAL_VALUE = names("exclusive get-user-env nice no-kill oom-kill-step propagate requeue resv-ports")
-"""Options whose value, if there is one, stands behind a `=`."""
+"""Options with an optional value, which must be attached with `=`."""
 REQUIRED_VALUE = names(
     "account acctg-freq array batch bb bbf begin chdir cluster cluster-constraint clusters comment "
     "constraint container container-id context core-spec cores-per-socket cpu-freq cpus-per-gpu "
@@ -48,133 +48,133 @@ SHORT = {
 }  # fmt: skip
 VARIABLES = {"SBATCH_TIMELIMIT": "time", "SBATCH_ARRAY_INX": "array", "SBATCH_MEM_PER_NODE": "mem",
              "SBATCH_REQ_SWITCH": "switches"}  # fmt: skip
-"""sbatch's variables that are not called as the option is."""
+"""The SBATCH_* variables whose names differ from their options."""
 ALIASES = {"no-requeue": "requeue", "tasks-per-node": "ntasks-per-node", "cluster": "clusters"}
-"""Names of one and the same thing; the later one in a script counts."""
+"""Options that control the same setting as another one. The later one in a script wins."""
 
 
 def header_lines(text: str) -> list[str]:
-    """The lines before the first command."""
+    """Returns the lines before the script's first command."""
     lines = text.split("\n")
     end = next((number for number, line in enumerate(lines) if is_command(line)), len(lines))
     return lines[:end]
 
 
 def is_command(line: str) -> bool:
-    """Is this line neither empty nor a comment?"""
+    """Returns whether a line is neither blank nor a comment."""
     rest = line.strip(BLANKS)
     return bool(rest) and not rest.startswith("#")
 
 
 def split_line(line: str) -> list[str]:
-    """The words behind the mark of a line. Raises ValueError for a quote without its other half."""
-    found: list[str] = []
-    word, quote, escaped = "", "", False
-    for letter in line:
+    """Splits the text after `#SBATCH` into arguments. Raises ValueError for an unmatched quote."""
+    args: list[str] = []
+    arg, quote, escaped = "", "", False
+    for char in line:
         if escaped:
-            word, escaped = word + letter, False
-        elif letter == "\\":
+            arg, escaped = arg + char, False
+        elif char == "\\":
             escaped = True
         elif quote:
-            word, quote = (word, "") if letter == quote else (word + letter, quote)
-        elif letter in "\"'":
-            quote = letter
-        elif letter == "#":
+            arg, quote = (arg, "") if char == quote else (arg + char, quote)
+        elif char in "\"'":
+            quote = char
+        elif char == "#":
             break
-        elif letter not in BLANKS:
-            word += letter
-        elif word:
-            found.append(word)
-            word = ""
+        elif char not in BLANKS:
+            arg += char
+        elif arg:
+            args.append(arg)
+            arg = ""
     if quote:
-        raise ValueError(f"No closing quotation: there is a {quote} without its other half")
-    return [*found, word] if word else found
+        raise ValueError(f"No closing quotation: unmatched {quote}")
+    return [*args, arg] if arg else args
 
 
-def begins_component(found: Sequence[str]) -> bool:
-    return bool(found) and found[0].lower() in COMPONENT
+def begins_component(args: Sequence[str]) -> bool:
+    return bool(args) and args[0].lower() in COMPONENT
 
 
-def parse_options(found: Iterable[str]) -> dict[str, str]:
-    """What these words say, by long names; an option without a value has ''. What is no option is passed over."""
-    said: dict[str, str] = {}
-    rest = iter(found)
-    for word in rest:
-        if word.startswith("--"):
-            name, equals, value = word[2:].partition("=")
+def parse_options(args: Iterable[str]) -> dict[str, str]:
+    """Maps long option names to their values, with '' for flags. Arguments that are not options are ignored."""
+    options: dict[str, str] = {}
+    rest = iter(args)
+    for arg in rest:
+        if arg.startswith("--"):
+            name, equals, value = arg[2:].partition("=")
             name = expand_abbreviation(name)
-            said.pop(ALIASES.get(name, name), None)
-            said[ALIASES.get(name, name)] = value if equals or name not in REQUIRED_VALUE else next(rest, "")
-        elif word.startswith("-"):
-            said |= _parse_short_options(word[1:], rest)
-    return said
+            options.pop(ALIASES.get(name, name), None)
+            options[ALIASES.get(name, name)] = value if equals or name not in REQUIRED_VALUE else next(rest, "")
+        elif arg.startswith("-"):
+            options |= _parse_short_options(arg[1:], rest)
+    return options
 
 
 def expand_abbreviation(name: str) -> str:
-    """The name of which this is the beginning. One that is unknown (a site's own) or could be several stays."""
+    """Expands an abbreviated option name. Ambiguous and unknown names, such as site options, are unchanged."""
     if name in NAMES:
         return name
-    fitting = [known for known in NAMES if known.startswith(name)]
-    return fitting[0] if len({ALIASES.get(known, known) for known in fitting}) == 1 else name
+    matches = [known for known in NAMES if known.startswith(name)]
+    return matches[0] if len({ALIASES.get(known, known) for known in matches}) == 1 else name
 
 
 def _parse_short_options(letters: str, rest: Iterator[str]) -> dict[str, str]:
-    said: dict[str, str] = {}
+    options: dict[str, str] = {}
     while letters:
         name, letters = SHORT.get(letters[0], letters[0]), letters[1:]
         if name in NO_VALUE:
-            said[name] = ""
+            options[name] = ""
             continue
-        said[name] = letters.removeprefix("=") or ("" if name in OPTIONAL_VALUE else next(rest, ""))
+        options[name] = letters.removeprefix("=") or ("" if name in OPTIONAL_VALUE else next(rest, ""))
         break
-    return said
+    return options
 
 
-def options_from_environ(surroundings: Mapping[str, str]) -> dict[str, str]:
-    """What sbatch takes from its own variables, such as SBATCH_TIMELIMIT. They stand above the lines of a script."""
-    said: dict[str, str] = {}
-    for name, value in surroundings.items():
+def options_from_environ(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the options set by variables such as SBATCH_TIMELIMIT, which override #SBATCH lines."""
+    options: dict[str, str] = {}
+    for name, value in environ.items():
         if name.startswith("SBATCH_"):
             option = VARIABLES.get(name) or name.removeprefix("SBATCH_").lower().replace("_", "-")
-            said |= {ALIASES.get(option, option): value} if option in NAMES else {}
-    return said
+            options |= {ALIASES.get(option, option): value} if option in NAMES else {}
+    return options
 
 
-def gpus_per_node(said: Mapping[str, str]) -> int | None:
-    """How many GPUs each host of such a job has, by whatever words; None when the options do not say."""
-    per_node = _count_gpus(said.get("gpus-per-node", "")) or _count_gpus(said.get("gres", ""), "gpu")
+def gpus_per_node(options: Mapping[str, str]) -> int | None:
+    """Returns the GPUs per node that any of sbatch's GPU options request, or None if that is undetermined."""
+    per_node = _count_gpus(options.get("gpus-per-node", "")) or _count_gpus(options.get("gres", ""), "gpu")
     if per_node is not None:
         return per_node
-    nodes, total = said.get("nodes", "1"), _count_gpus(said.get("gpus", ""))
+    nodes, total = options.get("nodes", "1"), _count_gpus(options.get("gpus", ""))
     if total is not None:
         return total // max(1, int(nodes)) if nodes.isdigit() and total % max(1, int(nodes)) == 0 else None
-    per_task = _count_gpus(said.get("gpus-per-task", "")) or _count_gpus(said.get("tres-per-task", ""), "gpu")
-    tasks = tasks_per_node(said) or "1"
+    per_task = _count_gpus(options.get("gpus-per-task", "")) or _count_gpus(options.get("tres-per-task", ""), "gpu")
+    tasks = tasks_per_node(options) or "1"
     return per_task * int(tasks) if per_task is not None and tasks.isdigit() else None
 
 
-def tasks_per_node(said: Mapping[str, str]) -> str:
-    """How many processes srun starts on each host of such a job, where its options count them; else ''."""
-    tasks, nodes = said.get("ntasks", ""), said.get("nodes", "1")
+def tasks_per_node(options: Mapping[str, str]) -> str:
+    """Returns the number of tasks that srun would start per node, or '' if the options do not specify it."""
+    tasks, nodes = options.get("ntasks", ""), options.get("nodes", "1")
     if tasks.isdigit() and nodes.isdigit() and int(nodes):
         return str(max(1, int(tasks) // int(nodes)))
-    return said.get("ntasks-per-node", "")
+    return options.get("ntasks-per-node", "")
 
 
-def uneven_gpus(said: Mapping[str, str]) -> str:
-    """Why hosts of such a job cannot have as many GPUs as each other; '' if they can."""
-    total, nodes = _count_gpus(said.get("gpus", "")), said.get("nodes", "")
+def uneven_gpus(options: Mapping[str, str]) -> str:
+    """Returns a message if --gpus does not divide evenly among the nodes; else ''."""
+    total, nodes = _count_gpus(options.get("gpus", "")), options.get("nodes", "")
     if total is None or not nodes.isdigit() or not int(nodes) or total % int(nodes) == 0:
         return ""
-    return f"--gpus={said['gpus']} on {nodes} nodes gives some of them more than others"
+    return f"--gpus={options['gpus']} on {nodes} nodes gives some nodes more GPUs than others"
 
 
 def _count_gpus(text: str, kind: str = "") -> int | None:
-    """The number in `4`, `a100:4`, `a100:2,h100:2`, and with a kind in `gpu:a100:4,nvme:1`, `gres/gpu=4` or `gpu`."""
-    found = []
+    """Counts the GPUs in `4` or `a100:2,h100:2` or, with `kind`, in `gpu:a100:4,nvme:1`, `gres/gpu=4` or `gpu`."""
+    counts = []
     for item in filter(None, text.split(",")):
-        words = re.split(r"[:=]", re.sub(r"\(.*\)", "", item).removeprefix("gres/").removeprefix("gres:"))
-        if kind and words[0] != kind:
+        fields = re.split(r"[:=]", re.sub(r"\(.*\)", "", item).removeprefix("gres/").removeprefix("gres:"))
+        if kind and fields[0] != kind:
             continue
-        found.append(int(words[-1]) if words[-1].isdigit() else 1)
-    return sum(found) if found else None
+        counts.append(int(fields[-1]) if fields[-1].isdigit() else 1)
+    return sum(counts) if counts else None

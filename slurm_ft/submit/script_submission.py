@@ -1,14 +1,8 @@
-"""A user's own sbatch script, with `#SBATCH` lines and `# SLURM_FT` lines.
+"""Submits a user's sbatch script unchanged, passing extra settings as sbatch options and environment variables.
 
-The mark is written with a blank: sbatch refuses a script in which a line begins with `#SLURM`, since it takes
-that for a misspelt `#SBATCH`. `#SLURM_FT` is understood as well; then a copy with the blank is submitted.
-
-The script is submitted as it is otherwise. What the command line says goes to sbatch as options, which win over lines;
-what the `# SLURM_FT` lines and the command line say to `slurm-ft run` goes along in variables: the lines
-stand below the options of the script's own `slurm-ft run`, the command line above them. A script that was
-submitted with plain sbatch has no such variables: then `lines_of_job` asks Slurm for the script, once.
-
-`remarks` and `check_launch` are what its owner is told before it is submitted, each with what to write.
+Options for sbatch go on its command line, where they override #SBATCH lines. Options for `slurm-ft run` travel in the
+environment. Their precedence, from lowest to highest, is: `# SLURM_FT` lines, the script's own `slurm-ft run` command,
+the `slurm-ft submit` command line.
 """
 
 from __future__ import annotations
@@ -41,32 +35,39 @@ from slurm_ft.submit.script import Script, options_with
 REJECTED_PREFIX = re.compile(r"^#(?=SLURM_FT\b)", re.MULTILINE)
 TASK_OPTIONS = frozenset({"ntasks", "ntasks-per-node", "ntasks-per-gpu", "ntasks-per-socket", "ntasks-per-core",
                    "ntasks-per-tres"})  # fmt: skip
-"""Options that say how many tasks there are. Where a script has one of them, it has decided."""
+"""Options that set the number of tasks. If a script has one, slurm-ft does not add --ntasks-per-node."""
 
 
 def required_options(warning: int) -> tuple[str, ...]:
-    """What a job of slurm-ft needs, one that is to be warned so many seconds before its time limit."""
+    """Returns the sbatch options that every slurm-ft job needs, with a signal `warning` seconds before the limit."""
     return ("--ntasks-per-node=1", "--no-kill", "--requeue", "--open-mode=append", f"--signal=B:USR2@{warning}")
 
 
 def missing_options(script: Script, warning: int) -> list[str]:
-    """What a job needs and the script says nothing about. It gets that."""
-    says_tasks = TASK_OPTIONS & script.options.keys() or not script.options.get("nodes", "1").isdigit()
-    decided = set(script.options) | ({"ntasks-per-node"} if says_tasks else set())
-    decided |= {"signal"} if launch_line.shell_goes_on(script.text) else set()
-    return [option for option in required_options(warning) if option[2:].partition("=")[0] not in decided]
+    """Returns the required sbatch options that the script does not set itself."""
+    sets_tasks = TASK_OPTIONS & script.options.keys() or not script.options.get("nodes", "1").isdigit()
+    specified = set(script.options) | ({"ntasks-per-node"} if sets_tasks else set())
+    specified |= {"signal"} if launch_line.shell_goes_on(script.text) else set()
+    return [option for option in required_options(warning) if option[2:].partition("=")[0] not in specified]
 
 
 @dataclass(frozen=True)
 class Submission:
-    """One sbatch call: options that win over the script's, arguments of the script, words for `slurm-ft run`.
-    `chain` is the number of the job in its chain, 0 when it is in none. `warning`: without a --signal of the
-    job's the run is warned by its own clock, so many seconds before the time limit."""
+    """One sbatch call for a user's script.
+
+    Attributes:
+        script: The script to submit.
+        options: sbatch options, which override the script's.
+        arguments: The script's arguments.
+        run_args: Extra arguments for the script's `slurm-ft run`.
+        chain: The job's position in its chain, or 0 without a chain.
+        warning: Seconds before the time limit at which the run's own timer warns it, if the job has no --signal.
+    """
 
     script: Script
     options: tuple[str, ...]
     arguments: tuple[str, ...]
-    words: tuple[str, ...]
+    run_args: tuple[str, ...]
     chain: int = 0
     warning: int = 0
 
@@ -76,47 +77,48 @@ class Submission:
     @property
     def variables(self) -> dict[str, str]:
         chain = {env.CHAIN: str(self.chain)} if self.chain else {}
-        by_clock = f"{job_signals.NO_SIGNAL}@{self.warning}" if self.warning else ""
-        signal = {env.SIGNAL: options_with(self.script, self.options).get("signal", by_clock)}
-        return {env.LINES: shlex.join(self.script.run_args), env.OPTIONS: shlex.join(self.words), **signal, **chain}
+        timer_only = f"{job_signals.NO_SIGNAL}@{self.warning}" if self.warning else ""
+        signal = {env.SIGNAL: options_with(self.script, self.options).get("signal", timer_only)}
+        return {env.LINES: shlex.join(self.script.run_args), env.OPTIONS: shlex.join(self.run_args), **signal, **chain}
 
 
 def as_chain_link(request: Submission, number: int, run_dir: str, options: tuple[str, ...]) -> Submission:
-    """The same call as a link of a chain. The first link makes the run folder, with its own id in the name; the
-    next link goes on after a time limit, and not the same job."""
-    words = ("--no-requeue", f"--run-dir={run_dir}") if number > 1 else ("--no-requeue",)
-    return replace(request, words=request.words + words, options=request.options + options, chain=number)
+    """Adapts `request` to be link `number` of a chain.
+
+    Later links use the first link's run folder. Requeueing is disabled, because the next link resumes the run.
+    """
+    run_args = ("--no-requeue", f"--run-dir={run_dir}") if number > 1 else ("--no-requeue",)
+    return replace(request, words=request.run_args + run_args, options=request.options + options, chain=number)
 
 
 def submit_script(request: Submission) -> SubmittedJob:
-    """Submit the script; gives the job's id and its cluster. Raises UsageError, TryAgain or LaunchError with Slurm's
-    words."""
-    # sbatch's own variables count for a script as they do without us; what we give as an option stands above them.
+    """Submits the script and returns its job. Raises UsageError, TryAgain or LaunchError if sbatch fails."""
+    # Keep SBATCH_* variables, as plain sbatch would. Command-line options override them anyway.
     dropped = {name for name in variables_to_drop(os.environ, request.options) if not name.startswith("SBATCH_")}
     environ = {name: value for name, value in os.environ.items() if name not in dropped} | request.variables
     with _submittable_path(request.script) as path:
-        doubt = rejection_reason(run_sbatch(request.argv("--test-only", path=path), environ=environ))
-        done = run_sbatch(request.argv(path=path), environ=environ)
-    if done.returncode:
+        preflight_error = rejection_reason(run_sbatch(request.argv("--test-only", path=path), environ=environ))
+        result = run_sbatch(request.argv(path=path), environ=environ)
+    if result.returncode:
         raise rejection_error(
-            rejection_reason(done),
-            doubt,
-            f"see the #SBATCH lines of {request.script.path}; `sinfo` lists what there is",
+            rejection_reason(result),
+            preflight_error,
+            f"see the #SBATCH lines of {request.script.path}; `sinfo` lists the available nodes",
         )
-    if doubt and request.chain < 2:
-        click.echo(f"warning: {nodes_unavailable_warning(doubt)}", err=True)
-    return submitted_job(done.stdout, options_with(request.script, request.options).get("job-name", ""))
+    if preflight_error and request.chain < 2:
+        click.echo(f"warning: {nodes_unavailable_warning(preflight_error)}", err=True)
+    return submitted_job(result.stdout, options_with(request.script, request.options).get("job-name", ""))
 
 
 @contextlib.contextmanager
 def _submittable_path(script: Script) -> Iterator[Path]:
-    """The script, or a copy for as long as sbatch reads it, without a line that sbatch refuses."""
+    """Yields the script's path, or a temporary copy in which `#SLURM_FT`, which sbatch rejects, is `# SLURM_FT`."""
     content = script.path.read_bytes().decode(errors="surrogateescape")
-    mended = REJECTED_PREFIX.sub("# ", content)
-    if mended == content:
+    fixed = REJECTED_PREFIX.sub("# ", content)
+    if fixed == content:
         yield script.path
         return
     with tempfile.NamedTemporaryFile(prefix="slurm-ft-", suffix=".sbatch") as file:
-        file.write(mended.encode(errors="surrogateescape"))
+        file.write(fixed.encode(errors="surrogateescape"))
         file.flush()
         yield Path(file.name)

@@ -1,14 +1,7 @@
-"""From a RunSpec and a few choices to one Slurm job for the run, or a chain of jobs in one run folder.
+"""Submits a RunSpec as a Slurm job or a chain of jobs. `slurm-ft submit` and the Python API share this code.
 
-`slurm-ft submit` and the Python API share `prepare`, which looks at nothing but its arguments, and `to_slurm`.
-
-submitit pickles `LookAfter`, submits our script and starts it again in the job's batch step; the script is rendered
-from `sbatch_templates/`, so what `--dry-run` shows is what is submitted.
-
-All links of a chain are submitted at once, each to begin when the one before it has ended in whatever way
-(`--dependency=afterany`). So what ends a link, the loss of its head host too, cannot end the chain, and each link
-gathers priority in the queue while its forerunners run. A run that has ended cancels the links that are left; one
-that slips through finds the run ended and leaves (controller/requeue.py).
+submitit pickles `SuperviseRun`, submits the batch script, and calls the pickled object in the batch step. The script is
+rendered from `sbatch_templates/submit.sbatch.j2`, so `--dry-run` shows exactly what is submitted.
 """
 
 from __future__ import annotations
@@ -56,10 +49,18 @@ LookAfter = SuperviseRun
 
 @dataclass(frozen=True)
 class JobRequest:
-    """What to submit: the run, its folder (`%j` stands for the job's id), and sbatch's own options.
+    """Everything needed to submit a run.
 
-    `network` holds variables that the job sets where its environment has no value. `chain` is the number of the
-    job in its chain, 0 when it is in none.
+    Attributes:
+        spec: The run.
+        run_dir: The run folder. `%j` stands for the job ID.
+        folder: The directory for submitit's pickles and logs.
+        options: Extra #SBATCH options.
+        setup: Shell lines that run before slurm-ft.
+        network: Environment variables that the job sets unless they are already set.
+        chain: The job's position in its chain, or 0 without a chain.
+        tail: The rank whose output is copied to the job log, or ''.
+        verbose: Whether the job log shows all events.
     """
 
     spec: RunSpec
@@ -74,17 +75,19 @@ class JobRequest:
 
 
 def quote_directive(value: str) -> str:
-    """A value for an #SBATCH line, which sbatch reads with quoting rules of its own: double quotes hold
-    everything but themselves and the backslash. Raises UsageError for a line break, which nothing holds."""
+    """Quotes a value for an #SBATCH line. Raises UsageError for a line break, which cannot be quoted.
+
+    sbatch has its own rules: inside double quotes, only double quotes and backslashes need escaping.
+    """
     if "\n" in value or "\r" in value:
-        raise UsageError(f"`{value!r}` has a line break in it", "an #SBATCH line cannot hold one")
+        raise UsageError(f"`{value!r}` contains a line break", "an #SBATCH value must fit on one line")
     if re.fullmatch(r"[\w@%+=:,./-]+", value):
         return value
     return '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def render(request: JobRequest, command: str) -> str:
-    """The complete sbatch script."""
+    """Returns the sbatch script that runs `command`."""
     environment = jinja2.Environment(
         undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True, keep_trailing_newline=True
     )
@@ -108,42 +111,42 @@ def render(request: JobRequest, command: str) -> str:
 
 
 def batch_command(folder: Path) -> str:
-    """What the script ends with: submitit, which unpickles LookAfter and calls it."""
+    """Returns the script's last command, in which submitit unpickles and calls SuperviseRun."""
     return shlex.join([sys.executable, "-u", "-m", "submitit.core._submit", str(folder)])
 
 
 def submit(request: JobRequest) -> SubmittedJob:
-    """Submit the job; gives its id and its cluster. Raises LaunchError with Slurm's own words when it is refused."""
+    """Submits one job and returns its ID and cluster. Raises UsageError, TryAgain or LaunchError if sbatch fails."""
     import submitit
     from submitit.slurm.slurm import SlurmExecutor
 
-    told: list[SubmittedJob] = []
+    jobs: list[SubmittedJob] = []
 
-    class Executor(SlurmExecutor):  # type: ignore[misc]  # submitit's types are not read here
-        """submitit's own, with our script, and an ear for the cluster that sbatch names."""
+    class Executor(SlurmExecutor):  # type: ignore[misc]  # submitit's types are skipped by mypy
+        """A SlurmExecutor that uses slurm-ft's script and records the cluster that sbatch reports."""
 
         def _make_submission_file_text(self, command: str, uid: str) -> str:
             return render(request, batch_command(request.folder))
 
         @staticmethod
         def _get_job_id_from_submission_command(string: bytes | str) -> str:
-            answer = string if isinstance(string, str) else string.decode(errors="replace")
-            told.append(submitted_job(answer, request.spec.name))
-            return told[-1].job_id
+            output = string if isinstance(string, str) else string.decode(errors="replace")
+            jobs.append(submitted_job(output, request.spec.name))
+            return jobs[-1].job_id
 
     try:
         request.folder.mkdir(parents=True, exist_ok=True)
         if request.folder.stat().st_uid == os.getuid():
-            request.folder.chmod(0o700)  # the pickles hold what was given with --env
+            request.folder.chmod(0o700)  # the pickles contain --env values, which may be secret
         elif not os.access(request.folder, os.W_OK):
-            raise PermissionError(errno.EACCES, f"{request.folder} is somebody else's")
+            raise PermissionError(errno.EACCES, f"{request.folder} belongs to another user")
     except OSError as error:
         raise RunFolderError(
             f"the runs folder `{request.folder.parent}` cannot be written: {error.strerror}",
             "choose another with --runs",
         ) from None
     with submission_environment(request.options):
-        doubt = preflight(request)
+        preflight_error = preflight(request)
         try:
             executor = Executor(folder=request.folder, max_num_timeout=0)
             executor.update_parameters(nodes=request.spec.hosts, use_srun=False)
@@ -152,60 +155,63 @@ def submit(request: JobRequest) -> SubmittedJob:
                 SuperviseRun(request.spec.to_json(), request.run_dir, signal, request.tail, request.verbose)
             )
         except submitit.core.utils.FailedJobError as error:
-            raise rejection_error(_extract_sbatch_error(str(error)), doubt, _describe_request(request)) from None
-    if doubt and request.chain < 2:
-        click.echo(f"warning: {nodes_unavailable_warning(doubt)}", err=True)
-    return told[-1]
+            raise rejection_error(
+                _extract_sbatch_error(str(error)), preflight_error, _describe_request(request)
+            ) from None
+    if preflight_error and request.chain < 2:
+        click.echo(f"warning: {nodes_unavailable_warning(preflight_error)}", err=True)
+    return jobs[-1]
 
 
 def preflight(request: JobRequest) -> str:
-    """Ask Slurm whether the job could start on the nodes that are up; gives its reason where it could not. That is no
-    refusal: a job may wait in the queue until a maintenance is over. Raises TryAgain when Slurm does not answer."""
+    """Runs `sbatch --test-only` and returns its error, or ''. Raises TryAgain if Slurm is unreachable.
+
+    An error does not mean that the job will be rejected: it may be able to wait in the queue until a maintenance ends.
+    """
     script = render(request, "true")
-    doubt = rejection_reason(run_sbatch(["sbatch", "--test-only"], script))
-    if is_unreachable(doubt):
-        raise rejection_error(doubt, doubt, "")
-    return doubt
+    preflight_error = rejection_reason(run_sbatch(["sbatch", "--test-only"], script))
+    if is_unreachable(preflight_error):
+        raise rejection_error(preflight_error, preflight_error, "")
+    return preflight_error
 
 
 def _describe_request(request: JobRequest) -> str:
     spec = request.spec
     return (
-        f"{spec.hosts} nodes were asked for ({spec.replicas} replicas of {spec.replica.hosts}, {spec.spares} spares)"
-        f"{', with ' + ' '.join(request.options) if request.options else ''}; `sinfo` lists what there is"
+        f"{spec.hosts} nodes were requested ({spec.replicas} replicas of {spec.replica.hosts}, {spec.spares} spares)"
+        f"{', with ' + ' '.join(request.options) if request.options else ''}; `sinfo` lists the available nodes"
     )
 
 
 def _extract_sbatch_error(text: str) -> str:
-    """Slurm's words in what submitit says of an sbatch that has failed."""
+    """Extracts sbatch's error from the message of submitit's FailedJobError."""
     lines = [line.strip() for line in text.splitlines() if line.strip().startswith(("sbatch:", "error:"))]
     return strip_error_prefixes(" ".join(lines) or text)
 
 
 def check_shared(run_dir: Path, hosts: int) -> None:
-    """Raises UsageError for a run folder that other hosts cannot see."""
+    """Raises UsageError if the run folder of a multi-node run appears to be on a node-local disk."""
     local = ("/tmp", "/var/tmp", "/dev/shm", "/run")
     resolved = str(run_dir.resolve())
-    if hosts > 1 and any(resolved == place or resolved.startswith(f"{place}/") for place in local):
+    if hosts > 1 and any(resolved == prefix or resolved.startswith(f"{prefix}/") for prefix in local):
         raise UsageError(
-            f"the run folder `{run_dir}` is on this host's own disk, which the job's other hosts do not see",
-            "choose one on a shared file system with --run-dir or --runs (or say --local-run-dir if it is shared)",
+            f"the run folder `{run_dir}` is on a node-local disk, which the job's other nodes cannot access",
+            "choose one on a shared file system with --run-dir or --runs (or pass --local-run-dir if it is shared)",
         )
 
 
 def sbatch_options(chosen: dict[str, str | int | None], extra: Sequence[str]) -> tuple[str, ...]:
-    """sbatch's options as they stand in the script, the user's own last, so that they win."""
-    found = [f"--{name}={quote_directive(str(value))}" for name, value in chosen.items() if value not in (None, "")]
+    """Formats options for #SBATCH lines. The user's `extra` options come last, so they take precedence."""
+    options = [f"--{name}={quote_directive(str(value))}" for name, value in chosen.items() if value not in (None, "")]
     for text in extra:
         name, equals, value = text.partition("=")
-        found.append(f"{name}={quote_directive(value)}" if equals and name.startswith("--") else text)
-    return tuple(found)
+        options.append(f"{name}={quote_directive(value)}" if equals and name.startswith("--") else text)
+    return tuple(options)
 
 
 @dataclass(frozen=True)
 class Submitted:
-    """A run on its way: the id of its job (`L<n>` on this machine), its folder, and the job's cluster on a site with
-    several."""
+    """A submitted run: its job ID (`L<n>` for a local run), its run folder, and its cluster on a multi-cluster site."""
 
     job_id: str
     paths: RunPaths
@@ -220,14 +226,16 @@ def prepare(
     extra: Sequence[str],
     setup: Sequence[str],
     settings: Settings,
-    surroundings: Mapping[str, str] = os.environ,
+    environ: Mapping[str, str] = os.environ,
 ) -> JobRequest:
-    """The job of a run. `named` holds sbatch's options by name and `extra` whole ones, which win, and which the
-    site may have restricted: raises UsageError for one that is not allowed. A network that the site asks for by
-    SBATCH_NETWORK stands above that of a profile."""
+    """Builds the JobRequest for a run, without contacting Slurm.
+
+    `named` maps sbatch option names to values. `extra` holds complete options, which take precedence; one that the site
+    does not allow raises UsageError. SBATCH_NETWORK overrides a site profile's --network.
+    """
     check_allowed(extra, settings.get_list("allowed_sbatch_args"))
     folder = runs.absolute()
-    network = "SBATCH_NETWORK" in surroundings
+    network = "SBATCH_NETWORK" in environ
     site = [option for option in settings.get_list("sbatch_args") if not (network and option.startswith("--network"))]
     return JobRequest(
         spec=spec,
@@ -240,7 +248,7 @@ def prepare(
 
 
 def check_allowed(arguments: Sequence[str], allowed: Sequence[str]) -> None:
-    """Raises UsageError for an option that the settings do not allow."""
+    """Raises UsageError for an sbatch option that is not in `allowed`. An empty list allows all options."""
     names = {name.lstrip("-") for name in allowed}
     for argument in arguments:
         name = argument.lstrip("-").partition("=")[0].partition(" ")[0]
@@ -249,16 +257,15 @@ def check_allowed(arguments: Sequence[str], allowed: Sequence[str]) -> None:
 
 
 def submit_run(request: JobRequest, shared: bool = False, count: int = 1) -> Submitted:
-    """Submit the job of a run, or a chain of `count` jobs; gives the first. `shared` says that the run folder is shared
-    although its place looks local.
+    """Submits a run as a chain of `count` jobs and returns the first. `shared` skips the check for a local disk.
 
-    Raises UsageError, TryAgain or LaunchError with Slurm's words, RunFolderError for a folder of another run; then no
-    job is left in the queue that Slurm would cancel.
+    Raises UsageError, TryAgain or LaunchError if sbatch fails, and RunFolderError if the run folder belongs to another
+    run. In these cases any job that was already queued is cancelled, if Slurm is reachable.
     """
 
-    def link(number: int, first: str, after: tuple[str, ...]) -> SubmittedJob:
+    def link(number: int, first: str, dependency: tuple[str, ...]) -> SubmittedJob:
         run_dir = request.run_dir.replace("%j", first) if first else request.run_dir
-        return submit(replace(request, run_dir=run_dir, options=request.options + after, chain=number))
+        return submit(replace(request, run_dir=run_dir, options=request.options + dependency, chain=number))
 
     if not shared:
         check_shared(Path(request.run_dir), request.spec.hosts)
@@ -273,23 +280,25 @@ def submit_run(request: JobRequest, shared: bool = False, count: int = 1) -> Sub
 
 @contextlib.contextmanager
 def after_submission(links: Sequence[SubmittedJob]) -> Iterator[None]:
-    """What fails meanwhile is told with the jobs, which are in the queue already. Raises RunFolderError."""
+    """Converts errors in the block to a RunFolderError that names the jobs that are already queued."""
     try:
         yield
     except (SlurmFTError, OSError) as error:
         jobs = [link.job_id for link in links]
-        what = error.message if isinstance(error, SlurmFTError) else str(error)
+        message = error.message if isinstance(error, SlurmFTError) else str(error)
         names = f"job {jobs[0]} is" if len(jobs) == 1 else f"jobs {', '.join(jobs)} are"
         raise RunFolderError(
-            f"{what}; {names} submitted already", f"`scancel {' '.join(jobs)}` takes back what was submitted"
+            f"{message}; {names} already submitted", f"`scancel {' '.join(jobs)}` cancels the submission"
         ) from None
 
 
 @contextlib.contextmanager
 def reserve_run_folder(run_dir: str, spec: RunSpec | None = None) -> Iterator[None]:
-    """While a job is submitted: its run folder, where its name is known by then, can be written and, where the spec is
-    known, holds no other run. What the run is, is not written down yet: Slurm may refuse it, and then a folder that
-    was made for it goes again. Raises RunFolderError."""
+    """Creates the run folder before submission, and checks that it holds no other run. Raises RunFolderError.
+
+    The spec is not written yet, and a new folder is removed again if Slurm rejects the job. This does nothing if the
+    folder's name depends on the job ID.
+    """
     if "%j" in run_dir:
         yield
         return

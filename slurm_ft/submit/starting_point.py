@@ -21,7 +21,7 @@ MAX_EARLIER_RUNS = 20
 
 
 def announce(spec: RunSpec, runs_folder: Path, run_dir: str | None) -> None:
-    """Print what a submission resumes and changes. Raises RunFolderError for the folder of an unrelated training."""
+    """Prints what a submission resumes and changes. Raises RunFolderError for the folder of an unrelated run."""
     if not run_dir:
         warn_if_name_reused(runs_folder, spec.name)
     elif log_size((paths := RunPaths(run_dir)).events):
@@ -32,10 +32,10 @@ def announce(spec: RunSpec, runs_folder: Path, run_dir: str | None) -> None:
 
 
 def warn_if_name_reused(runs_folder: Path, name: str) -> None:
-    """Warn that a new run does not resume an earlier one of the same name that has made progress."""
+    """Warns that a new run does not resume an earlier one of the same name that has made progress."""
     pattern = re.compile(rf"{re.escape(name)}-L?\d+")
-    namesakes = [RunPaths(folder) for folder in runs.all_runs(runs_folder) if pattern.fullmatch(folder.name)]
-    for paths in namesakes[:MAX_EARLIER_RUNS]:
+    earlier_runs = [RunPaths(folder) for folder in runs.all_runs(runs_folder) if pattern.fullmatch(folder.name)]
+    for paths in earlier_runs[:MAX_EARLIER_RUNS]:
         checkpoints = recorded_checkpoints(paths)
         if step := checkpoints[0]["step"] if checkpoints else runs.read(paths, time.time()).snapshot.step:
             click.echo(

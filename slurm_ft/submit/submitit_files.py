@@ -1,4 +1,4 @@
-"""What a task of a self-repairing job sees through `submitit.JobEnvironment`."""
+"""The files through which the tasks and the head of a submitit job communicate."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ from pathlib import Path
 from submitit.core.utils import JobPaths
 
 NO_OUTCOME = "has not produced any output"
-"""submitit's words for a task that ended without a result and without an exception."""
+"""The phrase in submitit's error for a task that ended with neither a result nor an exception."""
 
 
 def run_folder(folder: str | Path, job_id: str) -> Path:
-    """The run folder of a job."""
+    """Returns the run folder of a submitit job."""
     return Path(JobPaths(folder, job_id=job_id).folder, f"{job_id}_run")
 
 
 def torchft_marker(run: str | Path) -> Path:
-    """The mark of a run whose function has joined a Lighthouse. It outlives the run folder."""
+    """Returns the file that marks a job's function as using torchft. It survives deletion of the run folder."""
     return Path(f"{run}.torchft")
 
 
 def attempt_result(result: Path) -> Path:
-    """Where a task puts the outcome of an attempt, until it is known to be final."""
+    """Returns the file that holds an attempt's outcome until that is known to be final."""
     return result.with_name(f"{result.name}.attempt")
 
 
 def requeue_marker(outcome: Path) -> Path:
-    """The mark of an attempt that was interrupted, and whose job is to come back."""
+    """Returns the file with which an interrupted task requests a requeue of its job."""
     return outcome.with_suffix(".again")

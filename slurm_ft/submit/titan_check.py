@@ -13,7 +13,7 @@ from slurm_ft.rank_command import expand_titan
 from slurm_ft.train import titan
 
 TIMEOUT = 120.0
-"""Seconds. Importing torch from a shared file system can be slow."""
+"""The check's timeout in seconds. Importing torch from a shared file system can be slow."""
 
 
 def check_titan(replica: ReplicaSpec, replicas: int) -> None:
@@ -28,7 +28,7 @@ def check_titan(replica: ReplicaSpec, replicas: int) -> None:
         env.REPLICA_GROUP_ID: "0", env.NUM_REPLICA_GROUPS: str(replicas), env.REPLICA: "0", env.ATTEMPT: "1",
     }  # fmt: skip
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             expand_titan(("titan", "--check", *replica.command[1:]), sys.executable),
             env={**os.environ, **rank, **replica.environment},
             stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=TIMEOUT,
@@ -36,10 +36,10 @@ def check_titan(replica: ReplicaSpec, replicas: int) -> None:
     except subprocess.TimeoutExpired:
         print(f"warning: the titan config is unchecked: no result after {TIMEOUT:.0f} s", file=sys.stderr)
         return
-    _, found, error = f"\n{done.stderr}".rpartition("\nerror: ")
+    _, has_error, error = f"\n{result.stderr}".rpartition("\nerror: ")
     message, _, hint = error.strip().partition("\nhint: ")
-    if done.returncode == EXIT_USAGE:
-        raise UsageError(message if found else f"torchtitan rejects the options:\n{message}", hint)
-    if done.returncode:
-        cause = message.rpartition("\n")[2] or f"exit code {done.returncode}"
-        print(f"warning: the titan config is unchecked, because it fails on this host: {cause}", file=sys.stderr)
+    if result.returncode == EXIT_USAGE:
+        raise UsageError(message if has_error else f"torchtitan rejects the options:\n{message}", hint)
+    if result.returncode:
+        cause = message.rpartition("\n")[2] or f"exit code {result.returncode}"
+        print(f"warning: the titan config is unchecked, because it fails on this node: {cause}", file=sys.stderr)

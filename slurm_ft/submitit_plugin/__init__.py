@@ -1,13 +1,15 @@
-"""A submitit executor whose jobs repair themselves: `submitit.AutoExecutor(folder, cluster="slurm_ft")`.
+"""A fault-tolerant submitit executor: `submitit.AutoExecutor(folder, cluster="slurm_ft")`.
 
-The pickled function runs in every rank, as with submitit's own Slurm executor, and a job's tasks are the ranks
-of all replicas. What is different: the job is a run of slurm-ft, so a task that dies is started again in the same
-allocation, and with it the other tasks of its replica only.
+As with submitit's Slurm executor, the pickled function runs in every task. The job is a slurm-ft run, and its tasks are
+the ranks of all replicas. When a task dies, only its replica restarts, within the same allocation.
 
-    executor       what the user holds: parameters and submission, and a job's state, result and run
-    batch          the run that a job is, and its batch step: looks after the run, and at its end hands in what was not
-    task           a rank: runs the pickled function, and hands in its output, and its result when it is final
-    environment    what a task sees: submitit.JobEnvironment; and the names of files that the others share
+    executor         submits jobs
+    auto_executor    makes AutoExecutor accept the `slurm_ft_` parameter prefix
+    parameters       converts executor parameters to a RunSpec
+    job              reports a job's state and result
+    batch            supervises the run in the batch step
+    task             runs the pickled function in a rank
+    environment      implements submitit.JobEnvironment
 
-The entry points in setup.cfg (group `submitit`) make it known to submitit.
+submitit finds the plugin through the `submitit` entry points in setup.cfg.
 """

@@ -1,4 +1,4 @@
-"""What a task of a self-repairing job sees through `submitit.JobEnvironment`."""
+"""The `submitit.JobEnvironment` of a task in a slurm-ft job."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from slurm_ft.submit.submitit_files import attempt_result, requeue_marker
 
 NAME = "slurm_ft"
 THREADS = "OMP_NUM_THREADS"
-"""Where it is empty a function computes on all CPUs of its task, as under srun. Unset, an agent makes it 1."""
+"""The agent sets this variable to 1 if it is unset. An empty value lets a task use all its CPUs, as under srun."""
 SINGLE_REPLICA, ONE_LOG = "--together", "--one-log"
-"""Words to a task (task.py): all nodes are one training, as far as is known; stderr goes where stdout goes."""
+"""Flags for task.py: all nodes are assumed to form one replica; stderr is merged into stdout."""
 
 
-class AttemptPaths(JobPaths):  # type: ignore[misc]  # submitit's types are not read here
-    """A task's files, with the result under a name of the attempt: what an attempt leaves is no result yet."""
+class AttemptPaths(JobPaths):  # type: ignore[misc]  # submitit's types are skipped by mypy
+    """A task's paths, with a provisional result file because a failed attempt may be retried."""
 
     @property
     def result_pickle(self) -> Path:
@@ -31,7 +31,7 @@ class AttemptPaths(JobPaths):  # type: ignore[misc]  # submitit's types are not 
 
 
 class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
-    """Tasks and nodes are counted through all replicas; in a rank, Slurm's variables speak of its replica alone."""
+    """Numbers tasks and nodes across all replicas. A rank's Slurm variables describe only its own replica."""
 
     @classmethod
     def name(cls) -> str:
@@ -53,7 +53,7 @@ class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
     def hostnames(self) -> list[str]:
         if env.RUN not in os.environ or _env_int(env.NUM_REPLICA_GROUPS, 1) == 1:
             return list(super().hostnames)
-        from slurm_ft.launch.base import Session  # submitit imports this module in all tasks of all clusters
+        from slurm_ft.launch.base import Session  # lazy, because submitit imports this module on every cluster
         from slurm_ft.paths import RunPaths
 
         return list(Session.read(RunPaths(os.environ[env.RUN])).hosts)
@@ -67,8 +67,10 @@ class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
         return _env_int(env.REPLICA) * int(super().num_tasks) + int(super().global_rank)
 
     def _handle_signals(self, paths: JobPaths, submission: Any) -> None:
-        """As submitit does. But the time of a task that was repaired counts from the job's start, or it would be taken
-        for preempted at the time limit, and would come back for ever."""
+        """Installs submitit's signal handlers, with elapsed time measured from the start of the job.
+
+        Otherwise a restarted task would mistake the time limit for a preemption, and requeue the job indefinitely.
+        """
         super()._handle_signals(paths, submission)
         self._outcome = paths.result_pickle
         handler = signal.getsignal(self._usr_sig()).__self__  # type: ignore[union-attr]
@@ -76,7 +78,7 @@ class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
             handler._start_time = Path(os.environ[env.RUN], "session.json").stat().st_mtime
 
     def _requeue(self, countdown: int) -> None:
-        """The batch step, which had the signal sent, puts the job back when it finds this."""
+        """Writes a marker file that asks the batch step to requeue the job."""
         requeue_marker(self._outcome).touch()
         get_logger().info(f"slurm-ft requeues the job ({countdown} remaining timeouts)")
 

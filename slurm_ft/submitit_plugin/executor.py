@@ -1,11 +1,9 @@
-"""`submitit.AutoExecutor(folder, cluster="slurm_ft")`: submitit's Slurm executor, with runs of slurm-ft as jobs.
+"""The executor behind `submitit.AutoExecutor(folder, cluster="slurm_ft")`.
 
-All parameters of submitit's Slurm executor mean what they mean there, under `slurm_` or without a prefix. Those in
-OWN are ours, as `slurm_ft_spares=1`; batch.py says what they and their absence mean. A job is submitit's too, with the
-run behind it.
+It accepts all parameters of submitit's Slurm executor, with or without the `slurm_` prefix. It adds
+SLURM_FT_PARAMETERS, as in `slurm_ft_spares=1`.
 
-submitit imports this in every program that uses it, whatever its cluster, and in every task. So what a run is made of
-is imported (batch.py) when it is needed.
+submitit imports this module in every program and task, on any cluster, so the rest of slurm-ft is imported lazily.
 """
 
 from __future__ import annotations
@@ -21,14 +19,18 @@ from submitit.slurm.slurm import SlurmExecutor, _make_sbatch_string
 
 from slurm_ft.submitit_plugin.auto_executor import SLURM_FT_PARAMETERS, patch_auto_executor
 from slurm_ft.submitit_plugin.environment import NAME
-from slurm_ft.submitit_plugin.job import SlurmFTJob
+from slurm_ft.submitit_plugin.job import JobState, SlurmFTJob
 
 if TYPE_CHECKING:
     from slurm_ft.core.spec import RunSpec
 
 
-class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types are not read here
-    """submitit's Slurm executor, whose jobs repair themselves."""
+# Pickles from earlier releases import JobState and SlurmFTJob from this module.
+__all__ = ["JobState", "SlurmFTExecutor", "SlurmFTJob"]
+
+
+class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types are skipped by mypy
+    """A SlurmExecutor whose jobs restart failed tasks within their allocation."""
 
     job_class = SlurmFTJob
 
@@ -38,18 +40,18 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
 
     @classmethod
     def affinity(cls) -> int:
-        """Below submitit's own: it is used when it is asked for."""
+        """Ranks below submitit's Slurm executor, so that AutoExecutor selects this one only on request."""
         return min(1, int(super().affinity()))
 
     @classmethod
     def _valid_parameters(cls) -> set[str]:
-        """None that AutoExecutor should know: it would take `partition` for ours, on every cluster."""
+        """Returns no names. Otherwise AutoExecutor would assign `partition` to this executor on every cluster."""
         return set()
 
     def _internal_update_parameters(self, **kwargs: Any) -> None:
-        own = {name: kwargs.pop(name) for name in SLURM_FT_PARAMETERS if name in kwargs}
+        ft_parameters = {name: kwargs.pop(name) for name in SLURM_FT_PARAMETERS if name in kwargs}
         super()._internal_update_parameters(**kwargs)
-        self.parameters.update(own)
+        self.parameters.update(ft_parameters)
         self._spec().validate()
 
     def _spec(self) -> RunSpec:
@@ -66,27 +68,27 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
         from slurm_ft.submitit_plugin.parameters import build_spec, check_nodes, per_node_parameters
 
         check_nodes(self.parameters)
-        found = [self.parameters, *filter(None, [per_node_parameters(self.parameters)])]
-        specs = [json.dumps(build_spec(each, self.python, self.folder).to_json()) for each in found]
+        layouts = [self.parameters, *filter(None, [per_node_parameters(self.parameters)])]
+        specs = [json.dumps(build_spec(layout, self.python, self.folder).to_json()) for layout in layouts]
         return f"{self.python} {shlex.join(['-u', '-m', 'slurm_ft.submitit_plugin.batch', str(self.folder), *specs])}"
 
     def _make_submission_file_text(self, command: str, uid: str) -> str:
         from slurm_ft.submitit_plugin.parameters import signal_delay
 
-        asked = {name: value for name, value in self.parameters.items() if name not in SLURM_FT_PARAMETERS}
-        needed = {"no-kill": True, "signal": f"B:USR2@{signal_delay(asked)}", "requeue": True}
-        asked["additional_parameters"] = needed | dict(asked.get("additional_parameters") or {})
-        teardown = asked.pop("teardown", None)
-        # sbatch hands on the variables of the task of an array that submits this job.
-        outer = [] if "map_count" in asked else ["unset SLURM_ARRAY_JOB_ID SLURM_ARRAY_TASK_ID"]
-        setup = [*outer, *(asked.pop("setup", None) or []), f"export SUBMITIT_EXECUTOR={NAME}"]
-        asked |= {"use_srun": False, "setup": setup}
-        text = _make_sbatch_string(command=_forward_signals(command, teardown or []), folder=self.folder, **asked)
-        # submitit names itself as the executor, between our set-up and our command.
+        parameters = {name: value for name, value in self.parameters.items() if name not in SLURM_FT_PARAMETERS}
+        needed = {"no-kill": True, "signal": f"B:USR2@{signal_delay(parameters)}", "requeue": True}
+        parameters["additional_parameters"] = needed | dict(parameters.get("additional_parameters") or {})
+        teardown = parameters.pop("teardown", None)
+        # If an array task submits this job, sbatch would pass on that task's variables.
+        unset_array = [] if "map_count" in parameters else ["unset SLURM_ARRAY_JOB_ID SLURM_ARRAY_TASK_ID"]
+        setup = [*unset_array, *(parameters.pop("setup", None) or []), f"export SUBMITIT_EXECUTOR={NAME}"]
+        parameters |= {"use_srun": False, "setup": setup}
+        text = _make_sbatch_string(command=_forward_signals(command, teardown or []), folder=self.folder, **parameters)
+        # submitit inserts this line after the setup lines, where it would override the plugin's name.
         return str(text).replace("export SUBMITIT_EXECUTOR=slurm\n", "")
 
     def _internal_process_submissions(self, delayed_submissions: list[DelayedSubmission]) -> list[Any]:
-        """Several are a job array, as with submitit's own executor, which names its own classes there."""
+        """Submits several functions as one job array. The base implementation hard-codes submitit's own classes."""
         if len(delayed_submissions) == 1:
             return list(super()._internal_process_submissions(delayed_submissions))
         folder = JobPaths.get_first_id_independent_folder(self.folder)
@@ -107,8 +109,11 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
 
 
 def _forward_signals(command: str, teardown: list[str]) -> str:
-    """The command so that Slurm's warning, which goes to the batch shell, reaches it: exec'ed, or with a trap where
-    something is to run afterwards. bash runs no trap while it waits for a program in the foreground."""
+    """Wraps `command` so that it receives the signals that Slurm sends to the batch shell.
+
+    Without teardown lines this is `exec`. Otherwise the command runs in the background, because bash does not run traps
+    while it waits for a foreground command.
+    """
     if not teardown:
         return f"exec {command}"
     lines = [

@@ -1,11 +1,6 @@
-"""`submitit.AutoExecutor(folder, cluster="slurm_ft")`: submitit's Slurm executor, with runs of slurm-ft as jobs.
+"""The submitit Job for a slurm-ft run.
 
-All parameters of submitit's Slurm executor mean what they mean there, under `slurm_` or without a prefix. Those in
-OWN are ours, as `slurm_ft_spares=1`; batch.py says what they and their absence mean. A job is submitit's too, with the
-run behind it.
-
-submitit imports this in every program that uses it, whatever its cluster, and in every task. So what a run is made of
-is imported (batch.py) when it is needed.
+submitit loads this module in every program that uses it, so the rest of slurm-ft is imported lazily.
 """
 
 from __future__ import annotations
@@ -25,15 +20,14 @@ if TYPE_CHECKING:
 
 
 FINAL_STATES = frozenset({"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "OUT_OF_MEMORY", "DEADLINE", "REVOKED"})
-"""Slurm's words for jobs that are over for good. They stand here too, since a job may be asked about when the program
-ends, and nothing can be imported any more."""
+"""Slurm's final job states. They are repeated here because a job may be queried at exit, when imports fail."""
 
 
 class JobState(str):
-    """Slurm's word for the state of a job. The run's own, such as `DONE:0`, is found in it too."""
+    """A Slurm job state. `in` and `startswith` also match the run's state (`own`), such as `DONE:0`."""
 
-    def __new__(cls, word: str, own: str = "") -> JobState:
-        state = super().__new__(cls, word)
+    def __new__(cls, slurm_state: str, own: str = "") -> JobState:
+        state = super().__new__(cls, slurm_state)
         state.own = own
         return state
 
@@ -46,8 +40,8 @@ class JobState(str):
         return super().startswith(*arguments) or self.own.startswith(*arguments)
 
 
-class Watcher(SlurmInfoWatcher):  # type: ignore[misc]  # submitit's types are not read here
-    """Asks about all jobs by one squeue, at submitit's pace. submitit's own asks sacct, which is not everywhere."""
+class Watcher(SlurmInfoWatcher):  # type: ignore[misc]  # submitit's types are skipped by mypy
+    """Polls all jobs with one squeue call. submitit's watcher uses sacct, which some sites lack."""
 
     def update(self) -> None:
         from slurm_ft.slurm.client import SlurmClient, Unreachable
@@ -58,12 +52,12 @@ class Watcher(SlurmInfoWatcher):  # type: ignore[misc]  # submitit's types are n
         if isinstance(jobs, Unreachable):
             return
         rows = [f"{job.array_id or job.job_id}|{job.state.state.name}|{job.nodelist}" for job in jobs]
-        found = self.read_info("\n".join(["JobID|State|NodeList", *rows]))
-        # Of a long list of tasks that wait squeue shows the beginning.
+        listed = self.read_info("\n".join(["JobID|State|NodeList", *rows]))
+        # squeue truncates a long list of pending array tasks.
         waiting = {job.array_id.partition("_")[0] for job in jobs if "[" in job.array_id}
-        self._info_dict.update(found)
+        self._info_dict.update(listed)
         for job_id in self._registered - self._finished:
-            gone = job_id not in found and job_id.partition("_")[0] not in waiting
+            gone = job_id not in listed and job_id.partition("_")[0] not in waiting
             if gone or self.is_done(job_id, mode="cache"):
                 self._finished.add(job_id)
 
@@ -72,7 +66,7 @@ class Watcher(SlurmInfoWatcher):  # type: ignore[misc]  # submitit's types are n
 
 
 class SlurmFTJob(SlurmJob):  # type: ignore[misc]
-    """A job that is a run. `run` gives its status, incidents and report."""
+    """A submitit job that is a slurm-ft run. `run` provides its status, incidents and report."""
 
     watcher = Watcher(delay_s=60)
 
@@ -84,26 +78,26 @@ class SlurmFTJob(SlurmJob):  # type: ignore[misc]
 
     @property
     def state(self) -> str:
-        """In Slurm's words: by what the run says, and by what Slurm says as long as it says nothing."""
+        """The Slurm job state. It is derived from the run folder if possible, and queried from Slurm otherwise."""
         from slurm_ft.errors import SlurmFTError
 
         try:
-            found = self.run.status()
+            status = self.run.status()
         except SlurmFTError:
             return JobState(super().state)
-        return JobState(self._word(found) or super().state, "" if found.started is None else found.state())
+        return JobState(self._slurm_state(status) or super().state, "" if status.started is None else status.state())
 
-    def _word(self, found: Snapshot) -> str:
-        """Slurm's word for what the run says; '' where Slurm has to be asked, since the job may come back."""
-        if found.started is None:
+    def _slurm_state(self, status: Snapshot) -> str:
+        """Maps the run's status to a Slurm state. Returns '' if only Slurm knows, as for a possible requeue."""
+        if status.started is None:
             return ""
-        if found.ended is None:
-            return "RUNNING" if self._is_looked_after() else ""
+        if status.ended is None:
+            return "RUNNING" if self._is_supervised() else ""
         if not self.paths.result_pickle.exists():
             return ""
-        return "FAILED" if found.ended else "COMPLETED"
+        return "FAILED" if status.ended else "COMPLETED"
 
-    def _is_looked_after(self) -> bool:
+    def _is_supervised(self) -> bool:
         from slurm_ft.observe.liveness import AbandonedCheck
 
         paths = self.run.paths
@@ -114,18 +108,18 @@ class SlurmFTJob(SlurmJob):  # type: ignore[misc]
             return all(job.done(force_check) for job in self._sub_jobs)
         if self.paths.result_pickle.exists():
             return True
-        if self._is_looked_after():
+        if self._is_supervised():
             return False
         return bool(self.watcher.is_done(self.job_id, mode="force" if force_check else "standard"))
 
     def _get_outcome_and_result(self) -> tuple[str, Any]:
-        """The outcome that the batch step has handed in for a task without one is what submitit raises then."""
+        """Returns the task's outcome. Like submitit, raises UncompletedJobError if the task produced none."""
         outcome, result = super()._get_outcome_and_result()
         if outcome == "error" and NO_OUTCOME in result.partition("\n")[0]:
             raise UncompletedJobError(result)
         return outcome, result
 
     def _interrupt(self, timeout: bool = False) -> None:
-        """Warn the job as Slurm would. Which of the two it is, submitit's handler tells by the time."""
+        """Sends the job Slurm's warning signal. submitit infers timeout or preemption from the elapsed time."""
         signal = f"--signal={SlurmJobEnvironment.USR_SIG}"
         subprocess.check_call(["scancel", "--batch", signal, self.job_id])

@@ -1,16 +1,8 @@
-"""The batch step of a submitit job: `python -m slurm_ft.submitit_plugin.batch FOLDER SPEC [BY_NODE]`.
+"""Converts submitit executor parameters to a RunSpec.
 
-Looks after the run as `slurm-ft run` does. At the end it hands in, for each task without a result, the outcome of
-its last attempt or the run's last words, so that nobody waits for a result that will not come.
-
-A job that has to end for its time limit or a preemption is put back into the queue when task 0 says so: that is
-submitit's checkpoint, and its bound of time-outs. So is one that could not go on without a host that is gone, as Slurm
-does with jobs that have no `--no-kill`.
-
-An ordinary program trains on all nodes together: the run has one replica, and all ranks start again when one fails.
-One that trains with torchft has a replica on each node, and they are repaired one by one. Which of the two a function
-is shows when it joins a Lighthouse, so without a parameter that tells, a job of several nodes begins as the first kind
-and may begin anew as the second.
+An ordinary program runs as one replica across all nodes, and all ranks restart when one fails. A torchft program has
+one replica per node, and each restarts independently. The difference shows only when the function creates a torchft
+Manager. So unless the parameters specify a layout, a multi-node job starts as one replica and switches at that point.
 """
 
 from __future__ import annotations
@@ -28,31 +20,32 @@ from slurm_ft.submitit_plugin.environment import ONE_LOG, SINGLE_REPLICA, SlurmF
 
 _POLICY = Policy()
 REPLICA_DEFAULTS: Mapping[str, Any] = {"nodes_per_replica": 1, "min_replicas": 1, "spares": 0}
-"""Our parameters that tell what a replica is, and what the others are when one is given."""
+"""The parameters that specify a replica layout, with the defaults that apply once any of them is given."""
 BUDGETS: Mapping[str, Any] = {
     "restarts_in_place": _POLICY.in_place.restarts,
     "restarts_by_step": _POLICY.step.restarts,
 }
 DEFAULT_SIGNAL_DELAY = WARNING_SECONDS
-"""Seconds from Slurm's warning to the time limit, when nothing is said."""
+"""The default number of seconds between Slurm's warning signal and the time limit."""
 STARTUP_SECONDS = 60
-"""Slurm looks at time limits every half a minute, and warns as much earlier; a function needs as long to begin."""
+"""Seconds reserved at the start of a job: Slurm may signal 30 s early, and the function may need 30 s to start."""
 REQUEUE_SECONDS = 20
-"""Seconds that a job needs from the end of its function until it is back in the queue."""
+"""Seconds that a job needs to requeue itself after its function has exited."""
 KILL_GRACE, STOP_GRACE = 2.0, 10.0
-"""Seconds from TERM to KILL for the peers of a rank that has died, and when the job ends: submitit has functions pass
-over TERM, and `checkpoint` may still run."""
+"""Seconds between SIGTERM and SIGKILL, for the peers of a failed rank and at the end of the job.
+
+Both are short because submitit tasks ignore SIGTERM. The second allows for a `checkpoint` call that is still running.
+"""
 
 
 def signal_delay(parameters: Mapping[str, Any]) -> int:
-    """Seconds from Slurm's warning to the time limit: less than is asked for where the function would be warned before
-    it has begun."""
-    asked, minutes = int(parameters.get("signal_delay_s", DEFAULT_SIGNAL_DELAY)), parameters.get("time", 5)
-    return min(asked, max(1, (60 * minutes - STARTUP_SECONDS) // 2)) if isinstance(minutes, int) else asked
+    """Returns `signal_delay_s`, reduced for short jobs so that the signal arrives after the function has started."""
+    delay, minutes = int(parameters.get("signal_delay_s", DEFAULT_SIGNAL_DELAY)), parameters.get("time", 5)
+    return min(delay, max(1, (60 * minutes - STARTUP_SECONDS) // 2)) if isinstance(minutes, int) else delay
 
 
 def per_node_parameters(parameters: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """The parameters of the run that this one becomes when its function joins a Lighthouse; None if it stays."""
+    """Returns the parameters to switch to if the function uses torchft, or None if the layout is fixed."""
     return (
         None
         if _has_replica_layout(parameters) or parameters.get("nodes", 1) == 1
@@ -65,71 +58,74 @@ def _has_replica_layout(parameters: Mapping[str, Any]) -> bool:
 
 
 def build_spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -> RunSpec:
-    """The run that an executor with these parameters submits."""
+    """Returns the RunSpec for an executor's parameters."""
     nodes = parameters.get("nodes", 1)
-    # Tasks that have nothing to do with each other may end hours apart, and show nothing meanwhile.
-    unsaid = (
+    # Hang detection is off without a layout: independent tasks may be silent and finish hours apart.
+    defaults = (
         {"hang_after": _POLICY.hang_after}
         if _has_replica_layout(parameters)
         else {"nodes_per_replica": nodes, "hang_after": 0}
     )
-    asked = {**REPLICA_DEFAULTS, **BUDGETS, **unsaid, **parameters}
-    each, warned = asked["nodes_per_replica"], signal_delay(asked)
+    values = {**REPLICA_DEFAULTS, **BUDGETS, **defaults, **parameters}
+    replica_nodes, delay = values["nodes_per_replica"], signal_delay(values)
     policy = Policy(
-        requeue=False,  # batch.py decides, since a task may say that it has had its time
-        min_replicas=asked["min_replicas"],
-        in_place=Budget(asked["restarts_in_place"], _POLICY.in_place.seconds),
-        step=Budget(asked["restarts_by_step"], _POLICY.step.seconds),
-        hang_after=asked["hang_after"],
+        requeue=False,  # submitit_results.py decides, because a task may have used up max_num_timeout
+        min_replicas=values["min_replicas"],
+        in_place=Budget(values["restarts_in_place"], _POLICY.in_place.seconds),
+        step=Budget(values["restarts_by_step"], _POLICY.step.seconds),
+        hang_after=values["hang_after"],
         hang_after_given=parameters.get("hang_after") == _POLICY.hang_after,
         kill_grace=KILL_GRACE,
-        save_within=max(1.0, warned - STOP_GRACE - REQUEUE_SECONDS, warned / 2),
+        save_within=max(1.0, delay - STOP_GRACE - REQUEUE_SECONDS, delay / 2),
         stop_grace=STOP_GRACE,
-        save_every=asked.get("save_every", _POLICY.save_every),
-        keep_saves=asked.get("keep_saves", _POLICY.keep_saves),
-        outage_timeout=asked.get("outage_timeout", _POLICY.outage_timeout),
-        orphan_timeout=max(_POLICY.orphan_timeout, asked.get("outage_timeout", 0)),
-        reconnect_timeout=asked.get("reconnect_timeout", _POLICY.reconnect_timeout),
+        save_every=values.get("save_every", _POLICY.save_every),
+        keep_saves=values.get("keep_saves", _POLICY.keep_saves),
+        outage_timeout=values.get("outage_timeout", _POLICY.outage_timeout),
+        orphan_timeout=max(_POLICY.orphan_timeout, values.get("outage_timeout", 0)),
+        reconnect_timeout=values.get("reconnect_timeout", _POLICY.reconnect_timeout),
     )
     flags = [
         flag
-        for flag, holds in ((SINGLE_REPLICA, per_node_parameters(parameters)), (ONE_LOG, asked.get("stderr_to_stdout")))
-        if holds
+        for flag, enabled in (
+            (SINGLE_REPLICA, per_node_parameters(parameters)),
+            (ONE_LOG, values.get("stderr_to_stdout")),
+        )
+        if enabled
     ]
     command = (*shlex.split(python), "-u", "-m", "slurm_ft.submitit_plugin.task", str(folder), *flags)
-    ranks = max(1, asked.get("ntasks_per_node") or 1)
-    # submitit's own signal: task 0 calls `checkpoint` and writes what the next session is to begin with.
-    replica = ReplicaSpec(command, each, ranks, save_signal=f"SIG{SlurmFTJobEnvironment.USR_SIG}")
-    # Where the hosts of a replica are all that there are, Slurm must not end its step with the first host: nobody would
-    # be left to look after the job.
-    stays = ("--no-kill",) if each > 1 else ()
+    ranks = max(1, values.get("ntasks_per_node") or 1)
+    # On submitit's signal, task 0 calls `checkpoint` and pickles the function for the requeued job.
+    replica = ReplicaSpec(command, replica_nodes, ranks, save_signal=f"SIG{SlurmFTJobEnvironment.USR_SIG}")
+    # If one replica spans all nodes, its job step must survive the first node, so that an agent can start a new head.
+    no_kill = ("--no-kill",) if replica_nodes > 1 else ()
     return RunSpec(
-        re.sub(r"[^\w.=+-]", "_", str(asked.get("job_name", "submitit")))[:100],
+        re.sub(r"[^\w.=+-]", "_", str(values.get("job_name", "submitit")))[:100],
         replica,
-        replicas=max(1, (nodes - asked["spares"]) // max(1, each)),
-        spares=asked["spares"],
+        replicas=max(1, (nodes - values["spares"]) // max(1, replica_nodes)),
+        spares=values["spares"],
         policy=policy,
-        host=HostSpec(srun_args=(*stays, *_join_srun_options(asked.get("srun_args") or ()))),
+        host=HostSpec(srun_args=(*no_kill, *_join_srun_options(values.get("srun_args") or ()))),
     )
 
 
 def check_nodes(parameters: Mapping[str, Any]) -> None:
-    """Raises UsageError where the nodes do not make one replica, with its spares."""
-    asked = {**REPLICA_DEFAULTS, **parameters}
-    nodes, each, spares = asked.get("nodes", 1), asked["nodes_per_replica"], asked["spares"]
-    if _has_replica_layout(parameters) and nodes < each + spares:
+    """Raises UsageError if there are too few nodes for one replica and the spares."""
+    values = {**REPLICA_DEFAULTS, **parameters}
+    nodes, replica_nodes, spares = values.get("nodes", 1), values["nodes_per_replica"], values["spares"]
+    if _has_replica_layout(parameters) and nodes < replica_nodes + spares:
         raise UsageError(
-            f"nodes={nodes} is too few: a replica of {each} with {spares} spares needs {each + spares}",
-            "spares are among the nodes that are asked for",
+            f"nodes={nodes} is too few: a {replica_nodes}-node replica with {spares} spares "
+            f"needs {replica_nodes + spares}",
+            "`nodes` includes the spare nodes",
         )
 
 
-def _join_srun_options(words: Iterable[str]) -> tuple[str, ...]:
-    """srun's options as one word each: `--cpu-bind none` may be two for submitit."""
-    found: list[str] = []
-    for word in map(str, words):
-        if word.startswith("-") or not found:
-            found.append(word)
+def _join_srun_options(args: Iterable[str]) -> tuple[str, ...]:
+    """Joins srun options with their values: `["--cpu-bind", "none"]` becomes `("--cpu-bind=none",)`."""
+    options: list[str] = []
+    for arg in map(str, args):
+        if arg.startswith("-") or not options:
+            options.append(arg)
         else:
-            found[-1] += f"={word}" if found[-1].startswith("--") else word
-    return tuple(found)
+            options[-1] += f"={arg}" if options[-1].startswith("--") else arg
+    return tuple(options)

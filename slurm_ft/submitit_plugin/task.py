@@ -1,11 +1,11 @@
 """One rank of a submitit job: `python -m slurm_ft.submitit_plugin.task FOLDER [FLAG...]`.
 
-submitit writes a task's outcome when the function returns or raises. An exception is not final here: the rank is
-started again. So the outcome goes under a name of its own, and is handed in only when it is a success; what is
-left at the end of the run, batch.py hands in.
+submitit writes a task's outcome when the function returns or raises. Here an exception is not final, because the rank
+restarts. So the outcome goes to a provisional file, which is renamed on success. The batch step publishes the remaining
+outcomes when the run ends.
 
-With TOGETHER the ranks are one training until the function joins a Lighthouse. Then they leave, and batch.py begins
-anew with a replica on each node.
+With SINGLE_REPLICA, the rank exits if the function creates a torchft Manager. batch.py then starts over with one
+replica per node.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from slurm_ft.train.bootstrap import _after_import
 
 FLUSH_TIMEOUT = 3.0
 _TEE = 'trap "" HUP INT TERM USR1 USR2; exec 3<&0; tee -a "$0" <&3 3<&- 2>/dev/null & echo $! >&2'
-"""No child of the rank's, whose program may wait for all of its own, and deaf to what ends the rank."""
+"""Starts a tee that ignores the rank's signals. It is not the rank's child, as programs may wait for all children."""
 _tee_pids = dict[int, int]()
-"""The process that copies what is written to each descriptor."""
+"""The PID of the tee process for each file descriptor."""
 
 
 def main() -> None:
@@ -42,25 +42,25 @@ def main() -> None:
     os.environ["SUBMITIT_FOLDER"] = folder
     if not os.environ.get(THREADS):
         os.environ.pop(THREADS, None)
-    here = SlurmFTJobEnvironment()
-    # Now, since the function may change the environment.
-    final, outcome = JobPaths(folder, job_id=here.job_id, task_id=here.global_rank), here.paths.result_pickle
+    job_env = SlurmFTJobEnvironment()
+    # Resolve the paths first, because the function may change the environment.
+    final, outcome = JobPaths(folder, job_id=job_env.job_id, task_id=job_env.global_rank), job_env.paths.result_pickle
     tee_output(final.stdout, final.stdout if ONE_LOG in flags else final.stderr)
     if SINGLE_REPLICA in flags:
-        mark = torchft_marker(os.environ[env.RUN])
-        if mark.exists():
+        marker = torchft_marker(os.environ[env.RUN])
+        if marker.exists():
             return
-        _after_import("torchft.manager", lambda module: _exit_on_manager_init(module, mark))
+        _after_import("torchft.manager", lambda module: _exit_on_manager_init(module, marker))
     _patch_export()
-    # By an attempt before this one. submitit writes no result where it finds one that was begun.
-    for left in (outcome, outcome.with_name(f"{outcome.name}.save_tmp"), requeue_marker(outcome)):
-        left.unlink(missing_ok=True)
+    # Remove files from earlier attempts. submitit writes no result if a partial one exists.
+    for stale in (outcome, outcome.with_name(f"{outcome.name}.save_tmp"), requeue_marker(outcome)):
+        stale.unlink(missing_ok=True)
     try:
         process_job(folder)
     except Exception as error:
         if not _is_result_pickling_error(error):
             raise
-        # The function has done its work, and would do it again for nothing.
+        # The function succeeded, so a restart would repeat its work and fail in the same way.
         with temporary_save_path(final.result_pickle) as path:
             cloudpickle_dump(("error", f"The result {NO_OUTCOME}:\n{traceback.format_exc()}"), path)
         return
@@ -68,9 +68,9 @@ def main() -> None:
     os.replace(outcome, final.result_pickle)
 
 
-def _exit_on_manager_init(module: Any, mark: Path) -> None:
+def _exit_on_manager_init(module: Any, marker: Path) -> None:
     def __init__(*_: Any, **__: Any) -> None:
-        mark.touch()
+        marker.touch()
         flush_output()
         os._exit(0)
 
@@ -78,8 +78,10 @@ def _exit_on_manager_init(module: Any, mark: Path) -> None:
 
 
 def _patch_export() -> None:
-    """Have submitit's helper write the words of torchrun, which it refuses where they are there: ours are. Where its
-    ranks meet is ours too, as an address that is known to be reached."""
+    """Patches TorchDistributedEnvironment.export, which fails if the torchrun variables are already set.
+
+    The agent always sets them. Its MASTER_ADDR is kept, because that address is known to be reachable.
+    """
     original, master, ranks = TorchDistributedEnvironment.export, os.environ["MASTER_ADDR"], os.environ["WORLD_SIZE"]
 
     def export(self: Any, set_cuda_visible_devices: bool = True, overwrite: bool = True) -> Any:
@@ -91,13 +93,13 @@ def _patch_export() -> None:
 
 
 def _is_result_pickling_error(error: Exception) -> bool:
-    """Has the function returned something that cannot be pickled?"""
+    """Returns whether `error` came from pickling the function's return value."""
     names = [frame.name for frame in traceback.extract_tb(error.__traceback__)]
     return next((name for name in names[1:] if name != "process_job"), "") == "cloudpickle_dump"
 
 
 def tee_output(stdout: Path, stderr: Path) -> None:
-    """Write what this process and its children say into these files too."""
+    """Copies the output of this process and its children into the given files."""
     _tee(1, stdout)
     if stderr == stdout:
         os.dup2(1, 2)
@@ -105,35 +107,36 @@ def tee_output(stdout: Path, stderr: Path) -> None:
         _tee(2, stderr)
 
 
-def _tee(number: int, file: Path) -> None:
-    end, begin = os.pipe()
-    environ = {"PATH": os.environ.get("PATH", os.defpath)}  # by any more it would be taken for a rank's leftover
+def _tee(descriptor: int, file: Path) -> None:
+    read_end, write_end = os.pipe()
+    # With the rank's variables, the agent would kill tee as a leftover process.
+    environ = {"PATH": os.environ.get("PATH", os.defpath)}
     argv = ["sh", "-c", _TEE, str(file)]
-    begun = subprocess.run(
-        argv, stdin=end, stdout=number, stderr=subprocess.PIPE, env=environ, start_new_session=True, check=True
+    shell = subprocess.run(
+        argv, stdin=read_end, stdout=descriptor, stderr=subprocess.PIPE, env=environ, start_new_session=True, check=True
     )
-    _tee_pids[number] = int(begun.stderr)
-    os.dup2(begin, number)
-    os.close(begin)
-    os.close(end)
+    _tee_pids[descriptor] = int(shell.stderr)
+    os.dup2(write_end, descriptor)
+    os.close(write_end)
+    os.close(read_end)
 
 
 def flush_output() -> None:
-    """Wait until what was written has arrived, so that who gets the result finds the output too."""
+    """Waits for tee to write all output, so that the logs are complete when the result appears."""
     sys.stdout.flush()
-    until = time.monotonic() + FLUSH_TIMEOUT
-    while any(_has_pending_output(*each) for each in _tee_pids.items()) and time.monotonic() < until:
+    deadline = time.monotonic() + FLUSH_TIMEOUT
+    while any(_has_pending_output(*item) for item in _tee_pids.items()) and time.monotonic() < deadline:
         time.sleep(0.001)
 
 
-def _has_pending_output(number: int, copying: int) -> bool:
-    """Is there something that was not read yet, or was read and is being written?"""
-    if any(fcntl.ioctl(number, termios.FIONREAD, bytes(4))):
+def _has_pending_output(descriptor: int, tee_pid: int) -> bool:
+    """Returns whether the pipe has unread data or tee is still writing."""
+    if any(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4))):
         return True
     try:
-        return Path(f"/proc/{copying}/stat").read_text().rpartition(")")[2].split()[0] != "S"
+        return Path(f"/proc/{tee_pid}/stat").read_text().rpartition(")")[2].split()[0] != "S"
     except OSError:
-        return False  # it has ended
+        return False  # tee has exited
 
 
 if __name__ == "__main__":

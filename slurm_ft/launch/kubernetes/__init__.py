@@ -1,8 +1,8 @@
-"""Steps as pods: one for each host of a step, which the controller makes and watches itself.
+"""Runs job steps on Kubernetes, with one pod per node of a job step.
 
-A host of a run is a place here, `pod0` and so on: which node has it, the scheduler says anew for each pod. A place
-whose node is lost can be had again on another. What an allocation is elsewhere, the Job of the run's head is here: all
-pods belong to it and go with it.
+A run's node names (`pod0`, `pod1`, ...) are logical slots. The scheduler picks a machine for each new pod, so a slot
+can move when its machine fails. The head's Job plays the role of the Slurm allocation: it owns all pods, and deleting
+it deletes them.
 
-Nothing stands for a step on the head's side. A controller that takes over finds the pods by their names.
+There is no client process like srun. After a failover the new controller finds the pods by name.
 """

@@ -1,8 +1,8 @@
-"""The first process of a pod: `python entry.py LOG -- ARGV [-- ARGV-BESIDE]`.
+"""The init process of a pod: `python entry.py LOG -- ARGV [-- BACKGROUND-ARGV]`.
 
-It ends with the first command, and the pod with it. What is printed goes into the pod's own log and, in an agent's
-pod, into LOG in the run folder. TERM goes to the first command. Without a LOG, in the head's pod, it ends everything
-at once: the run goes on without its head, and another one comes. Uses the standard library alone.
+It exits when the first command does, which ends the pod. In an agent pod, output goes to both the pod log and LOG in
+the run folder, and SIGTERM is forwarded to the first command. In a head pod LOG is empty, and SIGTERM ends the pod
+immediately: training continues, and a new head takes over. This file imports only the standard library.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ import threading
 
 ENTRY = os.path.abspath(__file__)
 SECRET_DIR = "/etc/slurm-ft"
-"""Where every pod has the run's Secret."""
+"""The mount point of the run's Secret in every pod."""
 KEYS_DIR = "/dev/shm/slurm-ft-keys"
-"""Where its keys are for our user alone: of a Secret's files Kubernetes knows no owner but root."""
+"""Holds private copies of the run's keys, because Kubernetes makes root the owner of a Secret's files."""
 FLUSH_TIMEOUT = 1.0
 
 
@@ -32,28 +32,28 @@ def copy_keys() -> None:
                 os.close(key)
 
 
-def split_commands(words: list[str]) -> list[list[str]]:
-    """The command lines between the `--`."""
-    found: list[list[str]] = []
-    for word in words:
-        if word == "--":
-            found.append([])
+def split_commands(arguments: list[str]) -> list[list[str]]:
+    """Splits `arguments` into command lines at each `--`."""
+    commands: list[list[str]] = []
+    for argument in arguments:
+        if argument == "--":
+            commands.append([])
         else:
-            found[-1].append(word)
-    return found
+            commands[-1].append(argument)
+    return commands
 
 
 def tee_output(source: int, path: str) -> None:
-    """Write what comes to our own output and into the file."""
+    """Copies everything from the descriptor `source` to stdout and to the file `path`."""
     log = -1
-    while piece := os.read(source, 65536):
+    while chunk := os.read(source, 65536):
         with contextlib.suppress(OSError):
-            os.write(1, piece)
-        with contextlib.suppress(OSError):  # the run folder may be away
+            os.write(1, chunk)
+        with contextlib.suppress(OSError):  # the run folder may be unavailable
             if log < 0:
                 os.makedirs(os.path.dirname(path), exist_ok=True)
                 log = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
-            os.write(log, piece)
+            os.write(log, chunk)
 
 
 def main() -> int:
@@ -76,7 +76,7 @@ def main() -> int:
         process.send_signal(number)
 
     signal.signal(signal.SIGTERM, on_term)
-    while True:  # whoever lost its parent in this pod is our child
+    while True:  # as PID 1, this process also reaps the pod's orphans
         pid, status = os.wait()
         if pid == process.pid:
             break

@@ -1,7 +1,7 @@
-"""A head in a pod of its own, which an agent starts when the run has lost the one it had (agent/failover.py):
-`python -m slurm_ft.launch.kubernetes.head_pod RUN-DIR RUN EPOCH HOST`.
+"""Starts a replacement head in a new pod: `python -m slurm_ft.launch.kubernetes.head_pod RUN-DIR RUN EPOCH HOST`.
 
-It stays until the pod has ended. Whoever started it may end it before; the pod goes on.
+An agent runs this during a failover (agent/failover.py). The process waits until the pod exits. Killing the process
+leaves the pod running.
 """
 
 from __future__ import annotations
@@ -29,18 +29,20 @@ def head_argv(paths: RunPaths, epoch: int, host: str) -> list[str]:
 
 
 def finish_job(api: Api, run: str) -> None:
-    """Wait until the run's Job has heard of its end, by a head of its own. It makes no other in the place of one whose
-    node is lost, which Kubernetes keeps on its list: that one is struck off."""
+    """Waits until a head pod of the run's Job has exited, so that the Job records the run's result.
+
+    The Job does not replace a pod that is stuck terminating on a lost node, so such pods are force-deleted.
+    """
     while True:
         pods, _ = api.pods(f"{RUN}={run},{STEP}={HEAD}")
-        others = [pod for pod in pods if pod["metadata"].get("finalizers")]  # only a Job's have some
-        left = [pod["metadata"] for pod in others if exit_status(pod) is None]
-        if others and not left:
+        job_pods = [pod for pod in pods if pod["metadata"].get("finalizers")]  # only a Job's pods have finalizers
+        live = [pod["metadata"] for pod in job_pods if exit_status(pod) is None]
+        if job_pods and not live:
             return
-        for about in left:
-            if "deletionTimestamp" in about:
-                api.delete("Pod", about["name"], 0)
-                api.patch("Pod", about["name"], {"metadata": {"finalizers": None}})
+        for metadata in live:
+            if "deletionTimestamp" in metadata:
+                api.delete("Pod", metadata["name"], 0)
+                api.patch("Pod", metadata["name"], {"metadata": {"finalizers": None}})
         time.sleep(POLL_INTERVAL)
 
 

@@ -1,11 +1,4 @@
-"""Steps as pods: one for each host of a step, which the controller makes and watches itself.
-
-A host of a run is a place here, `pod0` and so on: which node has it, the scheduler says anew for each pod. A place
-whose node is lost can be had again on another. What an allocation is elsewhere, the Job of the run's head is here: all
-pods belong to it and go with it.
-
-Nothing stands for a step on the head's side. A controller that takes over finds the pods by their names.
-"""
+"""The Launcher for Kubernetes: turns a request for a job step into pod manifests."""
 
 from __future__ import annotations
 
@@ -30,14 +23,14 @@ def hosts(count: int) -> list[str]:
 
 
 def pod_names(run: str, request: Request) -> dict[str, str]:
-    """The name of the pod of each of a step's hosts. Pure."""
+    """Maps each node of a job step to the name of its pod."""
     step = f"{run}-{request.name.removeprefix('sft-')}"
     return {host: step if len(request.hosts) == 1 else f"{step}-{index}" for index, host in enumerate(request.hosts)}
 
 
 class KubernetesLauncher:
     allocation: Allocation | None = None
-    can_probe_hosts = False  # a pod's address goes with the pod, and its end is told by the cluster
+    can_probe_hosts = False  # a pod's address disappears with it, and the API server reports its exit
 
     def __init__(self, spec: RunSpec, session: Session) -> None:
         self._spec, self._run = spec, session.job_id
@@ -47,29 +40,29 @@ class KubernetesLauncher:
         self.note: Callable[[str], None] = print
 
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
-        """Each pod has a keeper of its own: memory is not shared between pods."""
+        """Returns no job steps: pods cannot share memory, so each agent pod runs its own keeper."""
         return []
 
     def launch(self, request: Request) -> KubernetesStep:
         return KubernetesStep(self._api, self._pods, self._manifests(request), self.note, new=True)
 
     def health_check_command(self, host: str, command: str) -> None:
-        """A spare's GPUs belong to the agent that waits there, which has done the check itself."""
+        """Returns None: a spare's GPUs belong to its standby agent, which runs the health check itself."""
 
     def adopt(self, request: Request, pid: int) -> KubernetesStep:
         return KubernetesStep(self._api, self._pods, self._manifests(request), self.note, new=False)
 
     def _manifests(self, request: Request) -> list[Manifest]:
-        belongs = owner(self._run, os.environ)
+        job = owner(self._run, os.environ)
         return [
-            step_pod(self._template, name, request.name, host, self._command(request, host), belongs)
+            step_pod(self._template, name, request.name, host, self._command(request, host), job)
             for host, name in pod_names(self._run, request).items()
         ]
 
     def _command(self, request: Request, host: str) -> list[str]:
         agent = [*request.agent_argv(), f"--host={host}"]
-        beside: list[str] = []
+        keeper_argv: list[str] = []
         if self._spec.replica.keeper != "off":
             keeper = KeeperRequest.of(request.paths, [host], 1, self._spec.policy.orphan_timeout)
-            beside = ["--", *keeper.agent_argv(), f"--host={host}"]
-        return [sys.executable, ENTRY, str(request.log), "--", *agent, *beside]
+            keeper_argv = ["--", *keeper.agent_argv(), f"--host={host}"]
+        return [sys.executable, ENTRY, str(request.log), "--", *agent, *keeper_argv]

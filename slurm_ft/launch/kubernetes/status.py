@@ -1,4 +1,4 @@
-"""What Kubernetes says, in one sentence with a hint. Pure."""
+"""Turns pod statuses and API errors into one-line messages for the user."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CONFIG_ERRORS = frozenset(
 
 
 def pending_reason(pod: Pod) -> str:
-    """Why this pod does not run yet, or '' where it runs, has ended, or is simply on its way."""
+    """Returns why a pod is stuck in Pending, or '' if it is starting normally, running or finished."""
     status = pod.get("status", {})
     name = pod["metadata"]["name"]
     if status.get("phase", "Pending") != "Pending":
@@ -27,11 +27,11 @@ def pending_reason(pod: Pod) -> str:
     for condition in status.get("conditions") or ():
         if condition["type"] == "PodScheduled" and condition["status"] == "False":
             return _unscheduled_reason(name, condition.get("message", ""), condition.get("reason", ""))
-    for each in status.get("containerStatuses") or ():
-        waiting = each.get("state", {}).get("waiting") or {}
+    for container in status.get("containerStatuses") or ():
+        waiting = container.get("state", {}).get("waiting") or {}
         reason, message = waiting.get("reason", ""), shorten(waiting.get("message", ""))
         if reason in IMAGE_ERRORS:
-            return f"the image `{each['image']}` of pod {name} cannot be pulled: {message or reason}"
+            return f"the image `{container['image']}` of pod {name} cannot be pulled: {message or reason}"
         if reason in CONFIG_ERRORS:
             return f"pod {name} cannot start: {message or reason}"
     return ""
@@ -40,29 +40,29 @@ def pending_reason(pod: Pod) -> str:
 def _unscheduled_reason(name: str, message: str, reason: str) -> str:
     claim = re.search(r"unbound immediate PersistentVolumeClaims|persistentvolumeclaim \"([^\"]+)\" not found", message)
     if claim:
-        which = f"the claim `{claim[1]}` is not there" if claim[1] else "its claim is not bound to a volume"
-        return f"pod {name} waits: {which}; `kubectl get pvc` shows the claims"
+        problem = f"the claim `{claim[1]}` does not exist" if claim[1] else "its claim is not bound to a volume"
+        return f"pod {name} is pending: {problem}; `kubectl get pvc` shows the claims"
     if reason == "SchedulingGated":
-        return f"pod {name} waits for a scheduling gate to be opened"
-    return f"pod {name} waits, no node has room for it: {shorten(message) or 'the scheduler says no more'}"
+        return f"pod {name} is pending: a scheduling gate blocks it"
+    return f"pod {name} cannot be scheduled: {shorten(message) or 'the scheduler gave no reason'}"
 
 
-def shorten(text: str, most: int = 250) -> str:
-    """One line of it."""
+def shorten(text: str, limit: int = 250) -> str:
+    """Collapses `text` to one line of at most `limit` characters."""
     line = " ".join(text.split())
-    return line if len(line) <= most else f"{line[: most - 3]}..."
+    return line if len(line) <= limit else f"{line[: limit - 3]}..."
 
 
 def exit_status(pod: Pod) -> tuple[int, str] | None:
-    """How this pod has ended: the exit code of our container and words; None while it has not."""
+    """Returns the slurm-ft container's exit code and a description, or None if the pod has not finished."""
     status = pod.get("status", {})
     if status.get("phase") not in ("Succeeded", "Failed"):
         return None
     where = f" on {node}" if (node := pod.get("spec", {}).get("nodeName")) else ""
     name = f"pod {pod['metadata']['name']}{where}"
     containers = status.get("containerStatuses") or [{}]
-    ours = next((each for each in containers if each.get("name") == APP_NAME), containers[0])
-    if ended := ours.get("state", {}).get("terminated"):
+    main = next((container for container in containers if container.get("name") == APP_NAME), containers[0])
+    if ended := main.get("state", {}).get("terminated"):
         code, reason = int(ended.get("exitCode", 1)), ended.get("reason", "")
         why = "" if reason in ("", "Error", "Completed") else f" ({reason})"
         return code, f"{name} exited with code {code}{why}{_status_suffix(status)}"
@@ -70,36 +70,36 @@ def exit_status(pod: Pod) -> tuple[int, str] | None:
 
 
 def _status_suffix(status: Mapping[str, Any]) -> str:
-    """What Kubernetes itself had to do with it: an eviction, a preemption, a lost node."""
-    said = ": ".join(filter(None, (status.get("reason", ""), shorten(status.get("message", "")))))
-    return f": {said}" if said else ""
+    """Returns Kubernetes' own reason for ending a pod, such as eviction, preemption or node loss."""
+    detail = ": ".join(filter(None, (status.get("reason", ""), shorten(status.get("message", "")))))
+    return f": {detail}" if detail else ""
 
 
 def describe_head_failure(message: str, namespace: str) -> str:
-    """Why a run's Job cannot make a pod for the head, from the Job's own events."""
+    """Explains a FailedCreate event of the run's Job, which could not create the head pod."""
     if "exceeded quota" in message:
         return describe_refusal(403, message, "create pods", namespace)[0]
-    return f"the run's head gets no pod: {shorten(message.removeprefix('Error creating: '))}"
+    return f"cannot create the head pod: {shorten(message.removeprefix('Error creating: '))}"
 
 
-def describe_refusal(status: int, message: str, what: str, namespace: str) -> tuple[str, str]:
-    """A sentence and a hint for what the API has refused. `message` is its own word."""
-    words = shorten(message)
+def describe_refusal(status: int, message: str, action: str, namespace: str) -> tuple[str, str]:
+    """Returns an error message and a hint for a rejected API request. `message` comes from the server."""
+    detail = shorten(message)
     if status == 401:
-        return "the cluster does not know who you are", "`kubectl auth whoami` tries it; log in again"
+        return "Kubernetes authentication failed", "log in again, and check with `kubectl auth whoami`"
     if status == 403 and "exceeded quota" in message:
-        found = re.search(r"exceeded quota: (.*)", words)
+        match = re.search(r"exceeded quota: (.*)", detail)
         return (
-            f"the quota of namespace {namespace} is full: {found[1] if found else words}",
+            f"the quota of namespace {namespace} is full: {match[1] if match else detail}",
             f"`kubectl describe quota -n {namespace}` shows it",
         )
     if status == 403:
-        verb, _, kind = what.partition(" ")
+        verb, _, kind = action.partition(" ")
         return (
-            f"no right to {what} in namespace {namespace}",
-            f"`kubectl auth can-i {verb} {kind} -n {namespace}` tries it; who administers the namespace can give it, "
-            "if there is one of this name",
+            f"no permission to {action} in namespace {namespace}",
+            f"check with `kubectl auth can-i {verb} {kind} -n {namespace}`; if the namespace exists, "
+            "ask its administrator for access",
         )
     if status == 404:
-        return f"cannot {what}: {words}", f"is there a namespace `{namespace}`?"
-    return f"Kubernetes refuses to {what}: {words}", "`--dry-run` prints the manifests"
+        return f"cannot {action}: {detail}", f"check that the namespace `{namespace}` exists"
+    return f"Kubernetes refuses to {action}: {detail}", "`--dry-run` prints the manifests"

@@ -1,4 +1,4 @@
-"""The user's own pod, as far as we add to it: whether its parts have the form that Kubernetes wants. Pure."""
+"""Validates the fields of a user's pod template that slurm-ft extends."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ SCHEMA: dict[str, Any] = {
 }
 
 
-def without_nulls(found: Any) -> Any:
-    """What has no value in YAML is not there for Kubernetes."""
-    if isinstance(found, dict):
-        return {key: without_nulls(value) for key, value in found.items() if value is not None}
-    return [without_nulls(each) for each in found if each is not None] if isinstance(found, list) else found
+def without_nulls(node: Any) -> Any:
+    """Removes null values recursively, because Kubernetes treats them as absent."""
+    if isinstance(node, dict):
+        return {key: without_nulls(value) for key, value in node.items() if value is not None}
+    return [without_nulls(item) for item in node if item is not None] if isinstance(node, list) else node
 
 
-def find_type_error(found: Any, form: Any = SCHEMA, place: str = "") -> str:
-    """The first part that is no list or no mapping and should be one, in a few words; '' where all are right."""
-    if not isinstance(found, type(form)):
-        return f"`{place}` is {found!r} and must be a {'list' if isinstance(form, list) else 'mapping'}"
-    if isinstance(form, list):
-        parts = [(each, form[0], f"{place}[{index}]") for index, each in enumerate(found)]
+def find_type_error(node: Any, schema: Any = SCHEMA, path: str = "") -> str:
+    """Describes the first field that should be a list or mapping but is not. Returns '' if all are valid."""
+    if not isinstance(node, type(schema)):
+        return f"`{path}` is {node!r} and must be a {'list' if isinstance(schema, list) else 'mapping'}"
+    if isinstance(schema, list):
+        parts = [(item, schema[0], f"{path}[{index}]") for index, item in enumerate(node)]
     else:
-        parts = [(found[key], below, f"{place}.{key}".lstrip(".")) for key, below in form.items() if key in found]
+        parts = [(node[key], child, f"{path}.{key}".lstrip(".")) for key, child in schema.items() if key in node]
     return next(filter(None, (find_type_error(*part) for part in parts)), "")

@@ -24,7 +24,7 @@ from tests.waiting import wait_until
 
 def run_check(command: str, seconds: float = 5.0) -> str:
     environ = check_environment(os.environ)
-    return asyncio.run(check_host(check_argv(command), environ, seconds, again=True))
+    return asyncio.run(check_host(check_argv(command), environ, seconds, retry=True))
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Kubernetes: manifests, what the cluster's words mean, and a step of pods as its controller sees it."""
+"""Kubernetes manifests, status messages, and the lifecycle of a job step's pods."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from slurm_ft.submit.kubernetes_job import follow, prepare, read_template, submi
 from tests.kubernetes_api import PODS, KubernetesApi
 from tests.waiting import run, until
 
-WANTED = PodOptions("rocm/pytorch", (("runs", "/runs"),), gpus=8, memory="512Gi")
+OPTIONS = PodOptions("rocm/pytorch", (("runs", "/runs"),), gpus=8, memory="512Gi")
 SPEC = RunSpec("llama", ReplicaSpec(("python", "train.py")), replicas=3, cluster="kubernetes")
 RELEASES = ("1.31", "1.34", "1.37")
 
@@ -50,14 +50,14 @@ RELEASES = ("1.31", "1.34", "1.37")
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_manifest_is_valid(release: str) -> None:
     validate = pytest.importorskip("kubernetes_validate").validate
-    request = prepare(SPEC, WANTED, "runs", None)
+    request = prepare(SPEC, OPTIONS, "runs", None)
     job = {"name": request.run, "uid": "0b4c"}
-    pod = step_pod(agent_pod(WANTED, request.run, "slurm-ft"), "llama-r0-s1", "sft-r0-s1", "pod0", ["agent"], job)
+    pod = step_pod(agent_pod(OPTIONS, request.run, "slurm-ft"), "llama-r0-s1", "sft-r0-s1", "pod0", ["agent"], job)
     for manifest in [*request.manifests("team"), pod]:
         validate(manifest, release, strict=True)
 
 
-def test_a_pod_has_what_was_asked_for() -> None:
+def test_pod_combines_template_and_options() -> None:
     template = {
         "kind": "Pod",
         "metadata": {"labels": {"team": "nlp"}},
@@ -73,53 +73,53 @@ def test_a_pod_has_what_was_asked_for() -> None:
     assert pod["metadata"]["labels"]["team"] == "nlp"
     assert pod["spec"]["nodeSelector"] == {"gpu": "mi300x"}
     assert pod["spec"]["containers"][0] == {"name": "proxy", "image": "proxy:1"}
-    ours = container(pod)
-    assert ours["image"] == "rocm/pytorch"
-    assert ours["resources"] == {"limits": {"amd.com/gpu": "8"}}
-    assert {"name": "HF_HOME", "value": "/runs/hf"} in ours["env"]
-    assert "/runs" in [mount["mountPath"] for mount in ours["volumeMounts"]]
+    main = container(pod)
+    assert main["image"] == "rocm/pytorch"
+    assert main["resources"] == {"limits": {"amd.com/gpu": "8"}}
+    assert {"name": "HF_HOME", "value": "/runs/hf"} in main["env"]
+    assert "/runs" in [mount["mountPath"] for mount in main["volumeMounts"]]
     assert "team" in template["metadata"]["labels"] and "image" not in template["spec"]["containers"][1]
 
 
 def test_a_head_needs_no_gpu_and_a_finished_run_ends_its_job() -> None:
-    job = head_job(WANTED, "llama-1", "slurm-ft", ["head"])
+    job = head_job(OPTIONS, "llama-1", "slurm-ft", ["head"])
     assert "resources" not in container(job["spec"]["template"])
     rule = job["spec"]["podFailurePolicy"]["rules"][0]
     assert rule["action"] == "FailJob" and rule["onExitCodes"]["values"] == [137, 143]
 
 
-def test_memory_means_what_it_means_for_sbatch() -> None:
+def test_memory_uses_sbatch_units() -> None:
     given = {"64000": "64000Mi", "64G": "64Gi", "64gb": "64Gi", "512Gi": "512Gi", "8K": "8Ki"}
     assert {text: parse_memory(text) for text in given} == given
-    with pytest.raises(UsageError, match="--mem is `much`"):
+    with pytest.raises(UsageError, match="invalid --mem `much`"):
         parse_memory("much")
 
 
 @pytest.mark.parametrize("text", ["runs", "runs:", ":/runs", "runs:here"])
-def test_a_volume_needs_a_claim_and_a_place(text: str) -> None:
-    with pytest.raises(UsageError, match="--volume is"):
+def test_volume_needs_a_claim_and_a_path(text: str) -> None:
+    with pytest.raises(UsageError, match="invalid --volume"):
         parse_volume(text)
 
 
-def test_a_long_name_leaves_room_for_what_pods_are_called_beside_it() -> None:
-    run = prepare(replace(SPEC, name="Übung_7B." * 20), WANTED, "runs", None).run
+def test_long_run_name_fits_in_pod_names() -> None:
+    run = prepare(replace(SPEC, name="Übung_7B." * 20), OPTIONS, "runs", None).run
     assert re.fullmatch(r"[a-z0-9-]+", run) and len(f"{run}-spare-pod1000-137a3e") <= 63
 
 
 def test_the_run_folder_is_on_a_volume() -> None:
-    assert prepare(SPEC, WANTED, "runs", None).run_dir.startswith("/runs/llama-")
-    assert prepare(SPEC, WANTED, "team", None).run_dir.startswith("/runs/team/llama-")
+    assert prepare(SPEC, OPTIONS, "runs", None).run_dir.startswith("/runs/llama-")
+    assert prepare(SPEC, OPTIONS, "team", None).run_dir.startswith("/runs/team/llama-")
     with pytest.raises(UsageError, match="on none of the volumes"):
-        prepare(SPEC, WANTED, "/scratch", None)
+        prepare(SPEC, OPTIONS, "/scratch", None)
     with pytest.raises(UsageError, match="no volume"):
         prepare(SPEC, PodOptions("rocm/pytorch"), "runs", None)
 
 
 @pytest.mark.parametrize("option", ["--copies=2", "--time=1:00:00", "--stage=/tmp", "--chain=2"])
-def test_an_option_that_pods_do_not_have_is_refused(option: str) -> None:
+def test_slurm_only_options_are_rejected(option: str) -> None:
     argv = ["--cluster=kubernetes", "--image=i", "--volume=runs:/runs", option, "--dry-run", "--", "python", "t.py"]
-    done = CliRunner().invoke(submit_command, argv)
-    assert done.exit_code == 2 and f"{option.partition('=')[0]} is for Slurm" in done.output
+    result = CliRunner().invoke(submit_command, argv)
+    assert result.exit_code == 2 and f"{option.partition('=')[0]} is for Slurm" in result.output
 
 
 def _pod(name: str = "p", phase: str = "Pending", **status: object) -> Manifest:
@@ -143,7 +143,7 @@ def _unscheduled(message: str) -> Manifest:
 
 
 @pytest.mark.parametrize(
-    ("pod", "words"),
+    ("pod", "expected"),
     [
         (_pod(), ""),
         (_pod(phase="Running"), ""),
@@ -155,23 +155,23 @@ def _unscheduled(message: str) -> Manifest:
         (_waiting("CreateContainerConfigError", 'secret "x" not found'), 'pod p cannot start: secret "x" not found'),
         (
             _unscheduled("0/3 nodes are available: 3 Insufficient amd.com/gpu."),
-            "pod p waits, no node has room for it: 0/3 nodes are available: 3 Insufficient amd.com/gpu.",
+            "pod p cannot be scheduled: 0/3 nodes are available: 3 Insufficient amd.com/gpu.",
         ),
         (
             _unscheduled('persistentvolumeclaim "runs" not found'),
-            "pod p waits: the claim `runs` is not there; `kubectl get pvc` shows the claims",
+            "pod p is pending: the claim `runs` does not exist; `kubectl get pvc` shows the claims",
         ),
         (
             _unscheduled("pod has unbound immediate PersistentVolumeClaims"),
-            "pod p waits: its claim is not bound to a volume; `kubectl get pvc` shows the claims",
+            "pod p is pending: its claim is not bound to a volume; `kubectl get pvc` shows the claims",
         ),
     ],
 )
-def test_why_a_pod_does_not_run(pod: Manifest, words: str) -> None:
-    assert pending_reason(pod) == words
+def test_pending_reason(pod: Manifest, expected: str) -> None:
+    assert pending_reason(pod) == expected
 
 
-def test_how_a_pod_ended() -> None:
+def test_exit_status() -> None:
     assert exit_status(_pod(phase="Running")) is None
     assert exit_status(_exited(0)) == (0, "pod p on gpu7 exited with code 0")
     assert exit_status(_exited(137, reason="OOMKilled")) == (137, "pod p on gpu7 exited with code 137 (OOMKilled)")
@@ -179,16 +179,16 @@ def test_how_a_pod_ended() -> None:
     assert exit_status(evicted) == (1, "pod p on gpu7 has ended: Evicted: The node was low on resource: memory.")
 
 
-def test_a_refusal_says_what_is_missing() -> None:
+def test_refusal_names_the_quota_or_permission() -> None:
     message = 'pods "x" is forbidden: exceeded quota: gpus, requested: requests.amd.com/gpu=8, used: 8, limited: 8'
     assert describe_refusal(403, message, "create pods", "team")[0].startswith(
         "the quota of namespace team is full: gpus"
     )
     what, hint = describe_refusal(403, 'User "ann" cannot create resource "pods"', "create pods", "team")
-    assert what == "no right to create pods in namespace team" and "kubectl auth can-i create pods -n team" in hint
+    assert what == "no permission to create pods in namespace team" and "kubectl auth can-i create pods -n team" in hint
 
 
-def test_a_step_ends_with_its_first_pod_that_fails() -> None:
+def test_step_ends_when_one_pod_fails() -> None:
     running = _pod("b", "Running")
     assert step_result({"a": _pod("a", "Running"), "b": running}, False) is None
     assert step_result({"a": _exited(0, "a"), "b": running}, False) is None
@@ -196,23 +196,23 @@ def test_a_step_ends_with_its_first_pod_that_fails() -> None:
         137, "pod a on gpu7 exited with code 137"
     )
     assert step_result({"a": None, "b": running}, False) == Ended(None, "pod a was deleted")
-    assert step_result({"a": None, "b": running}, True) == Ended(None, "the step was ended")
+    assert step_result({"a": None, "b": running}, True) == Ended(None, "the job step was cancelled")
     both = step_result({"a": _exited(0, "a"), "b": _exited(0, "b")}, False)
     assert both == Ended(0, "pod a on gpu7 exited with code 0")
 
 
-def test_pods_are_called_like_their_step(tmp_path: Path) -> None:
+def test_pods_are_named_after_their_step(tmp_path: Path) -> None:
     one, two = (StepRequest(RunPaths(tmp_path), 1, 3, hosts) for hosts in (("pod4",), ("pod4", "pod5")))
     assert pod_names("llama-1", one) == {"pod4": "llama-1-r1-s3"}
     assert pod_names("llama-1", two) == {"pod4": "llama-1-r1-s3-0", "pod5": "llama-1-r1-s3-1"}
 
 
-# --- a step, and an API server that the test plays -------------------------------------------------------------------
+# --- Job steps against a fake API server ------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[KubernetesApi]:
-    """To which our own client finds its way by a kubeconfig."""
+    """A fake API server, with a KUBECONFIG that points to it."""
     with KubernetesApi() as api:
         config = {
             "clusters": [{"name": "c", "cluster": {"server": api.url}}],
@@ -236,54 +236,54 @@ def _step(names: str, notes: list[str] | None = None, new: bool = True) -> Kuber
     return KubernetesStep(api, PodCache(api, ""), [_manifest(name) for name in names], note, new)
 
 
-def test_a_pod_that_dies_ends_its_step_and_the_others(cluster: KubernetesApi) -> None:
-    async def story() -> None:
-        ends = asyncio.ensure_future(_step("ab").wait())
+def test_failed_pod_causes_the_others_to_be_deleted(cluster: KubernetesApi) -> None:
+    async def scenario() -> None:
+        result = asyncio.ensure_future(_step("ab").wait())
         await until(lambda: len(cluster.objects) == 2)
         cluster.become("a", "running")
         cluster.end_watches()
         cluster.become("a", "killed")
-        assert (await ends).code == 137
+        assert (await result).code == 137
         assert not cluster.objects
 
-    run(story())
+    run(scenario())
 
 
-def test_a_watch_whose_past_is_gone_begins_anew(cluster: KubernetesApi) -> None:
-    async def story() -> None:
-        ends = asyncio.ensure_future(_step("a").wait())
+def test_expired_watch_restarts(cluster: KubernetesApi) -> None:
+    async def scenario() -> None:
+        result = asyncio.ensure_future(_step("a").wait())
         await until(lambda: cluster.objects and ("WATCH", PODS) in cluster.asked)
         cluster.forget()
         cluster.become("a", "succeeded")
-        assert (await ends).code == 0
+        assert (await result).code == 0
 
-    run(story())
+    run(scenario())
 
 
-def test_a_busy_server_says_when_to_come_back(cluster: KubernetesApi) -> None:
+def test_busy_error_has_retry_after(cluster: KubernetesApi) -> None:
     cluster.refuse("busy")
     with pytest.raises(Busy, match="Too many requests") as caught:
         Api().create(_manifest("a"))
-    assert caught.value.after == 1.0
+    assert caught.value.retry_after == 1.0
 
 
-def test_a_full_quota_is_told_once_and_waited_for(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exceeded_quota_is_reported_once_and_retried(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("slurm_ft.launch.kubernetes.step.QUOTA_RETRY_DELAY", 0.01)
     cluster.refuse("quota", times=3)
 
-    async def story() -> None:
+    async def scenario() -> None:
         notes: list[str] = []
         step = _step("a", notes)
-        ends = asyncio.ensure_future(step.wait())
+        result = asyncio.ensure_future(step.wait())
         await until(lambda: cluster.objects)
         assert len(notes) == 1 and "the quota of namespace default is full" in notes[0]
         await step.kill()
-        assert await ends == Ended(None, "the step was ended")
+        assert await result == Ended(None, "the job step was cancelled")
 
-    run(story())
+    run(scenario())
 
 
-def test_a_cluster_that_ends_each_watch_at_once_is_asked_again_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_immediately_closed_watch_is_retried_after_a_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     paused, over, pauses, watches = threading.Event(), threading.Event(), list[float](), list[str]()
 
     def sleep(seconds: float) -> None:
@@ -298,17 +298,17 @@ def test_a_cluster_that_ends_each_watch_at_once_is_asked_again_after_a_pause(mon
     monkeypatch.setattr(pods, "time", SimpleNamespace(monotonic=time.monotonic, sleep=sleep))
     api: Any = SimpleNamespace(pods=lambda selector: ([], "7"), watch=watch)
 
-    async def story() -> None:
+    async def scenario() -> None:
         pods.PodCache(api, "run=a")
         assert await asyncio.to_thread(paused.wait, 10)
 
-    run(story())
+    run(scenario())
     over.set()
     assert watches == ["7"]
     assert 0 < pauses[0] <= pods.RETRY_DELAY
 
 
-def test_a_pod_whose_making_was_not_answered_is_not_taken_for_deleted(
+def test_lost_create_response_is_not_treated_as_deletion(
     cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create = Api.create
@@ -324,78 +324,78 @@ def test_a_pod_whose_making_was_not_answered_is_not_taken_for_deleted(
     monkeypatch.setattr(Api, "create", lost)
     monkeypatch.setattr(Api, "watch", lambda *_: silent.wait(10) and iter(()))
 
-    async def story() -> None:
+    async def scenario() -> None:
         step = _step("a")
-        await step._pods.get("b")  # there is a list, without the pod
-        ends = asyncio.ensure_future(step.wait())
-        await until(lambda: ("GET", f"{PODS}/a") in cluster.asked or ends.done())
+        await step._pods.get("b")  # wait for the initial list, which lacks the pod
+        result = asyncio.ensure_future(step.wait())
+        await until(lambda: ("GET", f"{PODS}/a") in cluster.asked or result.done())
         await step.kill(unreachable=True)
         silent.set()
-        assert await ends == Ended(None, "the step was ended")
+        assert await result == Ended(None, "the job step was cancelled")
 
-    run(story())
+    run(scenario())
 
 
-def test_a_step_that_may_not_be_created_says_why(cluster: KubernetesApi) -> None:
+def test_forbidden_step_reports_the_reason(cluster: KubernetesApi) -> None:
     cluster.refuse("forbidden")
 
-    async def story() -> None:
-        assert await _step("a").wait() == Ended(EXIT_LAUNCH, "no right to create pods in namespace default")
+    async def scenario() -> None:
+        assert await _step("a").wait() == Ended(EXIT_LAUNCH, "no permission to create pods in namespace default")
 
-    run(story())
+    run(scenario())
 
 
-def test_another_controller_finds_the_step_and_what_became_of_it(cluster: KubernetesApi) -> None:
+def test_new_controller_adopts_existing_pods(cluster: KubernetesApi) -> None:
     Api().create(_manifest("a"))
 
-    async def story() -> None:
-        ends = asyncio.ensure_future(_step("a", new=False).wait())
+    async def scenario() -> None:
+        result = asyncio.ensure_future(_step("a", new=False).wait())
         cluster.become("a", "succeeded")
-        assert (await ends).code == 0
+        assert (await result).code == 0
         assert await _step("b", new=False).wait() == Ended(None, "pod b was deleted")
 
-    run(story())
+    run(scenario())
 
 
-def test_a_pod_on_a_lost_node_is_struck_off(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pod_on_a_lost_node_is_force_deleted(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("slurm_ft.launch.kubernetes.step.DELETE_TIMEOUT", 0.01)
 
-    async def story() -> None:
+    async def scenario() -> None:
         step = _step("a")
-        ends = asyncio.ensure_future(step.wait())
+        result = asyncio.ensure_future(step.wait())
         await until(lambda: cluster.objects)
         cluster.become("a", "node-lost")
         await step.kill()
-        assert await ends == Ended(None, "the step was ended")
+        assert await result == Ended(None, "the job step was cancelled")
 
-    run(story())
+    run(scenario())
 
 
-# --- what its user types and hears -----------------------------------------------------------------------------------
+# --- User input and messages ------------------------------------------------------------------------------------------
 
 QUOTA = 'Error creating: pods "train-1-" is forbidden: exceeded quota: small, requested: pods=1, used: pods=4'
 ACCOUNT = 'Error creating: pods "train-1-" is forbidden: error looking up service account team/x: "x" not found'
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected"),
     [
-        ("a: [b", "line 2, is no YAML: expected"),
-        ("kind: Deployment", "holds Deployment"),
-        ("", "holds nothing"),
+        ("a: [b", "line 2, is not valid YAML: expected"),
+        ("kind: Deployment", "contains Deployment"),
+        ("", "contains nothing"),
         ("kind: Pod\nspec: {containers: mine}", "`spec.containers` is 'mine' and must be a list"),
         ("kind: Pod\nspec: {containers: [{env: {A: b}}]}", r"`spec.containers\[0\].env` is .* must be a list"),
         ("kind: Pod\nmetadata: x\nspec: {}", "`metadata` is 'x' and must be a mapping"),
     ],
 )
-def test_a_template_that_is_no_pod_is_refused_in_a_sentence(tmp_path: Path, text: str, words: str) -> None:
+def test_invalid_template_is_rejected(tmp_path: Path, text: str, expected: str) -> None:
     (tmp_path / "pod.yaml").write_text(text)
-    with pytest.raises(UsageError, match=words) as caught:
+    with pytest.raises(UsageError, match=expected) as caught:
         read_template(str(tmp_path / "pod.yaml"))
     assert caught.value.hint
 
 
-def test_a_part_of_the_template_without_a_value_is_as_if_it_were_not_there(tmp_path: Path) -> None:
+def test_null_template_fields_are_ignored(tmp_path: Path) -> None:
     text = "kind: Pod\nmetadata:\nspec: {volumes: , containers: [{image: a, env: , resources: {limits: }}]}"
     (tmp_path / "pod.yaml").write_text(text)
     template = read_template(str(tmp_path / "pod.yaml"))
@@ -403,17 +403,19 @@ def test_a_part_of_the_template_without_a_value_is_as_if_it_were_not_there(tmp_p
     agent_pod(PodOptions(volumes=(("runs", "/runs"),), gpus=1, template=template), "train-1", "slurm-ft")
 
 
-@pytest.mark.parametrize(("message", "words"), [(QUOTA, "the quota of namespace"), (ACCOUNT, 'gets no pod: .*"x" not')])
-def test_who_waits_for_a_head_hears_why_it_gets_no_pod(cluster: KubernetesApi, message: str, words: str) -> None:
+@pytest.mark.parametrize(
+    ("message", "expected"), [(QUOTA, "the quota of namespace"), (ACCOUNT, 'cannot create the head pod: .*"x" not')]
+)
+def test_follow_reports_why_the_head_pod_is_not_created(cluster: KubernetesApi, message: str, expected: str) -> None:
     api = Api()
     api.create({"kind": "Event", "metadata": {"name": "train-1.1"}, "reason": "FailedCreate", "message": message})
     warned: list[str] = []
     with pytest.raises(SlurmFTError, match="was deleted"):
         follow(api, "train-1", print, warned.append)
-    assert len(warned) == 1 and re.search(words, warned[0])
+    assert len(warned) == 1 and re.search(expected, warned[0])
 
 
-def test_without_a_word_the_namespace_is_that_of_kubectl(
+def test_default_namespace_comes_from_kubeconfig(
     cluster: KubernetesApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = json.loads(Path(os.environ["KUBECONFIG"]).read_text())
@@ -425,8 +427,8 @@ def test_without_a_word_the_namespace_is_that_of_kubectl(
     assert default_namespace() == "default"
 
 
-def test_who_submits_to_a_namespace_that_is_not_there_is_asked_about_it(cluster: KubernetesApi) -> None:
-    cluster.refuse("unknown")  # all that is made in such a namespace is answered by 404
+def test_missing_namespace_gets_a_hint(cluster: KubernetesApi) -> None:
+    cluster.refuse("unknown")  # creating anything in a missing namespace returns 404
     with pytest.raises(UsageError) as caught:
-        submit(prepare(SPEC, WANTED, "runs", None), Api("nowhere"))
-    assert caught.value.hint == "is there a namespace `nowhere`?"
+        submit(prepare(SPEC, OPTIONS, "runs", None), Api("nowhere"))
+    assert caught.value.hint == "check that the namespace `nowhere` exists"

@@ -1,3 +1,5 @@
+"""The command line and environment of srun."""
+
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -56,7 +58,7 @@ HOSTILE = {
     "SLURM_WORKING_DIR": "/", "SLURM_TIMELIMIT": "1", "SLURM_LABELIO": "1", "SRUN_CONTAINER": "x",
     "SBATCH_EXPORT": "NONE", "SRUN_CPUS_PER_TASK": "3",
 }  # fmt: skip
-KEPT = {"SLURM_CONF": "/cm/slurm.conf", "SLURM_JOB_ID": "4711", "SLURM_CLUSTERS": "a", "PATH": "/bin", "LANG": "C",
+INHERITED = {"SLURM_CONF": "/cm/slurm.conf", "SLURM_JOB_ID": "4711", "SLURM_CLUSTERS": "a", "PATH": "/bin", "LANG": "C",
         "SLURM_ARRAY_TASK_ID": "3"}  # fmt: skip
 
 
@@ -65,7 +67,7 @@ def test_the_command_line_of_a_step() -> None:
 
 
 def test_a_step_without_gpus_asks_for_none() -> None:
-    assert [word for word in step_argv(REQUEST, Allocation("4711", 72)) if "gpu" in word] == []
+    assert [arg for arg in step_argv(REQUEST, Allocation("4711", 72)) if "gpu" in arg] == []
 
 
 @pytest.mark.parametrize(
@@ -73,8 +75,8 @@ def test_a_step_without_gpus_asks_for_none() -> None:
     ["--wait=", "--kill-on-bad-exit=", "--cpus-per-task=", "--mem=", "--ntasks=", "--ntasks-per-node=", "--nodes=",
      "--nodelist=", "--cpu-bind=", "--mpi=", "--export=", "--input=", "--unbuffered", "--overlap", "--exact"],
 )  # fmt: skip
-def test_what_a_site_could_have_set_otherwise_is_written_out_once(option: str) -> None:
-    assert len([word for word in step_argv(REQUEST, ALLOCATION) if word.startswith(option)]) == 1
+def test_site_dependent_options_are_explicit(option: str) -> None:
+    assert len([arg for arg in step_argv(REQUEST, ALLOCATION) if arg.startswith(option)]) == 1
 
 
 @pytest.mark.parametrize(("hosts", "survives"), [(("a",), False), (("a", "b"), True)])
@@ -82,8 +84,8 @@ def test_a_step_of_several_hosts_survives_the_loss_of_one(hosts, survives):
     assert ("--no-kill" in step_argv(replace(REQUEST, hosts=hosts), ALLOCATION)) is survives
 
 
-def test_srun_sees_no_option_of_an_outer_job_but_finds_slurm() -> None:
-    result = step_environment({**HOSTILE, **KEPT, "SLURM_FT_ADDRESS": "10.0.0.1"}, "/runs/x")
+def test_srun_inherits_the_cluster_but_no_options() -> None:
+    result = step_environment({**HOSTILE, **INHERITED, "SLURM_FT_ADDRESS": "10.0.0.1"}, "/runs/x")
     slurm = {name: value for name, value in result.items() if name.startswith(("SLURM_", "SRUN_", "SBATCH_"))}
     assert slurm == {
         "SLURM_CONF": "/cm/slurm.conf",
@@ -104,7 +106,7 @@ def test_no_two_steps_of_a_job_have_the_same_name() -> None:
 
 
 @pytest.mark.parametrize(
-    ("surroundings", "cpus", "gpus"),
+    ("environ", "cpus", "gpus"),
     [
         ({"SLURM_JOB_CPUS_PER_NODE": "72(x2),36", "SLURM_GPUS_ON_NODE": "4"}, 36, 4),
         ({"SLURM_JOB_CPUS_PER_NODE": "8"}, 8, 0),
@@ -113,17 +115,17 @@ def test_no_two_steps_of_a_job_have_the_same_name() -> None:
         ({}, 1, 0),
     ],
 )
-def test_a_step_asks_for_what_every_host_can_give(surroundings: dict[str, str], cpus: int, gpus: int) -> None:
-    assert allocation_from({"SLURM_JOB_ID": "1", **surroundings}) == Allocation("1", cpus, gpus)
+def test_step_requests_the_resources_of_the_smallest_node(environ: dict[str, str], cpus: int, gpus: int) -> None:
+    assert allocation_from({"SLURM_JOB_ID": "1", **environ}) == Allocation("1", cpus, gpus)
 
 
-def test_the_words_of_a_step_are_in_the_replicas_folder() -> None:
+def test_step_log_is_in_the_replica_directory() -> None:
     assert Path("/runs/my run (v2)/replicas/3/step_2.log") == REQUEST.log
 
 
 @pytest.mark.parametrize(
-    ("code", "words"), [(None, "ended"), (0, "exited with code 0"), (3, "exited with code 3"),
+    ("code", "expected"), [(None, "ended"), (0, "exited with code 0"), (3, "exited with code 3"),
                         (-9, "was killed by SIGKILL"), (-40, "was killed by signal 40")]
 )  # fmt: skip
-def test_how_a_process_ended_in_words(code: int | None, words: str) -> None:
-    assert describe_exit(code) == words
+def test_describe_exit(code: int | None, expected: str) -> None:
+    assert describe_exit(code) == expected

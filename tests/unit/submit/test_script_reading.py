@@ -1,4 +1,4 @@
-"""How a script is read: as sbatch reads it, and as people and their editors write it."""
+"""Parsing of sbatch scripts, including common typing and editor mistakes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def submit(folder: Path, text: str | bytes, *options: str) -> Result:
     return call("submit", "--dry-run", *options, "job.sbatch")
 
 
-# --- sbatch's own lines ---------------------------------------------------------------------------------------
+# --- #SBATCH lines ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -42,11 +42,11 @@ def submit(folder: Path, text: str | bytes, *options: str) -> Result:
         ("--site-option=3 --site-flag -N 1", {"site-option": "3", "site-flag": "", "nodes": "1"}),
     ],
 )
-def test_options_are_those_that_getopt_finds(line: str, options: dict[str, str]) -> None:
+def test_options_are_parsed_like_getopt(line: str, options: dict[str, str]) -> None:
     assert sbatch_lines.parse_options(sbatch_lines.split_line(line)) == options
 
 
-def test_an_indented_comment_or_an_empty_line_does_not_end_the_head_of_a_script(folder: Path) -> None:
+def test_comments_and_blank_lines_do_not_end_the_header(folder: Path) -> None:
     text = "#!/bin/bash\n    # four nodes\n\n\t\n#SBATCH --nodes=4 --no-requeue --signal=B:USR2@300\n"
     result = submit(folder, f"{text}# SLURM_FT --replicas=2 --nodes-per-replica=2\n{RUN}")
     assert "SLURM_FT_LINES='--replicas=2 --nodes-per-replica=2'" in result.stdout
@@ -59,16 +59,19 @@ def test_an_indented_comment_or_an_empty_line_does_not_end_the_head_of_a_script(
     ["--tasks-per-node=4", "-n 4", "--ntasks=8 --gpus-per-task=1", "-N 2 -n 8", "--gpus=8 --ntasks-per-gpu=1",
      "--ntasks-per-socket=4", "--ntasks-per-n=4", "--nodes=2-3"],
 )  # fmt: skip
-def test_tasks_are_added_only_where_a_script_says_nothing_of_them(folder: Path, line: str) -> None:
+def test_ntasks_is_added_only_if_unspecified(folder: Path, line: str) -> None:
     assert "--ntasks-per-node=1" not in submit(folder, f"#!/bin/bash\n#SBATCH {line}\n{RUN}").stdout
     assert "--ntasks-per-node=1" in submit(folder, f"#!/bin/bash\n#SBATCH -N 2 -c 7\n{RUN}").stdout
 
 
-def test_sbatchs_own_variables_stand_above_the_lines_and_nothing_is_laid_over_them(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    said = {"SBATCH_SIGNAL": "B:USR1@300", "SBATCH_NO_REQUEUE": "", "SBATCH_JOB_NAME": "mine", "SBATCH_TIMELIMIT": "2"}
-    for name, value in said.items():
+def test_sbatch_variables_override_directives_and_defaults(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    variables = {
+        "SBATCH_SIGNAL": "B:USR1@300",
+        "SBATCH_NO_REQUEUE": "",
+        "SBATCH_JOB_NAME": "mine",
+        "SBATCH_TIMELIMIT": "2",
+    }
+    for name, value in variables.items():
         monkeypatch.setenv(name, value)
     result = submit(folder, f"#!/bin/bash\n#SBATCH -N 2 --time=60 --signal=B:USR2@120\n{RUN}")
     call = result.stdout.splitlines()[-1]
@@ -77,13 +80,13 @@ def test_sbatchs_own_variables_stand_above_the_lines_and_nothing_is_laid_over_th
     assert "the time limit is 120 s and the run is warned 300 s before it" in result.stderr
 
 
-def test_lines_below_a_command_are_passed_over_with_a_word(folder: Path) -> None:
+def test_directives_after_a_command_cause_a_warning(folder: Path) -> None:
     result = submit(folder, f"#!/bin/bash\nset -euo pipefail\n#SBATCH --nodes=2\n{RUN}")
     assert result.exit_code == 0 and "--nodes" not in result.stdout
     assert "line 3: sbatch stops reading at the first command, `set -euo pipefail` in line 2" in result.stderr
 
 
-# --- what is a script -----------------------------------------------------------------------------------------
+# --- Recognizing job scripts ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -98,7 +101,7 @@ def test_lines_below_a_command_are_passed_over_with_a_word(folder: Path) -> None
         ("\x7fELF\0#SBATCH\nslurm-ft run\n", False),
     ],
 )
-def test_a_job_script_is_told_from_a_program(folder: Path, text: str, is_script: bool) -> None:
+def test_job_script_is_distinguished_from_a_program(folder: Path, text: str, is_script: bool) -> None:
     (folder / "file").write_text(text)
     assert (script.find(["file"]) is not None) is is_script
 
@@ -107,24 +110,22 @@ HEADER = b"#!/bin/bash\n#SBATCH --nodes=3\n"
 
 
 @pytest.mark.parametrize(
-    ("content", "says"),
+    ("content", "expected"),
     [
         (b"\xef\xbb\xbf" + HEADER, "a byte order mark"),
         (HEADER.decode().encode("utf-16"), "UTF-16"),
         (b"\n" + HEADER, "does not begin with `#!`"),
         (b"#SBATCH --nodes=3\nslurm-ft run -- true\n", "write `#!/bin/bash` as its first line"),
-        (HEADER.replace(b"\n", b"\r\n"), "line ends of Windows"),
-        (HEADER.replace(b"\n", b"\r"), "line ends of an old Mac"),
+        (HEADER.replace(b"\n", b"\r\n"), "Windows line endings"),
+        (HEADER.replace(b"\n", b"\r"), "classic Mac line endings"),
         (HEADER.decode().encode("utf-16-le"), "UTF-16"),
         (HEADER + b"x\0\n", "a NUL character in line 3"),
         (b"", "is empty"),
     ],
 )
-def test_what_sbatch_refuses_as_it_was_saved_is_refused_with_the_way_to_mend_it(
-    folder: Path, content: bytes, says: str
-) -> None:
+def test_invalid_file_format_is_rejected_with_a_fix(folder: Path, content: bytes, expected: str) -> None:
     result = submit(folder, content)
-    assert result.exit_code == 2 and says in result.stderr and "hint: " in result.stderr
+    assert result.exit_code == 2 and expected in result.stderr and "hint: " in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -133,38 +134,38 @@ def test_what_sbatch_refuses_as_it_was_saved_is_refused_with_the_way_to_mend_it(
      "# SLURM_FT: --replicas=2",
      "# slurm_ft --replicas=2", "  # SLURM_FT\u00a0--replicas=2", "#SLURM_FT --replicas=2", "#slurm-ft --replicas=2"],
 )  # fmt: skip
-def test_our_lines_are_read_however_they_were_typed(folder: Path, line: str) -> None:
+def test_directive_spelling_variants(folder: Path, line: str) -> None:
     result = submit(folder, f"#!/bin/bash\n#SBATCH --nodes=3\n{line}\n{RUN}")
     assert "SLURM_FT_LINES=--replicas=2 " in result.stdout, result.stderr
 
 
 @pytest.mark.parametrize(
-    ("line", "says"),
+    ("line", "expected"),
     [
-        ("# SLURM_FT replicas=2", "line 3: `replicas=2` is no option; write `# SLURM_FT --replicas=2`"),
-        ("# SLURM_FT --env \u201cA=b c\u201d", "line 3: it has curly quotes"),
+        ("# SLURM_FT replicas=2", "line 3: `replicas=2` is not an option; write `# SLURM_FT --replicas=2`"),
+        ("# SLURM_FT --env \u201cA=b c\u201d", "line 3: the line has curly quotes"),
         ("#SBATCH \u2013nodes=2", "line 3: `\u2013nodes=2` begins with a word processor's dash; write `--nodes=2`"),
     ],
 )
-def test_a_line_that_cannot_be_read_is_named(folder: Path, line: str, says: str) -> None:
+def test_malformed_directive_error_names_the_line(folder: Path, line: str, expected: str) -> None:
     result = submit(folder, f"#!/bin/bash\n#SBATCH --nodes=3\n{line}\n{RUN}")
-    assert (result.exit_code, says in result.stderr) == (2, True), result.stderr
+    assert (result.exit_code, expected in result.stderr) == (2, True), result.stderr
 
 
-def test_a_script_with_nothing_but_a_wrong_line_is_one_all_the_same(folder: Path) -> None:
+def test_script_with_only_a_malformed_directive_is_recognized(folder: Path) -> None:
     result = submit(folder, f"#!/bin/bash\n# SLURM_FT replicas=2\n{RUN}")
-    assert (result.exit_code, "line 2: `replicas=2` is no option" in result.stderr) == (2, True), result.output
+    assert (result.exit_code, "line 2: `replicas=2` is not an option" in result.stderr) == (2, True), result.output
 
 
-def test_prose_about_us_is_no_line_for_us(folder: Path) -> None:
+def test_ordinary_comments_are_not_directives(folder: Path) -> None:
     text = f"#!/bin/bash\n#SBATCH -N 1\n# slurm_ft starts the ranks\n## SLURM_FT --replicas=9\n{RUN}"
     assert "SLURM_FT_LINES=''" in submit(folder, text).stdout
 
 
-def test_no_line_of_a_script_makes_the_reader_fail() -> None:
-    """Any text is read, or refused with the number of its line."""
-    dice = random.Random(7)
-    pieces = [
+def test_random_input_never_crashes_the_parser() -> None:
+    """Any text either parses or raises an error with a line number."""
+    rng = random.Random(7)
+    fragments = [
         "#SBATCH",
         "# SLURM_FT",
         " ",
@@ -183,20 +184,20 @@ def test_no_line_of_a_script_makes_the_reader_fail() -> None:
         "\n",
     ]
     for _ in range(500):
-        text = "#!/bin/bash\n" + "".join(dice.choices(pieces, k=12))
+        text = "#!/bin/bash\n" + "".join(rng.choices(fragments, k=12))
         try:
-            found = script.parse(text, Path("s"))
+            parsed = script.parse(text, Path("s"))
         except script.UsageError as error:
             assert "s, line " in error.message
         else:
-            assert found.components >= 1
+            assert parsed.components >= 1
 
 
 # --- scripts without `slurm-ft run` ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("header", "line", "write"),
+    ("header", "line", "suggestion"),
     [
         ("-N 2", "srun python t.py --lr 1e-4", "--nodes-per-replica 2 -- python t.py --lr 1e-4"),
         ("-N 1", "srun --cpu-bind=none -u -n 8 python3 -u x.py \"$@\"", '--ranks-per-node 8 -- python3 -u x.py "$@"'),
@@ -213,13 +214,13 @@ def test_no_line_of_a_script_makes_the_reader_fail() -> None:
         ("-N 1", "python main.py\ncp -r out $HOME", ": slurm-ft run -- python main.py\n"),
     ],
 )  # fmt: skip
-def test_a_script_that_starts_its_program_alone_is_refused_with_the_line_to_write(
-    folder: Path, header: str, line: str, write: str
+def test_script_without_run_is_rejected_with_a_suggestion(
+    folder: Path, header: str, line: str, suggestion: str
 ) -> None:
     head_node = 'head=$(srun -N1 -n1 -w "$first" hostname --ip-address)\n'
     result = submit(folder, f"#!/bin/bash\n#SBATCH {header}\nmodule load x\n{head_node}{line}\necho done\n")
     assert result.exit_code == 2 and "there is no `slurm-ft run` in job.sbatch" in result.stderr
-    assert write in result.stderr.partition("hint: ")[2]
+    assert suggestion in result.stderr.partition("hint: ")[2]
 
 
 REQUEUES = """trap 'kill $child; again=1' USR1
@@ -239,7 +240,7 @@ TEXT = 'export RUN="python -u -m torch.distributed.run \\\n --nproc_per_node 4"\
 
 
 @pytest.mark.parametrize(
-    ("header", "lines", "write"),
+    ("header", "lines", "suggestion"),
     [
         ("-N 1 --gpus-per-node=4", "python a.py", "exec slurm-ft run --ranks-per-node 1 -- python a.py"),
         ("-N 2 --gres=gpu:4", "srun python a.py",
@@ -270,23 +271,24 @@ TEXT = 'export RUN="python -u -m torch.distributed.run \\\n --nproc_per_node 4"\
         ("-N 1 --signal=B:USR1@300", REQUEUES, "exec slurm-ft run -- python a.py"),
     ],
 )  # fmt: skip
-def test_the_line_to_write_starts_the_processes_that_the_script_starts(
-    folder: Path, header: str, lines: str, write: str
-) -> None:
+def test_suggestion_starts_the_same_processes(folder: Path, header: str, lines: str, suggestion: str) -> None:
     stderr = submit(folder, f"#!/bin/bash\n#SBATCH {header}\n{lines}\n").stderr
-    assert stderr.partition("hint: write in its place: ")[2] == f"{write}\n"
+    assert stderr.partition("hint: write in its place: ")[2] == f"{suggestion}\n"
 
 
-def test_a_container_of_sruns_is_no_part_of_the_line_to_write_and_that_is_said(folder: Path) -> None:
+def test_suggestion_mentions_srun_container_options(folder: Path) -> None:
     stderr = submit(folder, "#!/bin/bash\n#SBATCH -N 1\nsrun --container-image=a/b:1 python a.py\n").stderr
     assert "have no --container-image: put the container in front of the program" in stderr
 
 
 @pytest.mark.parametrize(
-    ("lines", "says"),
+    ("lines", "expected"),
     [
         ("srun python train.py\npython evaluate.py\nsrun hostname", "slurm-ft run -- python train.py"),
-        ("cat > job.sh <<'EOF'\npython no.py\nEOF\nsrun sleep 6", "line 6 starts, `srun sleep 6`"),
+        (
+            "cat > job.sh <<'EOF'\npython no.py\nEOF\nsrun sleep 6",
+            "line 6 would run without fault tolerance: `srun sleep 6`",
+        ),
         (
             "for seed in 1 2; do\n  srun python t.py $seed\ndone",
             "write in its place: slurm-ft run -- python t.py $seed\n",
@@ -300,18 +302,18 @@ def test_a_container_of_sruns_is_no_part_of_the_line_to_write_and_that_is_said(f
         ("srun python t.py\nsource deactivate", "slurm-ft run -- python t.py"),
     ],
 )
-def test_the_line_that_trains_is_told_from_those_around_it(folder: Path, lines: str, says: str) -> None:
-    assert says in submit(folder, f"#!/bin/bash\n#SBATCH -N 1\n{lines}\n").stderr
+def test_training_command_is_identified(folder: Path, lines: str, expected: str) -> None:
+    assert expected in submit(folder, f"#!/bin/bash\n#SBATCH -N 1\n{lines}\n").stderr
 
 
-def test_the_line_to_write_is_a_script_that_is_taken(folder: Path) -> None:
+def test_suggestion_is_accepted(folder: Path) -> None:
     refused = submit(folder, "#!/bin/bash\n#SBATCH -N 2\nsrun python train.py\n")
     line = refused.stderr.partition("in its place: ")[2]
     assert submit(folder, f"#!/bin/bash\n#SBATCH -N 2\n{line}").exit_code == 0
 
 
 @pytest.mark.parametrize(
-    ("header", "launch", "says"),
+    ("header", "launch", "expected"),
     [
         (
             "-N 4",
@@ -327,11 +329,9 @@ def test_the_line_to_write_is_a_script_that_is_taken(folder: Path) -> None:
         ),
     ],
 )
-def test_what_the_scripts_own_run_would_refuse_in_the_job_is_refused_before_it(
-    folder: Path, header: str, launch: str, says: str
-) -> None:
+def test_invalid_run_command_fails_before_submission(folder: Path, header: str, launch: str, expected: str) -> None:
     result = submit(folder, f"#!/bin/bash\n#SBATCH {header}\nexec slurm-ft run {launch}\n")
-    assert (result.exit_code, says in result.stderr) == (2, True), result.stderr
+    assert (result.exit_code, expected in result.stderr) == (2, True), result.stderr
 
 
 @pytest.mark.parametrize(
@@ -342,15 +342,13 @@ def test_what_the_scripts_own_run_would_refuse_in_the_job_is_refused_before_it(
         ("--name=$NAME --ranks-per-node 1 -- torchrun a.py 'b", "runs/job-%j"),
     ],
 )
-def test_the_scripts_own_run_says_where_to_look_and_what_the_shell_works_out_is_left_to_it(
-    folder: Path, launch: str, run_dir: str
-) -> None:
+def test_run_command_sets_the_folder_unless_it_needs_shell_expansion(folder: Path, launch: str, run_dir: str) -> None:
     gpus = "--gpus-per-node=4" if "ranks" in launch else ""
     result = submit(folder, f"#!/bin/bash\n#SBATCH -N 2 {gpus}\nslurm-ft run {launch}\n")
     assert f"--run-dir={folder}/{run_dir}" in result.stdout and "--nodes" not in result.stdout, result.stderr
 
 
-def test_the_same_program_without_slurm_ft_in_another_line_is_told(folder: Path) -> None:
+def test_unsupervised_duplicate_command_causes_a_warning(folder: Path) -> None:
     text = "#!/bin/bash\n#SBATCH -N 1\nif [ $1 ]; then\n  {} a.py --resume\nelse\n  slurm-ft run -- python a.py\nfi\n"
     assert (
         "line 4 starts the same program without slurm-ft: `srun p" in submit(folder, text.format("srun python")).stderr
@@ -359,38 +357,38 @@ def test_the_same_program_without_slurm_ft_in_another_line_is_told(folder: Path)
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected"),
     [
-        (f"#!/bin/bash\n#SBATCH -N 1 -W\n{RUN}", "has --wait: its run is shown when it is over"),
+        (f"#!/bin/bash\n#SBATCH -N 1 -W\n{RUN}", "has --wait: output appears only after the job ends"),
         ("#!/usr/bin/env python3\n#SBATCH -N 1\nimport torch\n", "ends in `exec slurm-ft run -- python job.sbatch`"),
     ],
 )
-def test_what_a_script_keeps_from_being_looked_after_or_shown_is_told(folder: Path, text: str, says: str) -> None:
+def test_wait_option_and_python_job_script_cause_warnings(folder: Path, text: str, expected: str) -> None:
     result = submit(folder, text)
-    assert (result.exit_code, says in result.stderr) == (0, True), result.stderr
+    assert (result.exit_code, expected in result.stderr) == (0, True), result.stderr
 
 
-def test_where_a_second_script_may_start_the_run_a_warning_is_enough(folder: Path) -> None:
+def test_unreadable_called_script_causes_only_a_warning(folder: Path) -> None:
     text = "#!/bin/bash\n#SBATCH -N 2\nsrun bash inner.sh 3\n"
     result = submit(folder, text)
-    assert result.exit_code == 0 and "`inner.sh` may hold it" in result.stderr
+    assert result.exit_code == 0 and "`inner.sh` may contain it" in result.stderr
     (folder / "inner.sh").write_text(RUN)
     assert submit(folder, text).stderr == ""
 
 
 @pytest.mark.parametrize(
-    ("outer", "inner", "says"),
+    ("outer", "inner", "expected"),
     [
-        ("srun bash inner.sh 3", "torchrun a.py", "in job.sbatch: nothing would look after what line 3 starts"),
+        ("srun bash inner.sh 3", "torchrun a.py", "in job.sbatch: line 3 would run without fault tolerance"),
         ("srun bash inner.sh 3", "torchrun a.py", "run --nodes-per-replica 2 --ranks-per-node 1 -- bash inner.sh 3"),
-        ("bash inner.sh 3", "x=1\nsrun python a.py $1", "inner.sh: nothing would look after what line 2 starts"),
-        (". ./inner.sh", "srun python a.py", "inner.sh: nothing would look after what line 1 starts"),
-        ("bash inner.sh", "bash job.sbatch", "`job.sbatch` may hold it"),
+        ("bash inner.sh 3", "x=1\nsrun python a.py $1", "inner.sh: line 2 would run without fault tolerance"),
+        (". ./inner.sh", "srun python a.py", "inner.sh: line 1 would run without fault tolerance"),
+        ("bash inner.sh", "bash job.sbatch", "`job.sbatch` may contain it"),
     ],
 )
-def test_the_line_of_a_second_script_is_found(folder: Path, outer: str, inner: str, says: str) -> None:
+def test_called_script_is_checked(folder: Path, outer: str, inner: str, expected: str) -> None:
     (folder / "inner.sh").write_text(inner)
-    assert says in submit(folder, f"#!/bin/bash\n#SBATCH -N 2 --gpus-per-node=4\n{outer}\n").stderr
+    assert expected in submit(folder, f"#!/bin/bash\n#SBATCH -N 2 --gpus-per-node=4\n{outer}\n").stderr
 
 
 def test_commands_are_read_with_their_continuation_lines() -> None:

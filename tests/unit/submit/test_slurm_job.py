@@ -1,8 +1,9 @@
-"""What `submit` and the submitit plugin hand to Slurm, with a pretended sbatch."""
+"""Job submission by `slurm-ft submit` and the submitit plugin, with a fake sbatch."""
 
 from __future__ import annotations
 
 import os
+import pickle
 from itertools import count
 from pathlib import Path
 
@@ -21,12 +22,13 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable
 from slurm_ft.submit import slurm_job
 from slurm_ft.submit.chain import submit_chain
+from slurm_ft.submit.job_main import SuperviseRun
 from slurm_ft.submit.slurm_job import JobRequest, submit
 
 
 @pytest.fixture(autouse=True)
-def pretended_slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An sbatch that takes every job as 7, on the cluster of the file `cluster`; submitit looks for an srun."""
+def fake_slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Installs an sbatch that returns job 7 on the cluster named in the file `cluster`, and an srun for submitit."""
     lines = [
         "#!/bin/sh",
         f"echo \"$@\" >> '{tmp_path}/calls'",
@@ -49,24 +51,27 @@ def request(folder: Path) -> JobRequest:
 
 
 @pytest.mark.parametrize("there", [False, True])
-def test_what_holds_the_variables_given_with_env_is_its_owners_alone(tmp_path: Path, there: bool) -> None:
-    asked = request(tmp_path / "runs")
+def test_pickle_directory_is_private(tmp_path: Path, there: bool) -> None:
+    job = request(tmp_path / "runs")
     if there:  # by an earlier version
-        asked.folder.mkdir(parents=True, mode=0o755)
-    assert submit(asked) == SubmittedJob("7")
-    assert asked.folder.stat().st_mode & 0o777 == 0o700
-    assert list(asked.folder.glob("*.pkl"))
+        job.folder.mkdir(parents=True, mode=0o755)
+    assert submit(job) == SubmittedJob("7")
+    assert job.folder.stat().st_mode & 0o777 == 0o700
+    assert list(job.folder.glob("*.pkl"))
 
 
-def test_a_runs_folder_that_is_used_by_somebody_else_is_named_with_a_hint(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    asked = request(tmp_path / "runs")
-    asked.folder.mkdir(parents=True)
-    monkeypatch.setattr(os, "getuid", lambda: os.stat(asked.folder).st_uid + 1)
+def test_job_queued_by_an_earlier_release_still_unpickles():
+    queued = b"cslurm_ft.submit.slurm_job\nLookAfter\n)\x81(Vspec\n}Vrun_dir\nV/runs/x-%j\ndb."
+    assert pickle.loads(queued) == SuperviseRun({}, "/runs/x-%j")
+
+
+def test_runs_folder_of_another_user_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = request(tmp_path / "runs")
+    job.folder.mkdir(parents=True)
+    monkeypatch.setattr(os, "getuid", lambda: os.stat(job.folder).st_uid + 1)
     monkeypatch.setattr(os, "access", lambda *_: False)
-    with pytest.raises(RunFolderError, match=r"runs/\.submitit is somebody else's") as refused:
-        submit(asked)
+    with pytest.raises(RunFolderError, match=r"runs/\.submitit belongs to another user") as refused:
+        submit(job)
     assert refused.value.hint == "choose another with --runs"
 
 
@@ -79,7 +84,7 @@ def test_a_runs_folder_that_is_used_by_somebody_else_is_named_with_a_hint(
         ({"timeout_min": 1}, 1, 1),
     ],
 )
-def test_a_submitit_job_has_as_much_time_to_save_as_its_signals_delay_gives_and_its_function_time_to_begin(
+def test_signal_delay_sets_the_save_time_and_allows_for_startup(
     tmp_path: Path, parameters: dict[str, int], seconds: int, to_save: int
 ) -> None:
     import submitit
@@ -92,12 +97,12 @@ def test_a_submitit_job_has_as_much_time_to_save_as_its_signals_delay_gives_and_
     assert executor._executor._spec().policy.save_within == to_save
 
 
-# --- where the job is ------------------------------------------------------------------------------------------
+# --- Multi-cluster sites ----------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Jobs get onto cluster b, whatever has chosen it, and nobody's settings say something else."""
+def cluster_b(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Sends all jobs to cluster b, and hides the user's settings."""
     (tmp_path / "cluster").write_text("b")
     for name in (name for key in config.KEYS for name in key.variables):
         monkeypatch.delenv(name, raising=False)
@@ -107,8 +112,8 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_run_from_python_is_watched_on_the_cluster_that_its_job_is_on(elsewhere: Path) -> None:
-    run = Cluster("slurm", runs=elsewhere / "runs", shared=True, clusters="b").submit(
+def test_python_api_watches_the_jobs_cluster(cluster_b: Path) -> None:
+    run = Cluster("slurm", runs=cluster_b / "runs", shared=True, clusters="b").submit(
         RunSpec("x", ReplicaSpec(("true",)), replicas=2)
     )
     watch = run._gone()
@@ -116,12 +121,12 @@ def test_a_run_from_python_is_watched_on_the_cluster_that_its_job_is_on(elsewher
     assert watch._slurm._commands.cluster == "b"
 
 
-@pytest.mark.parametrize("words", [("--", "true"), ("mine.sbatch",)])
+@pytest.mark.parametrize("args", [("--", "true"), ("mine.sbatch",)])
 @pytest.mark.parametrize("links", [1, 2])
-def test_submit_watches_the_cluster_that_its_job_is_on(
-    elsewhere: Path, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...], links: int
+def test_cli_watches_the_jobs_cluster(
+    cluster_b: Path, monkeypatch: pytest.MonkeyPatch, args: tuple[str, ...], links: int
 ) -> None:
-    (elsewhere / "mine.sbatch").write_text("#!/bin/bash\n#SBATCH -N 2 -M b\nslurm-ft run -- true\n")
+    (cluster_b / "mine.sbatch").write_text("#!/bin/bash\n#SBATCH -N 2 -M b\nslurm-ft run -- true\n")
     watched = list[str]()
 
     def wait(paths: RunPaths, job_id: str, cluster: str, where: str, since: int) -> int:
@@ -129,12 +134,12 @@ def test_submit_watches_the_cluster_that_its_job_is_on(
         return 0
 
     monkeypatch.setattr(command, "_wait", wait)
-    result = CliRunner().invoke(cli, ["submit", "--local-run-dir", f"--chain={links}", *words])
+    result = CliRunner().invoke(cli, ["submit", "--local-run-dir", f"--chain={links}", *args])
     assert result.exit_code == 0, result.output
     assert watched == ["b"]
 
 
-def test_links_of_a_chain_that_is_refused_and_that_slurm_does_not_cancel_are_named(
+def test_rejected_chain_names_jobs_that_could_not_be_cancelled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def link(number: int, first: str, after: tuple[str, ...]) -> SubmittedJob:
@@ -151,39 +156,37 @@ def test_links_of_a_chain_that_is_refused_and_that_slurm_does_not_cancel_are_nam
 
 
 @pytest.fixture
-def nowhere(tmp_path: Path) -> str:
-    """A place in which no folder can be made."""
+def unwritable(tmp_path: Path) -> str:
+    """A path at which no directory can be created."""
     (tmp_path / "file").touch()
     return f"{tmp_path}/file/run"
 
 
-@pytest.mark.parametrize("words", [("--", "true"), ("mine.sbatch",)])
+@pytest.mark.parametrize("args", [("--", "true"), ("mine.sbatch",)])
 @pytest.mark.parametrize("links", [1, 2])
 def test_nothing_is_submitted_for_a_run_folder_that_cannot_be_written(
-    elsewhere: Path, nowhere: str, words: tuple[str, ...], links: int
+    cluster_b: Path, unwritable: str, args: tuple[str, ...], links: int
 ) -> None:
-    (elsewhere / "mine.sbatch").write_text("#!/bin/bash\n#SBATCH -N 2\nslurm-ft run -- true\n")
-    options = ["--local-run-dir", f"--run-dir={nowhere}", f"--chain={links}", "--no-wait"]
-    result = CliRunner().invoke(cli, ["submit", *options, *words], standalone_mode=False)
+    (cluster_b / "mine.sbatch").write_text("#!/bin/bash\n#SBATCH -N 2\nslurm-ft run -- true\n")
+    options = ["--local-run-dir", f"--run-dir={unwritable}", f"--chain={links}", "--no-wait"]
+    result = CliRunner().invoke(cli, ["submit", *options, *args], standalone_mode=False)
     assert isinstance(result.exception, RunFolderError), result.output
-    assert not (elsewhere / "calls").exists()
+    assert not (cluster_b / "calls").exists()
 
 
 @pytest.mark.parametrize("links", [1, 2])
-def test_a_request_that_slurm_refuses_leaves_nothing_of_a_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, links: int
-) -> None:
-    """With other options it is the same folder and another run."""
+def test_rejected_job_leaves_no_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, links: int) -> None:
+    """The user must be able to reuse the folder with corrected options."""
 
     def refuse(request: JobRequest) -> SubmittedJob:
         raise LaunchError("refused", "")
 
     monkeypatch.setattr(slurm_job, "submit", refuse)
-    asked = JobRequest(RunSpec("x", ReplicaSpec(("true",)), replicas=2), f"{tmp_path}/run", tmp_path / ".submitit")
+    job = JobRequest(RunSpec("x", ReplicaSpec(("true",)), replicas=2), f"{tmp_path}/run", tmp_path / ".submitit")
 
     def submit() -> None:
         with pytest.raises(LaunchError):
-            slurm_job.submit_run(asked, shared=True, count=links)
+            slurm_job.submit_run(job, shared=True, count=links)
 
     submit()
     assert not (tmp_path / "run").exists()
@@ -193,22 +196,24 @@ def test_a_request_that_slurm_refuses_leaves_nothing_of_a_run(
     assert (tmp_path / "run" / "note").exists() and not RunPaths(tmp_path / "run").spec.exists()
 
 
-@pytest.mark.parametrize(("links", "words"), [(1, "job 11 is submitted already"), (2, "jobs 11, 12 are submitted")])
-def test_what_fails_after_a_submission_names_the_jobs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, links: int, words: str
+@pytest.mark.parametrize(
+    ("links", "expected"), [(1, "job 11 is already submitted"), (2, "jobs 11, 12 are already submitted")]
+)
+def test_error_after_submission_names_the_jobs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, links: int, expected: str
 ) -> None:
     numbers = count(11)
     monkeypatch.setattr(slurm_job, "submit", lambda request: SubmittedJob(str(next(numbers))))
     (tmp_path / "file").touch()
-    asked = JobRequest(RunSpec("x", ReplicaSpec(("true",)), replicas=2), f"{tmp_path}/file/%j", tmp_path / ".submitit")
-    with pytest.raises(RunFolderError, match=words):
-        slurm_job.submit_run(asked, shared=True, count=links)
+    job = JobRequest(RunSpec("x", ReplicaSpec(("true",)), replicas=2), f"{tmp_path}/file/%j", tmp_path / ".submitit")
+    with pytest.raises(RunFolderError, match=expected):
+        slurm_job.submit_run(job, shared=True, count=links)
 
 
 def test_a_chain_is_recorded_in_the_folder_of_its_first_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = count(11)
     monkeypatch.setattr(slurm_job, "submit", lambda request: SubmittedJob(str(next(numbers)), "b"))
-    asked = JobRequest(RunSpec("x", ReplicaSpec(("true",)), replicas=2), f"{tmp_path}/%j", tmp_path / ".submitit")
-    found = slurm_job.submit_run(asked, shared=True, count=2)
-    assert (found.job_id, found.cluster, found.paths.root) == ("11", "b", tmp_path / "11")
-    assert read_json(found.paths.chain) == {"links": ["11", "12"]}
+    job = JobRequest(RunSpec("x", ReplicaSpec(("true",)), replicas=2), f"{tmp_path}/%j", tmp_path / ".submitit")
+    submitted = slurm_job.submit_run(job, shared=True, count=2)
+    assert (submitted.job_id, submitted.cluster, submitted.paths.root) == ("11", "b", tmp_path / "11")
+    assert read_json(submitted.paths.chain) == {"links": ["11", "12"]}

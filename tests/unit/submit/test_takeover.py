@@ -1,4 +1,4 @@
-"""What a head does by itself that the batch script did; and what people are told of a head that was lost."""
+"""The duties of a replacement head, and how a failover is reported."""
 
 from __future__ import annotations
 
@@ -39,45 +39,43 @@ def view(left: int | NoTime) -> JobView:
         (Unknown("12"), None),
     ],
 )
-def test_the_warning_before_the_time_limit_is_its_own_alarm(
+def test_seconds_until_warning(
     monkeypatch: pytest.MonkeyPatch, answer: JobView | Unknown, seconds: float | None
 ) -> None:
     monkeypatch.setattr(SlurmClient, "job", lambda self, job: answer)
     assert seconds_until_warning("12", warning_seconds(Policy())) == seconds
 
 
-def test_the_alarm_leaves_as_much_time_as_slurm_would_have(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timer_allows_for_save_within(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SlurmClient, "job", lambda self, job: view(1000))
     assert seconds_until_warning("12", warning_seconds(Policy(save_within=600.0))) == 1000 - 660
 
 
-def test_a_slurm_that_does_not_answer_is_not_one_without_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_slurm_is_not_treated_as_unlimited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SlurmClient, "job", lambda self, job: Unreachable("busy"))
-    with pytest.raises(TryAgain, match="how much time job 12 has: busy"):
+    with pytest.raises(TryAgain, match="remaining time of job 12 from Slurm: busy"):
         seconds_until_warning("12", warning_seconds(Policy()))
 
 
-def test_after_a_take_over_the_rest_of_a_chain_is_looked_after_before_the_job_is_ended(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_chain_is_handled_before_the_job_is_cancelled(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     paths = RunPaths(tmp_path / "run")
     paths.create()
     write_json(paths.spec, RunSpec("r", ReplicaSpec(("true",)), 1, cluster="slurm").to_json())
     Session("abc", "12", ("node1", "node2")).write(paths)
     assert lease.take(paths.lease, lease.Claim(2, "node2"))
-    done = list[object]()
+    calls = list[object]()
     monkeypatch.setattr(takeover, "run_head", lambda *_: 143)
     monkeypatch.setattr(
         takeover,
         "requeue_or_end",
-        lambda _, session, code, may_requeue: done.append((session.job_id, code, may_requeue)) or RequeuePlan(),
+        lambda _, session, code, may_requeue: calls.append((session.job_id, code, may_requeue)) or RequeuePlan(),
     )
-    monkeypatch.setattr(takeover, "end_job", done.append)
+    monkeypatch.setattr(takeover, "end_job", calls.append)
     assert takeover.take_over(paths, 2, "node2", "127.0.0.1") == 143
-    assert done == [("12", 143, False), "12"]
+    assert calls == [("12", 143, False), "12"]
 
 
-def test_the_job_is_ended_as_soon_as_slurm_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancel_is_retried_until_slurm_responds(monkeypatch: pytest.MonkeyPatch) -> None:
     answers, slept = [Unreachable("busy"), Done()], list[float]()
     monkeypatch.setattr(SlurmClient, "cancel", lambda self, job: answers.pop(0))
     monkeypatch.setattr(takeover.time, "sleep", slept.append)
@@ -85,7 +83,7 @@ def test_the_job_is_ended_as_soon_as_slurm_answers(monkeypatch: pytest.MonkeyPat
     assert answers == [] and slept == [takeover.BATCH_EXIT_GRACE, takeover.RETRY_DELAY]
 
 
-def test_what_a_head_elsewhere_must_know_is_in_the_run_folder(tmp_path: Path) -> None:
+def test_session_round_trip(tmp_path: Path) -> None:
     paths = RunPaths(tmp_path / "run")
     paths.create()
     session = Session("abc", "12", ("node1", "node2"), 8, 4)
@@ -99,7 +97,7 @@ def test_what_a_head_elsewhere_must_know_is_in_the_run_folder(tmp_path: Path) ->
 
 
 def history(*, commits: bool = True) -> list[Event]:
-    """The head host node1 dies at 100 s and is noticed at 110 s; node2's controller is there at 112 s."""
+    """The head node node1 dies at 100 s, which is detected at 110 s. The controller on node2 starts at 112 s."""
     names = {
         "session": "s",
         "job_id": "12",
@@ -129,7 +127,7 @@ def history(*, commits: bool = True) -> list[Event]:
     return events
 
 
-def test_a_lost_head_is_an_incident_with_its_time_line() -> None:
+def test_failover_is_an_incident_with_a_timeline() -> None:
     ledger = Ledger(history())
     (incident,) = ledger.incidents.all
     assert (incident.replica, incident.label, incident.what) == (HEAD, "head", "the head host node1 was lost")
@@ -137,25 +135,25 @@ def test_a_lost_head_is_an_incident_with_its_time_line() -> None:
     assert incident.stages == {"detected": 10.0, "head": 10.5, "controller": 12.0, "adopted": 12.5, "committed": 13.0}
     assert incident.outcome == "healed"
     assert from_ledger(ledger, 120.0).host == "node2"
-    found = report.compute(ledger)
+    summary = report.compute(ledger)
     line = "  head head lost  detected 10.0s  head 10.5s  controller 12.0s  adopted 12.5s  committed 13.0s  (to node2)"
-    assert line in report.lines(found)
-    assert report.to_json(found)["incidents"][0]["replica"] is None
+    assert line in report.lines(summary)
+    assert report.to_json(summary)["incidents"][0]["replica"] is None
 
 
-def test_the_first_commit_may_come_before_the_last_agent_has_called() -> None:
+def test_first_commit_may_precede_adoption() -> None:
     events = history()
     events[-1], events[-2] = events[-2], events[-1]
     (incident,) = Ledger(events).incidents.all
     assert incident.outcome == "healed" and {"adopted", "committed"} <= incident.stages.keys()
 
 
-def test_a_head_that_was_replaced_after_the_last_commit_is_healed_all_the_same() -> None:
+def test_failover_after_the_last_commit_counts_as_healed() -> None:
     events = [event for event in history() if event.t < 113.0]
     (incident,) = Ledger([*events, Event(120.0, Kind.RUN_ENDED, None, {"code": 0, "why": "done"}, 2)]).incidents.all
     assert incident.outcome == "healed"
 
 
-def test_a_lost_head_is_told_in_one_line() -> None:
-    told = [line for line in map(EventFormatter().line, history()) if line and "head" in line]
-    assert [line.split("  ")[-1] for line in told] == ["the head on node1 was not heard for 10.0s: node2 takes over"]
+def test_failover_is_reported_in_one_line() -> None:
+    lines = [line for line in map(EventFormatter().line, history()) if line and "head" in line]
+    assert [line.split("  ")[-1] for line in lines] == ["the head on node1 was not heard for 10.0s: node2 takes over"]

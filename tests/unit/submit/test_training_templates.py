@@ -1,4 +1,4 @@
-"""The training scripts among the templates: copied with their sbatch script, and shown in the docs as they are."""
+"""The example training scripts are copied with their sbatch scripts, and match the docs."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs" / "training-scripts.md").read_text()
 
 
-def shown(code: str) -> str:
-    """Code as a page has it."""
+def as_code_block(code: str) -> str:
+    """Indents code as in a Markdown page."""
     return textwrap.indent(code, "    ")
 
 
 def test_the_page_shows_train_ddp_and_what_is_different_in_train_fsdp() -> None:
     ddp, fsdp = program("train_ddp"), program("train_fsdp")
-    assert shown(ddp) in PAGE
+    assert as_code_block(ddp) in PAGE
     lines = difflib.ndiff(ddp.partition("STEPS =")[2].splitlines(True), fsdp.partition("STEPS =")[2].splitlines(True))
     changed = [line for line in lines if line[0] in "+-"]
     assert changed[0] == "- model = DistributedDataParallel(model)\n"
-    assert shown("".join(line[2:] for line in changed[1:])) in PAGE
+    assert as_code_block("".join(line[2:] for line in changed[1:])) in PAGE
 
 
 def test_a_training_script_comes_with_its_sbatch_script_and_is_never_overwritten(tmp_path: Path) -> None:
-    def copy(*words: str) -> str:
-        result = CliRunner().invoke(cli, ["templates", "copy", *words])
+    def copy(*args: str) -> str:
+        result = CliRunner().invoke(cli, ["templates", "copy", *args])
         assert result.exit_code == 0, result.output
         return result.stderr
 

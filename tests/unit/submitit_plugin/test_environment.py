@@ -1,4 +1,4 @@
-"""What a task learns from submitit's JobEnvironment, where Slurm's variables speak of its replica alone."""
+"""JobEnvironment describes the whole job, although a rank's Slurm variables describe only its replica."""
 
 from __future__ import annotations
 
@@ -15,11 +15,19 @@ from slurm_ft.submitit_plugin.environment import SlurmFTJobEnvironment
 
 def test_tasks_and_hosts_are_those_of_the_whole_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Session("a", "7", ("n1", "n2", "n3", "n4")).write(RunPaths(tmp_path))
-    place = RankContext(str(tmp_path), 1, 2, 1, 1, 5, 1, 8, 4, "n3", 20000, "@s", "http://l", "/e", nodes=("n3", "n4"))
-    for name, value in rank_environment({"SLURM_JOB_ID": "7", "PATH": os.environ["PATH"]}, place, {}).items():
+    context = RankContext(
+        str(tmp_path), 1, 2, 1, 1, 5, 1, 8, 4, "n3", 20000, "@s", "http://l", "/e", nodes=("n3", "n4")
+    )
+    for name, value in rank_environment({"SLURM_JOB_ID": "7", "PATH": os.environ["PATH"]}, context, {}).items():
         monkeypatch.setenv(name, value)
-    here = SlurmFTJobEnvironment()
-    assert here.hostnames == ["n1", "n2", "n3", "n4"]
-    assert (here.num_nodes, here.num_tasks, here.node, here.global_rank, here.local_rank) == (4, 16, 3, 13, 1)
+    job_env = SlurmFTJobEnvironment()
+    assert job_env.hostnames == ["n1", "n2", "n3", "n4"]
+    assert (job_env.num_nodes, job_env.num_tasks, job_env.node, job_env.global_rank, job_env.local_rank) == (
+        4,
+        16,
+        3,
+        13,
+        1,
+    )
     monkeypatch.delenv("SLURM_FT_RUN")
-    assert here.hostnames == ["n3", "n4"]
+    assert job_env.hostnames == ["n3", "n4"]

@@ -1,4 +1,4 @@
-"""The submitit plugin without a Slurm: what it submits, what a job's state is, where a task's output goes."""
+"""The submitit plugin without Slurm: submission, job states and task output."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ from slurm_ft.submitit_plugin.parameters import build_spec, per_node_parameters
 
 @pytest.fixture
 def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder of pretended programs of Slurm, found before real ones."""
+    """A directory for fake Slurm commands, first on the PATH."""
     folder = tmp_path / "bin"
     folder.mkdir()
     monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
-    pretend(folder, "srun", "true")
+    fake_command(folder, "srun", "true")
     return folder
 
 
-def pretend(folder: Path, name: str, line: str) -> None:
+def fake_command(folder: Path, name: str, line: str) -> None:
     (folder / name).write_text(f"#!/bin/sh\n{line}\n")
     (folder / name).chmod(0o755)
 
 
-def test_without_a_word_about_replicas_all_nodes_are_one_until_the_function_joins_a_lighthouse() -> None:
-    asked = {"nodes": 4, "ntasks_per_node": 2}
-    whole = build_spec(asked, "python3", "/jobs")
+def test_default_layout_is_one_replica_until_torchft_is_used() -> None:
+    parameters = {"nodes": 4, "ntasks_per_node": 2}
+    whole = build_spec(parameters, "python3", "/jobs")
     assert (whole.replicas, whole.replica.hosts, whole.replica.ranks) == (1, 4, 8)
     assert SINGLE_REPLICA in whole.replica.command
-    by_node = per_node_parameters(asked)
+    by_node = per_node_parameters(parameters)
     assert by_node is not None
     parts = build_spec(by_node, "python3", "/jobs")
     assert (parts.replicas, parts.replica.ranks) == (4, 2) and SINGLE_REPLICA not in parts.replica.command
@@ -52,14 +52,14 @@ def test_without_a_word_about_replicas_all_nodes_are_one_until_the_function_join
 
 
 def test_parameters_of_submitit_reach_the_run() -> None:
-    asked = {"srun_args": ["-vv", "--cpu-bind", "none"], "stderr_to_stdout": True, "job_name": "sweep/lr 0.1"}
-    spec = build_spec(asked, "python3 -E", "/jobs").validate()
+    parameters = {"srun_args": ["-vv", "--cpu-bind", "none"], "stderr_to_stdout": True, "job_name": "sweep/lr 0.1"}
+    spec = build_spec(parameters, "python3 -E", "/jobs").validate()
     assert spec.host.srun_args == ("-vv", "--cpu-bind=none") and spec.name == "sweep_lr_0.1"
     assert spec.replica.command[:2] == ("python3", "-E") and spec.replica.command[-1] == ONE_LOG
 
 
-def test_a_sweep_is_one_job_array_with_its_cap(programs: Path, tmp_path: Path) -> None:
-    pretend(programs, "sbatch", f"echo call >>{tmp_path}/calls; echo Submitted batch job 12")
+def test_sweep_is_one_job_array_with_limited_parallelism(programs: Path, tmp_path: Path) -> None:
+    fake_command(programs, "sbatch", f"echo call >>{tmp_path}/calls; echo Submitted batch job 12")
     executor = submitit.AutoExecutor(tmp_path / "%A", cluster="slurm_ft")
     executor.update_parameters(slurm_array_parallelism=2, tasks_per_node=2)
     jobs = executor.map_array(abs, [-1, -2, -3])
@@ -87,35 +87,35 @@ def test_a_function_that_cannot_be_pickled_raises_what_submitit_raises(programs:
         assert refusal("slurm_ft", sweep) == refusal("slurm", sweep)
 
 
-def test_the_run_of_a_job_is_where_the_job_makes_it(tmp_path: Path) -> None:
+def test_job_finds_its_run_folder(tmp_path: Path) -> None:
     job = SlurmFTJob(tmp_path / "%j", "12")
     assert job.run.paths.root == tmp_path / "12" / "12_run" == run_folder(tmp_path / "%j", "12")
 
 
-def test_a_state_is_slurms_word_and_ours_is_found_in_it() -> None:
+def test_job_state_also_matches_the_run_state() -> None:
     state = JobState("COMPLETED", "DONE:0")
     assert state == "COMPLETED" and state.upper() == "COMPLETED" and "COMP" in state and "FAIL" not in state
     assert "DONE" in state and state.startswith("DONE") and not state.startswith("FAILED")
     assert pickle.loads(pickle.dumps(state)).own == "DONE:0"
 
 
-def test_the_words_for_the_end_are_those_of_the_table() -> None:
+def test_final_states_match_the_state_table() -> None:
     assert {state.name for state in STATES if state.final} == FINAL_STATES
 
 
-def test_all_jobs_are_asked_about_at_once_and_one_that_slurm_forgot_is_over(programs: Path, tmp_path: Path) -> None:
+def test_watcher_polls_once_and_treats_unlisted_jobs_as_done(programs: Path, tmp_path: Path) -> None:
     rows = (("7", "7_1", "RUNNING"), ("9", "7_[2-40%2]", "PENDING"), ("8", "8", "PREEMPTED"), ("10", "10", "TIMEOUT"))
     rest = "None|1|n1|5:00|5:00|0|1|0:0|"
     lines = "".join(f"{job}|{name}|{state}|{rest}job\x1f\n" for job, name, state in rows)
     (tmp_path / "answer").write_text(lines)
-    pretend(programs, "squeue", f"echo call >>{tmp_path}/calls; cat {tmp_path}/answer")
+    fake_command(programs, "squeue", f"echo call >>{tmp_path}/calls; cat {tmp_path}/answer")
     watcher = Watcher(delay_s=60)
     ids = ["7_1", "7_30", "8", "10", "11"]
     for job in ids:
         watcher.register_job(job)
     assert [watcher.is_done(job) for job in ids] == [False, False, False, True, True]
     assert watcher.get_state("7_30") == "PENDING" and watcher.num_calls == 1
-    pretend(programs, "squeue", "exit 1")
+    fake_command(programs, "squeue", "exit 1")
     watcher.update()
     assert not watcher.is_done("7_1", "cache")
 
@@ -140,13 +140,13 @@ for name in ("out", sys.argv[1]): print(repr(Path(name).read_text()), file=open(
     assert together[0] == repr("said\nno child\nsaid\nwarned\nno child\n")
 
 
-def test_only_a_task_that_ran_at_the_end_was_warned() -> None:
-    def told(*kinds: Kind) -> bool:
+def test_task_counts_as_warned_only_after_the_last_stop() -> None:
+    def was_warned(*kinds: Kind) -> bool:
         return _was_warned(Event(0.0, kind, 0, {}) for kind in kinds)
 
-    asked, stop = Kind.SAVE_ASKED, Kind.STOP_REQUESTED
-    assert told(stop, asked) and told(stop, stop, asked)
-    assert not told(asked, stop) and not told(stop, asked, Kind.RUN_STARTED, stop)
+    save, stop = Kind.SAVE_ASKED, Kind.STOP_REQUESTED
+    assert was_warned(stop, save) and was_warned(stop, stop, save)
+    assert not was_warned(save, stop) and not was_warned(stop, save, Kind.RUN_STARTED, stop)
 
 
 def test_agents_wait_as_long_as_the_outage_timeout():

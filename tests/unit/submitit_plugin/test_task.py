@@ -1,4 +1,4 @@
-"""A task of a submitit job, run as an agent runs it: its result, and what is left of an attempt without one."""
+"""The results and marker files of a submitit task, started as an agent would start it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from slurm_ft.submitit_plugin.job import SlurmFTJob
 from slurm_ft.submitit_plugin.parameters import build_spec
 from tests.waiting import wait_until
 
-cloudpickle.register_pickle_by_value(sys.modules[__name__])  # the task does not find this file
+cloudpickle.register_pickle_by_value(sys.modules[__name__])  # the task cannot import this module
 
 
 class Task:
@@ -41,13 +41,13 @@ class Task:
         submission = DelayedSubmission(function)
         submission.set_timeout(600, 3)
         submission.dump(self.paths.submitted_pickle)
-        place = RankContext(
+        context = RankContext(
             str(self.run), 0, 1, 1, attempt, 3, 1, 4, 2, "10.0.0.1", 20000, "", "", "", nodes=("n1", "n2")
         )
         batch = {"SLURM_JOB_ID": "12", "SUBMITIT_EXECUTOR": "slurm_ft", "OMP_NUM_THREADS": ""}
         argv = [sys.executable, "-m", "slurm_ft.submitit_plugin.task", str(self.folder), *flags]
         self.processes.append(
-            subprocess.Popen(argv, env=rank_environment({**os.environ, **batch}, place, {}), text=True)
+            subprocess.Popen(argv, env=rank_environment({**os.environ, **batch}, context, {}), text=True)
         )
         return self.processes[-1]
 
@@ -61,23 +61,23 @@ def task(tmp_path: Path) -> Iterator[Task]:
         process.wait()
 
 
-def tells() -> Any:
-    told = submitit.helpers.TorchDistributedEnvironment().export()
+def describe_environment() -> Any:
+    info = submitit.helpers.TorchDistributedEnvironment().export()
     threads = os.environ.get("OMP_NUM_THREADS", "as many as there are CPUs")
     os.environ.clear()
-    return told.rank, told.world_size, told.local_rank, told.master_addr, threads, sys.argv[1:]
+    return info.rank, info.world_size, info.local_rank, info.master_addr, threads, sys.argv[1:]
 
 
 def test_a_function_finds_its_job_and_may_change_its_environment(task: Task) -> None:
-    left = attempt_result(task.paths.result_pickle)
-    left.with_name(f"{left.name}.save_tmp").touch()  # by an attempt that died while it wrote
-    assert task.start(tells).wait(60) == 0
-    told = (3, 4, 1, "10.0.0.1", "as many as there are CPUs", [str(task.folder)])
-    assert pickle_load(task.paths.result_pickle) == ("success", told)
-    assert not left.exists()
+    provisional = attempt_result(task.paths.result_pickle)
+    provisional.with_name(f"{provisional.name}.save_tmp").touch()  # by an attempt that died while it wrote
+    assert task.start(describe_environment).wait(60) == 0
+    info = (3, 4, 1, "10.0.0.1", "as many as there are CPUs", [str(task.folder)])
+    assert pickle_load(task.paths.result_pickle) == ("success", info)
+    assert not provisional.exists()
 
 
-def test_a_result_that_cannot_be_pickled_is_the_end_and_an_exception_is_not(task: Task) -> None:
+def test_unpicklable_result_is_final_but_an_exception_is_not(task: Task) -> None:
     def fails() -> None:
         raise LookupError("no such corpus")
 
@@ -96,24 +96,24 @@ def waits() -> None:
         time.sleep(0.05)  # signal.pause() would not return for a signal that came right before it
 
 
-def test_the_time_of_a_repaired_task_counts_from_the_start_of_its_job(task: Task) -> None:
+def test_restarted_task_measures_time_from_the_job_start(task: Task) -> None:
     session = task.run / "session.json"
     session.touch()
 
-    def said(file: Path, words: str, times: int) -> Callable[[], bool]:
-        return lambda: file.exists() and file.read_text().count(words) == times
+    def logged(file: Path, text: str, times: int) -> Callable[[], bool]:
+        return lambda: file.exists() and file.read_text().count(text) == times
 
     for times, hours in enumerate((0, 11), 1):
         os.utime(session, (time.time() - 3600 * hours,) * 2)
         process = task.start(waits)
-        wait_until(said(task.paths.stdout, "here", times), 30)
+        wait_until(logged(task.paths.stdout, "here", times), 30)
         process.send_signal(signal.SIGUSR2)
-        wait_until(said(task.paths.stderr, "this job is", times), 30)
+        wait_until(logged(task.paths.stderr, "this job is", times), 30)
     first, second = re.findall("this job is (.*)", task.paths.stderr.read_text())
     assert first == "preempted." and second == "timed-out."
 
 
-def test_a_function_that_joins_a_lighthouse_leaves_a_mark_and_no_result(task: Task, tmp_path: Path) -> None:
+def test_torchft_function_writes_a_marker_and_no_result(task: Task, tmp_path: Path) -> None:
     (tmp_path / "torchft").mkdir()
     (tmp_path / "torchft" / "__init__.py").touch()
     (tmp_path / "torchft" / "manager.py").write_text("class Manager:\n    pass\n")

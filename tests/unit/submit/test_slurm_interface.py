@@ -1,4 +1,4 @@
-"""What Slurm says around a job and in it, and what we make of it. Answers are of 22.05, or made after the manual."""
+"""Handling of Slurm's options, variables and output for a job. Sample output follows Slurm 22.05 or its manual."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ OWN = (("batch", "node1"), ("extern", "node[1-2]"))
 JOB = "JobId=12 JobName=x NumNodes=3 {} Nodes=node[1-2] CPU_IDs=0-3 Mem=0 GRES=gpu:a100:2(IDX:0-1) Nodes=node3 CPU_IDs=0 Mem=0 GRES=gpu:1(IDX:0)"  # noqa: E501
 
 
-def slurm(**said: str) -> SlurmClient:
-    """Each command's answer; one that is not named fails."""
+def slurm(**output: str) -> SlurmClient:
+    """Returns a client with fixed output for each named command. Other commands fail."""
 
     def run(argv: Sequence[str], **_: Any) -> subprocess.CompletedProcess[bytes]:
-        out = said.get(argv[0])
+        out = output.get(argv[0])
         return subprocess.CompletedProcess(
             argv, int(out is None), (out or "").encode(), b"" if out is not None else b"no"
         )
@@ -59,7 +59,7 @@ def slurm(**said: str) -> SlurmClient:
     return SlurmClient(run)
 
 
-def test_steps_that_a_job_manages_itself_are_found_where_squeue_lists_none() -> None:
+def test_stepmgr_steps_are_found_with_scontrol() -> None:
     slurms_own = "".join(f"12.{name}|{hosts}|{name}{SEPARATOR}\n" for name, hosts in OWN)
     for listed in ("", slurms_own):
         assert slurm(squeue=listed, scontrol=STEP).steps(12) == [StepView("12.3", "sft-r0-s1", "node2")]
@@ -67,15 +67,15 @@ def test_steps_that_a_job_manages_itself_are_found_where_squeue_lists_none() -> 
     assert slurm(squeue=slurms_own).steps(12) == [StepView(f"12.{name}", name, hosts) for name, hosts in OWN]
 
 
-def test_hosts_with_different_numbers_of_gpus_are_one_sentence_before_the_start(
+def test_uneven_gpu_counts_are_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert slurm(scontrol=JOB).gpus_by_host(12) == {"node1": 2, "node2": 2, "node3": 1}
-    where = HeadLocation("12", ("node1", "node2", "node3"), "node1", "::1")
+    placement = HeadLocation("12", ("node1", "node2", "node3"), "node1", "::1")
     monkeypatch.setattr("slurm_ft.submit.placement.SlurmClient", lambda: slurm(scontrol=JOB))
-    check_gpus(where, {})  # asked for by host: they are alike
+    check_gpus(placement, {})  # GPUs requested per node need no check
     with pytest.raises(UsageError, match="node2: 2, node3: 1"):
-        check_gpus(where, {"SLURM_GPUS": "5"})
+        check_gpus(placement, {"SLURM_GPUS": "5"})
 
 
 @pytest.mark.parametrize(
@@ -87,15 +87,15 @@ def test_hosts_with_different_numbers_of_gpus_are_one_sentence_before_the_start(
         ("--gpus-per-node=h100:8", 8), ("--tres-per-task=cpu:2,gres/gpu:1", 1), ("-N2", None),
     ],
 )  # fmt: skip
-def test_gpus_are_counted_by_whatever_option_asks_for_them(options: str, gpus: int | None) -> None:
+def test_gpus_are_counted_for_every_gpu_option(options: str, gpus: int | None) -> None:
     assert sbatch_lines.gpus_per_node(sbatch_lines.parse_options(options.split())) == gpus
 
 
-def test_ranks_follow_the_gpus_that_the_job_asks_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ranks_default_to_the_requested_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "slurm-ft.toml").write_text("gpus_per_node = 8\n")
-    made: list[RunSpec] = []
-    monkeypatch.setattr("slurm_ft.cli.submit._submit_slurm", lambda options, spec: made.append(spec))
+    specs: list[RunSpec] = []
+    monkeypatch.setattr("slurm_ft.cli.submit._submit_slurm", lambda options, spec: specs.append(spec))
     for options in (
         (),
         ("--sbatch-arg=--gres=gpu:a100:2",),
@@ -103,15 +103,15 @@ def test_ranks_follow_the_gpus_that_the_job_asks_for(tmp_path: Path, monkeypatch
         ("--sbatch-arg=--gpus=6", "--replicas=2"),
     ):
         assert call("submit", "--dry-run", *options, "--", "true").exit_code == 0
-    assert [spec.replica.ranks_per_host for spec in made] == [8, 2, 4, 3]
+    assert [spec.replica.ranks_per_host for spec in specs] == [8, 2, 4, 3]
 
 
-def test_where_slurm_is_reaches_every_step_also_without_a_file_of_settings() -> None:
-    kept = {"SLURM_CONF_SERVER": "ctl:6817", "SLURM_HET_SIZE": "2", "SLURM_JOB_ID": "12"}
-    assert kept.items() <= step_environment({**kept, "SLURM_MEM_PER_NODE": "4"}, "r").items()
+def test_configless_slurm_variables_reach_job_steps() -> None:
+    inherited = {"SLURM_CONF_SERVER": "ctl:6817", "SLURM_HET_SIZE": "2", "SLURM_JOB_ID": "12"}
+    assert inherited.items() <= step_environment({**inherited, "SLURM_MEM_PER_NODE": "4"}, "r").items()
 
 
-def test_a_sites_options_reach_every_srun(tmp_path: Path) -> None:
+def test_site_options_reach_every_srun(tmp_path: Path) -> None:
     allocation = Allocation("12", 4, 2, ("--gpu-bind=none",))
     keepers = KeeperRequest.of(RunPaths(tmp_path), ("node1",), 1, 1.0)
     for argv in (
@@ -126,18 +126,18 @@ def test_a_sites_options_reach_every_srun(tmp_path: Path) -> None:
 # --- Slingshot ------------------------------------------------------------------------------------------------
 
 
-def test_the_profiles_ask_for_a_vni_of_the_job_and_a_sites_own_word_is_kept(tmp_path: Path) -> None:
+def test_sbatch_network_overrides_the_profile(tmp_path: Path) -> None:
     spec = RunSpec("x", ReplicaSpec(("true",)), 2)
     settings = config.combine([config.profile("lumi-g")], {})
 
-    def options(**surroundings: str) -> tuple[str, ...]:
-        return slurm_job.prepare(spec, tmp_path, None, {}, (), (), settings, surroundings).options
+    def options(**environ: str) -> tuple[str, ...]:
+        return slurm_job.prepare(spec, tmp_path, None, {}, (), (), settings, environ).options
 
     assert options() == ("--network=disable_rdzv_get,job_vni,single_node_vni",)
     assert options(SBATCH_NETWORK="job_vni") == ()
 
 
-def test_steps_without_a_common_vni_are_told_with_the_line_to_write() -> None:
+def test_missing_common_vni_suggests_the_network_option() -> None:
     assert compare_vnis({"a": "", "b": ""}) == compare_vnis({"a": "3,9", "b": "4,9"}) == ""
     assert "--network=job_vni,single_node_vni" in compare_vnis({"a": "3", "b": "4"})
     assert "b: none" in compare_vnis({"a": "3", "b": ""})
@@ -145,7 +145,7 @@ def test_steps_without_a_common_vni_are_told_with_the_line_to_write() -> None:
     assert shared_vni({"SLINGSHOT_VNIS": "3"}) == shared_vni({}) == {}
 
 
-# --- the warning ----------------------------------------------------------------------------------------------
+# --- Time limit warning -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -157,30 +157,30 @@ def test_a_signal_option_is_read(text: str, read: tuple[int, int, bool] | None) 
     assert job_signals.parse_signal(text) == read
 
 
-def test_programs_are_asked_to_save_by_the_signal_that_slurm_would_send_them() -> None:
-    asked = {
+def test_save_signal_follows_the_job_signal() -> None:
+    requested = {
         text: job_signals.checkpoint_signal({env.SIGNAL: text})
         for text in ("USR1@90", "B:USR1@90", "TERM@90", "0@120", "")
     }
-    assert asked == {"USR1@90": "SIGUSR1", "B:USR1@90": "", "TERM@90": "", "0@120": "", "": ""}
+    assert requested == {"USR1@90": "SIGUSR1", "B:USR1@90": "", "TERM@90": "", "0@120": "", "": ""}
 
 
-def test_a_run_is_over_before_a_warning_that_would_end_it() -> None:
-    asked, early = job_signals.JobSignal(12, 300, True), job_signals.JobSignal(10, 90, False)
-    assert lead_seconds(Policy(), asked, deadly=False) == 300
-    assert lead_seconds(Policy(), asked, deadly=True) == 300 + 60 + 120
-    assert lead_seconds(Policy(save_within=600), early, deadly=False) == 660
+def test_run_stops_before_a_fatal_signal() -> None:
+    requested, early = job_signals.JobSignal(12, 300, True), job_signals.JobSignal(10, 90, False)
+    assert lead_seconds(Policy(), requested, fatal=False) == 300
+    assert lead_seconds(Policy(), requested, fatal=True) == 300 + 60 + 120
+    assert lead_seconds(Policy(save_within=600), early, fatal=False) == 660
 
 
-def test_a_job_that_asked_for_no_warning_is_not_warned() -> None:
+def test_job_without_signal_gets_no_warning() -> None:
     warn_in, number = time_limit_alarm(Policy(), "12", {"SLURM_JOB_ID": "12"})
     assert (warn_in(), number) == (None, 0)
 
 
-# --- answers --------------------------------------------------------------------------------------------------
+# --- Slurm's output ---------------------------------------------------------------------------------------------------
 
 
-def test_a_refusal_is_what_sbatch_says_and_not_what_its_test_said() -> None:
+def test_sbatch_errors_are_classified() -> None:
     done = subprocess.CompletedProcess([], 1, "", "sbatch: error: Batch job submission failed: Invalid qos\n")
     assert rejection_reason(done) == "Invalid qos"
     assert isinstance(rejection_error("Invalid qos", "Invalid qos", ""), UsageError)
@@ -188,10 +188,10 @@ def test_a_refusal_is_what_sbatch_says_and_not_what_its_test_said() -> None:
     assert isinstance(rejection_error("Unable to contact slurm controller", "", ""), TryAgain)
 
 
-def test_a_job_whose_number_was_swallowed_is_found_by_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_is_found_by_name_if_sbatch_hides_its_id(monkeypatch: pytest.MonkeyPatch) -> None:
     jobs = ((7, "x"), (8, "x"), (9, "y"))
-    said = "".join(f"{job}|{job}|PENDING|None|1||1:00|1:00|0|1|0|{name}{SEPARATOR}\n" for job, name in jobs)
-    monkeypatch.setattr("slurm_ft.submit.sbatch.SlurmClient", lambda: slurm(squeue=said))
+    output = "".join(f"{job}|{job}|PENDING|None|1||1:00|1:00|0|1|0|{name}{SEPARATOR}\n" for job, name in jobs)
+    monkeypatch.setattr("slurm_ft.submit.sbatch.SlurmClient", lambda: slurm(squeue=output))
     assert submitted_job("Welcome to the cluster!\n12;north\nYour quota is fine.\n", "x") == SubmittedJob("12", "north")
     assert submitted_job("", "x") == SubmittedJob("8")
     with pytest.raises(LaunchError, match="gave no job id"):
@@ -203,17 +203,15 @@ def test_a_job_whose_output_could_not_be_opened_says_so() -> None:
     assert "--output" in slurm(squeue=row).job(7).end_reason  # type: ignore[union-attr]
 
 
-def test_a_stopped_run_has_its_job_cancelled_if_it_is_the_batch_script_itself(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_stopped_run_cancels_the_job_only_after_exec(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     cancelled: list[str] = []
     monkeypatch.setattr(batch_step.signal, "signal", lambda *_: None)
     monkeypatch.setattr(SlurmClient, "cancel", lambda self, job: cancelled.append(job))
-    above = tmp_path / str(os.getppid())
-    above.mkdir()
-    (above / "comm").write_text("bash\n")
+    parent = tmp_path / str(os.getppid())
+    parent.mkdir()
+    (parent / "comm").write_text("bash\n")
     batch_step.cancel_job_if_stopped(143, {"SLURM_JOB_ID": "12"}, tmp_path)
-    (above / "comm").write_text("slurmstepd\n")
+    (parent / "comm").write_text("slurmstepd\n")
     batch_step.cancel_job_if_stopped(1, {"SLURM_JOB_ID": "12"}, tmp_path)
     batch_step.cancel_job_if_stopped(143, {"SLURM_JOB_ID": "12", "SLURM_STEP_ID": "0"}, tmp_path)
     assert cancelled == []
@@ -226,20 +224,20 @@ def test_a_stopped_run_has_its_job_cancelled_if_it_is_the_batch_script_itself(
 # --- runs -----------------------------------------------------------------------------------------------------
 
 
-def test_without_a_name_the_run_of_a_submitted_script_is_meant(tmp_path: Path) -> None:
+def test_default_run_includes_submitted_scripts(tmp_path: Path) -> None:
     old, new = RunPaths(tmp_path / "a-6"), RunPaths(tmp_path / "b-7")
     for run in (old, new):
         run.create()
     write_json(old.spec, RunSpec("a", ReplicaSpec(("true",)), 1).to_json())
     write_json(new.submitted, {"job_id": "7", "name": "b"})
     os.utime(old.spec, (1, 1))
-    found = runs.find(None, tmp_path, {})
-    assert found.root == new.root
-    snapshot = runs.read(found, time.time()).snapshot
-    assert (snapshot.name, job_of(found, snapshot)) == ("b", "7")
+    selected = runs.find(None, tmp_path, {})
+    assert selected.root == new.root
+    snapshot = runs.read(selected, time.time()).snapshot
+    assert (snapshot.name, job_of(selected, snapshot)) == ("b", "7")
 
 
-def test_a_run_that_has_ended_is_not_what_one_waits_for(tmp_path: Path) -> None:
+def test_waiting_for_a_run_skips_finished_runs(tmp_path: Path) -> None:
     write_run(tmp_path / "a-6", failed_run())
     calls = iter(range(9))
 
@@ -249,11 +247,11 @@ def test_a_run_that_has_ended_is_not_what_one_waits_for(tmp_path: Path) -> None:
             new.create()
             write_json(new.spec, RunSpec("a", ReplicaSpec(("true",)), 1).to_json())
 
-    found = control.await_run(None, str(tmp_path), Deadline(60.0, wait, lambda: 0.0))
-    assert found.root.name == "a-7"
+    selected = control.await_run(None, str(tmp_path), Deadline(60.0, wait, lambda: 0.0))
+    assert selected.root.name == "a-7"
 
 
-def test_a_step_that_slurm_does_not_create_yet_says_why_while_it_waits(tmp_path: Path) -> None:
+def test_pending_job_step_shows_the_reason(tmp_path: Path) -> None:
     paths = RunPaths(tmp_path)
     paths.step_log(0, 1).parent.mkdir(parents=True)
     snapshot = Snapshot(t=1.0, replicas=(ReplicaRow(0, "LAUNCHING"), ReplicaRow(1, "TRAINING")))
@@ -270,17 +268,18 @@ def test_a_step_that_slurm_does_not_create_yet_says_why_while_it_waits(tmp_path:
 
 
 @pytest.mark.parametrize(
-    ("number", "says"), [(errno.ENOSPC, "is full"), (errno.EROFS, "read-only"), (errno.EACCES, "is this run yours?")]
+    ("number", "expected"),
+    [(errno.ENOSPC, "is full"), (errno.EROFS, "read-only"), (errno.EACCES, "is this run yours?")],
 )
-def test_a_folder_that_cannot_be_written_is_called_what_it_is(tmp_path: Path, number: int, says: str) -> None:
+def test_unwritable_folder_hint_matches_errno(tmp_path: Path, number: int, expected: str) -> None:
     error = control.write_error(tmp_path, OSError(number, os.strerror(number)))
-    assert isinstance(error, RunFolderError) and says in error.hint
+    assert isinstance(error, RunFolderError) and expected in error.hint
 
 
-def test_values_of_env_do_not_stand_in_the_process_list() -> None:
-    words = [b"slurm-ft", b"run", b"--env=A=one", b"--env", b"B=two=3", b"--", b"--env=C=kept"]
-    line = b"\0".join(words)
-    assert [line[a:b] for a, b in common.secrets(words)] == [b"one", b"two=3"]
+def test_env_values_are_hidden_from_the_process_list() -> None:
+    argv = [b"slurm-ft", b"run", b"--env=A=one", b"--env", b"B=two=3", b"--", b"--env=C=kept"]
+    line = b"\0".join(argv)
+    assert [line[a:b] for a, b in common.secrets(argv)] == [b"one", b"two=3"]
     code = (
         "import sys; from slurm_ft.cli.common import hide_secrets; hide_secrets(); "
         "print(open('/proc/self/cmdline').read(), sys.argv)"
@@ -292,7 +291,7 @@ def test_values_of_env_do_not_stand_in_the_process_list() -> None:
 # --- files ----------------------------------------------------------------------------------------------------
 
 
-def test_settings_are_read_however_they_were_saved(tmp_path: Path) -> None:
+def test_settings_accept_any_encoding_and_line_ending(tmp_path: Path) -> None:
     file, text = tmp_path / "c.toml", '# ours\npartition = "gr\u00f6\u00dfer"\n'
     for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le"):
         for line_end in ("\n", "\r\n", "\r"):
@@ -305,5 +304,5 @@ def test_settings_are_read_however_they_were_saved(tmp_path: Path) -> None:
         config.read(file)
 
 
-def test_a_no_break_space_within_a_setting_stays(tmp_path: Path) -> None:
+def test_no_break_space_inside_a_value_is_preserved(tmp_path: Path) -> None:
     assert config.parse("setup = [\"a\u00a0b\", 'c\u00a0d']\n", "x").values == {"setup": ["a\u00a0b", "c\u00a0d"]}

@@ -1,4 +1,4 @@
-"""A step whose srun client is gone: it is left alone, and its end is learnt of in other ways."""
+"""A job step that loses its srun client keeps running, and its exit is still detected."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ from tests.waiting import until, wait_until
 
 
 class Slurm:
-    """The steps that Slurm lists (None: it does not answer), and what was asked for."""
+    """A fake SlurmClient that records its calls. `listed=None` makes it unreachable."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, listed: dict[str, str] | None) -> None:
-        self.listed, self.asked = listed, list[str]()
+        self.listed, self.calls = listed, list[str]()
         self.signals: list[tuple[str, int, signal.Signals]] = []
         monkeypatch.setattr(srun, "FIRST_POLL_DELAYS", (0.0, 0.01))
 
     def steps(self, job_id: str) -> list[StepView] | Unknown | Unreachable:
-        self.asked.append("squeue")
+        self.calls.append("squeue")
         if self.listed is None:
             return Unreachable("Socket timed out")
         return [StepView(step_id, name, "node1") for step_id, name in self.listed.items()]
 
     def signal_step(self, job_id: str, step_id: int, number: signal.Signals) -> Done:
-        self.asked.append("scancel")
+        self.calls.append("scancel")
         self.signals.append((job_id, step_id, number))
         self.listed = {}
         return Done()
@@ -45,79 +45,79 @@ class Slurm:
 LISTED = {"12.3": "sft-r0-s1", "12.4": "sft-r1-s1", "12.batch": "batch"}
 
 
-Story = Callable[[SrunStep, Slurm], Awaitable[None]]
+Scenario = Callable[[SrunStep, Slurm], Awaitable[None]]
 
 
 def detached(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, listed: dict[str, str] | None, story: Story
+    folder: Path, monkeypatch: pytest.MonkeyPatch, listed: dict[str, str] | None, scenario: Scenario
 ) -> tuple[Ended, Slurm]:
-    """How the step ended after the story, which begins when its client was killed."""
+    """Kills a job step's client, runs `scenario`, and returns the job step's result."""
 
-    async def within() -> Ended:
+    async def main() -> Ended:
         client = subprocess.Popen(["sleep", "60"])
         listing = StepListing("12", slurm)  # type: ignore[arg-type]
         step = SrunStep(StepRequest(RunPaths(folder), 0, 1, ("node1",)), listing, WatchedProcess(client.pid, client))
         waiting = asyncio.ensure_future(step.wait())
         client.kill()
         async with asyncio.timeout(10):
-            await story(step, slurm)
+            await scenario(step, slurm)
             return await waiting
 
     slurm = Slurm(monkeypatch, listed)
-    return asyncio.run(within()), slurm
+    return asyncio.run(main()), slurm
 
 
-async def _looked_twice(step: SrunStep, slurm: Slurm) -> None:
-    await until(lambda: slurm.asked.count("squeue") >= 1)
+async def _wait_for_poll(step: SrunStep, slurm: Slurm) -> None:
+    await until(lambda: slurm.calls.count("squeue") >= 1)
     await asyncio.sleep(0.05)
-    assert "scancel" not in slurm.asked
+    assert "scancel" not in slurm.calls
 
 
-def test_it_is_left_alone_until_its_agents_leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(step: SrunStep, slurm: Slurm) -> None:
-        await _looked_twice(step, slurm)
+def test_detached_step_runs_until_its_agents_exit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(step: SrunStep, slurm: Slurm) -> None:
+        await _wait_for_poll(step, slurm)
         step.mark_agents_exited()
 
-    ended, slurm = detached(tmp_path, monkeypatch, LISTED, story)
-    assert ended == Ended(None, "its agents have left")
-    assert "scancel" not in slurm.asked
+    ended, slurm = detached(tmp_path, monkeypatch, LISTED, scenario)
+    assert ended == Ended(None, "the job step's agents exited")
+    assert "scancel" not in slurm.calls
 
 
-def test_no_answer_of_slurm_is_no_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(step: SrunStep, slurm: Slurm) -> None:
-        await _looked_twice(step, slurm)
+def test_unreachable_slurm_does_not_end_the_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(step: SrunStep, slurm: Slurm) -> None:
+        await _wait_for_poll(step, slurm)
         step.mark_agents_exited()
 
-    assert detached(tmp_path, monkeypatch, None, story)[0].what == "its agents have left"
+    assert detached(tmp_path, monkeypatch, None, scenario)[0].what == "the job step's agents exited"
 
 
-def test_a_step_that_went_with_its_client_is_found_out_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(step: SrunStep, slurm: Slurm) -> None:
+def test_step_that_died_with_its_client_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(step: SrunStep, slurm: Slurm) -> None:
         pass
 
-    ended, _ = detached(tmp_path, monkeypatch, {"12.4": "sft-r1-s1"}, story)
-    assert ended == Ended(None, "Slurm no longer has the step, whose srun was killed by SIGKILL")
+    ended, _ = detached(tmp_path, monkeypatch, {"12.4": "sft-r1-s1"}, scenario)
+    assert ended == Ended(None, "Slurm no longer lists the job step, whose srun was killed by SIGKILL")
 
 
-def test_it_is_ended_by_its_id_and_awaited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(step: SrunStep, slurm: Slurm) -> None:
-        await _looked_twice(step, slurm)
+def test_kill_cancels_by_id_and_waits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(step: SrunStep, slurm: Slurm) -> None:
+        await _wait_for_poll(step, slurm)
         await step.kill()
 
-    ended, slurm = detached(tmp_path, monkeypatch, LISTED, story)
-    assert ended == Ended(None, "the step was ended")
-    assert set(slurm.signals) == {("12", 3, signal.SIGKILL)} and slurm.asked[-1] == "squeue"
+    ended, slurm = detached(tmp_path, monkeypatch, LISTED, scenario)
+    assert ended == Ended(None, "the job step was cancelled")
+    assert set(slurm.signals) == {("12", 3, signal.SIGKILL)} and slurm.calls[-1] == "squeue"
 
 
-def test_on_hosts_that_are_gone_its_end_is_not_awaited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Slurm goes on listing the steps of a dead host."""
+def test_kill_does_not_wait_for_unreachable_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Slurm keeps listing the job steps of a dead node."""
     monkeypatch.setattr(srun, "CANCEL_TIMEOUT", 60.0)
     monkeypatch.setattr(Slurm, "signal_step", lambda *_: Done())
 
-    async def story(step: SrunStep, slurm: Slurm) -> None:
+    async def scenario(step: SrunStep, slurm: Slurm) -> None:
         await step.kill(unreachable=True)
 
-    assert detached(tmp_path, monkeypatch, LISTED, story)[0] == Ended(None, "the step was ended")
+    assert detached(tmp_path, monkeypatch, LISTED, scenario)[0] == Ended(None, "the job step was cancelled")
 
 
 def test_many_steps_ask_slurm_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,11 +127,11 @@ def test_many_steps_ask_slurm_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
     slurm = Slurm(monkeypatch, LISTED)
     assert asyncio.run(ask())[:3] == [["12.3"], ["12.4"], []]
-    assert slurm.asked == ["squeue"]
+    assert slurm.calls == ["squeue"]
 
 
 @pytest.mark.parametrize(
-    ("code", "words", "unanswered"),
+    ("code", "message", "unanswered"),
     [
         (97, "srun: error: Unable to confirm allocation for job 1: Unable to contact slurm controller", True),
         (97, "srun: error: Unable to create step for job 1: Socket timed out on send/recv operation", True),
@@ -139,27 +139,29 @@ def test_many_steps_ask_slurm_once(monkeypatch: pytest.MonkeyPatch) -> None:
         (1, "srun: error: Unable to contact slurm controller", False),
     ],
 )
-def test_an_srun_that_found_no_slurm_is_told_apart(tmp_path: Path, code: int, words: str, unanswered: bool) -> None:
+def test_srun_failure_from_unreachable_slurm_is_flagged(
+    tmp_path: Path, code: int, message: str, unanswered: bool
+) -> None:
     request = StepRequest(RunPaths(tmp_path), 0, 1, ("node1",))
     request.log.parent.mkdir(parents=True)
-    request.log.write_text(f"{words}\nsrun: Check SLURM_JOB_ID environment variable. Expired or invalid job 1\n")
+    request.log.write_text(f"{message}\nsrun: Check SLURM_JOB_ID environment variable. Expired or invalid job 1\n")
 
-    async def within() -> Ended:
+    async def main() -> Ended:
         client = subprocess.Popen(["sh", "-c", f"exit {code}"])
         return await SrunStep(request, StepListing("1"), WatchedProcess(client.pid, client)).wait()
 
-    assert asyncio.run(within()).unanswered is unanswered
+    assert asyncio.run(main()).unanswered is unanswered
 
 
 def test_an_srun_that_ended_leaves_no_thread(tmp_path: Path) -> None:
     request = StepRequest(RunPaths(tmp_path), 0, 1, ("node1",))
 
-    async def within() -> Ended:
+    async def main() -> Ended:
         client = subprocess.Popen(["sh", "-c", "exit 1"])
         return await SrunStep(request, StepListing("1"), WatchedProcess(client.pid, client)).wait()
 
-    assert asyncio.run(within()).code == 1
-    wait_until(lambda: not any(thread.name == "words" for thread in threading.enumerate()))
+    assert asyncio.run(main()).code == 1
+    wait_until(lambda: not any(thread.name == "srun log" for thread in threading.enumerate()))
 
 
 GUARDED = """
@@ -175,13 +177,13 @@ time.sleep(60)
 """
 
 
-@pytest.mark.parametrize("way", ["as we do", "as anybody does"])
-def test_a_client_is_ended_without_its_guard_ending_the_step(tmp_path: Path, way: str) -> None:
+@pytest.mark.parametrize("method", ["detach", "kill"])
+def test_detach_keeps_the_watchdog_from_cancelling_the_step(tmp_path: Path, method: str) -> None:
     client = subprocess.Popen([sys.executable, "-c", GUARDED, str(tmp_path / "ended")], stdout=subprocess.PIPE)
     assert client.stdout is not None
     with client.stdout:
         client.stdout.readline()
-        if way == "as we do":
+        if method == "detach":
             srun.detach_srun(client.pid)
             assert client.wait(10) == -signal.SIGKILL
             assert not (tmp_path / "ended").exists()
@@ -191,7 +193,7 @@ def test_a_client_is_ended_without_its_guard_ending_the_step(tmp_path: Path, way
             wait_until(lambda: (tmp_path / "ended").exists())
 
 
-def test_a_head_gets_a_step_of_its_own_with_the_hosts_cpus_and_none_of_its_gpus() -> None:
+def test_head_step_gets_all_cpus_and_no_gpus() -> None:
     argv = head_argv("node2", 3, Allocation("12", 8, 4), ["python", "-m", "head"])
     options = {"--jobid=12", "--job-name=sft-head-3", "--nodelist=node2", "--nodes=1", "--ntasks=1", "--overlap",
                "--exact", "--mem=0", "--cpus-per-task=8", "--gres=none", "--input=none"}  # fmt: skip

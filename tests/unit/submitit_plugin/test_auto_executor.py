@@ -1,4 +1,4 @@
-"""submitit for people who never use slurm-ft, with slurm-ft installed."""
+"""The AutoExecutor patch accepts slurm-ft's parameters and does not affect other clusters."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ print(json.dumps([found, sorted(name for name in sys.modules if name.startswith(
 """
 
 
-def ask(program: str, folder: Path, *arguments: str) -> str:
+def run_program(program: str, folder: Path, *arguments: str) -> str:
     srun = folder / "srun"
     srun.write_text("#!/bin/sh\n")
     srun.chmod(0o755)
@@ -46,23 +46,23 @@ def ask(program: str, folder: Path, *arguments: str) -> str:
     return subprocess.run(argv, cwd=folder, env=environ, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
-def test_other_clusters_take_the_same_parameters_as_without_us_and_import_next_to_nothing(tmp_path: Path) -> None:
-    without, _ = json.loads(ask(PROGRAM, tmp_path, "without"))
-    found, modules = json.loads(ask(PROGRAM, tmp_path, "with"))
+def test_other_clusters_are_unaffected_and_imports_stay_light(tmp_path: Path) -> None:
+    without, _ = json.loads(run_program(PROGRAM, tmp_path, "without"))
+    with_plugin, modules = json.loads(run_program(PROGRAM, tmp_path, "with"))
     assert "{'partition': 'gpu'}" in without and "NameError" in without
-    assert found == without
-    ours = ("auto_executor", "environment", "executor", "job")
+    assert with_plugin == without
+    plugin_modules = ("auto_executor", "environment", "executor", "job")
     assert modules == [
         "slurm_ft",
         "slurm_ft.env",
         "slurm_ft.submit",
         "slurm_ft.submit.submitit_files",
-        *(f"slurm_ft.submitit_plugin{name}" for name in ("", *(f".{each}" for each in ours))),
+        *(f"slurm_ft.submitit_plugin{name}" for name in ("", *(f".{module}" for module in plugin_modules))),
     ]
 
 
 @pytest.mark.parametrize("cluster", ["slurm", "local", "debug"])
-def test_our_parameters_are_passed_over_by_the_others_and_a_misspelt_one_is_not(cluster: str, tmp_path: Path) -> None:
+def test_other_clusters_ignore_slurm_ft_parameters_but_reject_typos(cluster: str, tmp_path: Path) -> None:
     program = f"""
 import submitit
 executor = submitit.AutoExecutor("jobs", cluster={cluster!r}, slurm_ft_python="python3")
@@ -73,12 +73,12 @@ try:
 except NameError as error:
     print(error)
 """
-    parameters, refused = ask(program, tmp_path).splitlines()
+    parameters, refused = run_program(program, tmp_path).splitlines()
     assert "spares" not in parameters and "partition" not in parameters
     assert "spare" in refused and "spares" in refused
 
 
-def test_with_slurm_ft_a_word_for_slurm_is_heard_and_none_is_not_set(tmp_path: Path) -> None:
+def test_slurm_prefix_is_accepted_and_none_means_unset(tmp_path: Path) -> None:
     program = """
 import warnings, submitit
 warnings.simplefilter("ignore")
@@ -91,5 +91,5 @@ for name in ("slurm_ft_spare", "slurm_partitoin", "local_partition"):
     except NameError as error:
         print(name in str(error))
 """
-    parameters, *refused = ask(program, tmp_path).splitlines()
+    parameters, *refused = run_program(program, tmp_path).splitlines()
     assert parameters == "7 python3 -E {'time': 40, 'partition': 'gpu'}" and refused == ["True"] * 3

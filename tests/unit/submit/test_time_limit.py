@@ -1,4 +1,4 @@
-"""Does the warning before the time limit kill the shell of the job's script? Asked of a real bash."""
+"""Checks with a real bash whether the time limit warning kills the batch script."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ JOB = {"SLURM_JOB_ID": "7"}
     ],
     ids=["plain", "trap", "ignored", "exec"],
 )
-def test_a_batch_script_without_exec_or_trap_would_die_of_the_warning(tmp_path: Path, script: str, kills: bool) -> None:
+def test_warning_kills_a_batch_script_without_exec_or_trap(tmp_path: Path, script: str, kills: bool) -> None:
     file = tmp_path / "slurm_script"
     file.write_text(f"touch {tmp_path}/begun; {script}\n")
     shell = subprocess.Popen(["bash", str(file)], start_new_session=True)
@@ -35,7 +35,7 @@ def test_a_batch_script_without_exec_or_trap_would_die_of_the_warning(tmp_path: 
         wait_until(lambda: warning_would_kill(JOB, parent=shell.pid) is kills, 5)
         assert not warning_would_kill({}, parent=shell.pid)
         assert not warning_would_kill(JOB | {"SLURM_STEP_ID": "0"}, parent=shell.pid)
-        if kills:  # and it is true
+        if kills:  # confirm the prediction
             os.kill(shell.pid, signal.SIGUSR2)
             assert shell.wait(10) == -signal.SIGUSR2
     finally:
@@ -44,7 +44,7 @@ def test_a_batch_script_without_exec_or_trap_would_die_of_the_warning(tmp_path: 
         shell.wait()
 
 
-def test_the_trap_of_the_documentation_hands_the_warning_on_and_keeps_the_exit_code(tmp_path: Path) -> None:
+def test_documented_trap_forwards_the_warning_and_keeps_the_exit_code(tmp_path: Path) -> None:
     """A trap runs only while bash waits, not while a child runs in the foreground."""
     page = (Path(__file__).parents[3] / "docs" / "saving.md").read_text()
     lines = page[page.index("    slurm-ft run -- python train.py &\n") : page.index("    exit $code\n")].splitlines()

@@ -1,4 +1,4 @@
-"""The keeper as a real process: what it holds, for whom, what it refuses, and when it leaves."""
+"""The keeper as a real process: storage, ownership, invalid requests and shutdown."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MIB = 1 << 20
 
 
 class Keeper:
-    """A keeper of a run folder, on a host of this name."""
+    """A keeper process for a run folder and a node name."""
 
     def __init__(self, run: Path, host: str, *options: str) -> None:
         self.run, self.path = run, socket_path(run, host)
@@ -46,7 +46,7 @@ class Keeper:
 
 
 @contextlib.contextmanager
-def a_keeper(*options: str) -> Iterator[Keeper]:
+def running_keeper(*options: str) -> Iterator[Keeper]:
     with tempfile.TemporaryDirectory() as folder:
         keeper = Keeper(Path(folder), "host1", *options)
         try:
@@ -57,26 +57,26 @@ def a_keeper(*options: str) -> Iterator[Keeper]:
 
 @pytest.fixture(scope="module")
 def keeper() -> Iterator[Keeper]:
-    with a_keeper(f"--limit={64 * MIB}") as found:
-        yield found
+    with running_keeper(f"--limit={64 * MIB}") as keeper:
+        yield keeper
 
 
 @pytest.fixture
 def client(keeper: Keeper) -> Iterator[KeeperClient]:
-    with KeeperClient.connect(keeper.path, 30.0) as found:
-        yield found
+    with KeeperClient.connect(keeper.path, 30.0) as client:
+        yield client
 
 
-def contents(found: KeeperEntry | None) -> bytes:
-    assert found is not None
-    with mmap.mmap(found.descriptors[0], 0) as memory:
+def contents(entry: KeeperEntry | None) -> bytes:
+    assert entry is not None
+    with mmap.mmap(entry.descriptors[0], 0) as memory:
         data = memory[:5]
-    close_all(found.descriptors)
+    close_all(entry.descriptors)
     return data
 
 
 def in_another_process(path: Path, code: str) -> subprocess.Popen[str]:
-    """A process that is connected as `k` to the keeper and runs `code`; it says what it prints."""
+    """Runs `code` in a new process, in which `k` is a connected KeeperClient."""
     program = f"from slurm_ft.keeper.client import KeeperClient\nk = KeeperClient.connect({str(path)!r})\n{code}"
     return subprocess.Popen(
         [sys.executable, "-c", program],
@@ -87,37 +87,37 @@ def in_another_process(path: Path, code: str) -> subprocess.Popen[str]:
     )
 
 
-def test_memory_lives_on_when_the_process_that_wrote_it_was_killed(keeper: Keeper, client: KeeperClient) -> None:
+def test_memory_survives_its_killed_writer(keeper: Keeper, client: KeeperClient) -> None:
     code = "import mmap\nfd = k.make(4096)\nmmap.mmap(fd, 4096)[:5] = b'state'\nk.put('live', {'step': 7}, [fd])\n"
     writer = in_another_process(keeper.path, code + "print('put', flush=True)\ninput()")
     assert writer.stdout is not None and writer.stdout.readline() == "put\n"
-    with pytest.raises(KeeperRefused, match=f"process {writer.pid} owns live and lives on after 0 s"):
+    with pytest.raises(KeeperRefused, match=f"process {writer.pid} owns live and is still running after 0 s"):
         client.get("live", claim=True)
-    with pytest.raises(KeeperRefused, match="owns live and lives"):
+    with pytest.raises(KeeperRefused, match="owns live and is still running"):
         client.put("live", {}, [client.make(1)])
-    with pytest.raises(KeeperRefused, match="owns live and lives"):
+    with pytest.raises(KeeperRefused, match="owns live and is still running"):
         client.drop("live")
     os.kill(writer.pid, signal.SIGKILL)
-    found = client.get("live", claim=True, wait=10)
-    assert found is not None and (found.meta, found.owner) == ({"step": 7}, writer.pid)
-    assert contents(found) == b"state"
+    entry = client.get("live", claim=True, wait=10)
+    assert entry is not None and (entry.meta, entry.owner) == ({"step": 7}, writer.pid)
+    assert contents(entry) == b"state"
     writer.communicate()
     client.drop("live")
     assert client.get("live") is None
 
 
-def test_a_claim_waits_for_the_end_of_the_owner(keeper: Keeper, client: KeeperClient) -> None:
+def test_claim_waits_for_the_owner_to_exit(keeper: Keeper, client: KeeperClient) -> None:
     owner = in_another_process(keeper.path, "k.put('mine', {}, [k.make(1)])\nprint('put', flush=True)\ninput()")
     assert owner.stdout is not None and owner.stdin is not None and owner.stdout.readline() == "put\n"
-    heir = in_another_process(keeper.path, "print('asks', flush=True)\nprint(k.get('mine', True, 10).owner)")
-    assert heir.stdout is not None and heir.stdout.readline() == "asks\n"
+    claimant = in_another_process(keeper.path, "print('asks', flush=True)\nprint(k.get('mine', True, 10).owner)")
+    assert claimant.stdout is not None and claimant.stdout.readline() == "asks\n"
     assert client.names()["mine"] == {"bytes": 1, "owner": owner.pid, "owned": True}
     owner.communicate("\n", timeout=10)
-    assert heir.communicate(timeout=10)[0] == f"{owner.pid}\n"
+    assert claimant.communicate(timeout=10)[0] == f"{owner.pid}\n"
     client.drop("mine")
 
 
-def test_a_put_under_the_same_name_replaces_and_frees_what_was_there(client: KeeperClient) -> None:
+def test_put_replaces_and_frees_the_previous_entry(client: KeeperClient) -> None:
     for _ in range(3):  # 48 MiB each under a limit of 64
         descriptor = client.make(16 * MIB)
         client.put("big", {}, [descriptor, descriptor, descriptor])
@@ -129,7 +129,7 @@ def test_a_put_under_the_same_name_replaces_and_frees_what_was_there(client: Kee
     os.close(client.make(17 * MIB))
 
 
-def test_made_memory_is_filled_and_cannot_be_shrunk(client: KeeperClient) -> None:
+def test_allocated_memory_is_populated_and_sealed(client: KeeperClient) -> None:
     descriptor = client.make(2 * MIB)
     try:
         assert os.fstat(descriptor).st_blocks * 512 == 2 * MIB
@@ -139,8 +139,8 @@ def test_made_memory_is_filled_and_cannot_be_shrunk(client: KeeperClient) -> Non
         os.close(descriptor)
 
 
-def test_what_is_no_memory_is_refused(client: KeeperClient) -> None:
-    with socket.socket() as some, pytest.raises(KeeperRefused, match="only memory can be held"):
+def test_non_memory_descriptors_are_rejected(client: KeeperClient) -> None:
+    with socket.socket() as some, pytest.raises(KeeperRefused, match="does not refer to memory"):
         client.put("socket", {}, [some.fileno()])
     with pytest.raises(KeeperRefused, match="no descriptor"):
         client.put("nothing", {}, [])
@@ -159,23 +159,23 @@ requests = st.dictionaries(st.sampled_from(["v", "op", "name", "meta", "bytes", 
 
 
 @given(requests)
-def test_any_object_gets_an_answer_or_is_refused_in_words(packet: dict[str, object]) -> None:
-    shelf = MemoryStore(1 << 20)
+def test_any_request_succeeds_or_is_rejected_with_a_reason(packet: dict[str, object]) -> None:
+    store = MemoryStore(1 << 20)
     try:
-        reply, _, _ = handle_request(shelf, packet, [], os.getpid())
+        reply, _, _ = handle_request(store, packet, [], os.getpid())
     except KeeperRefused as error:
         assert str(error)
     else:
         assert reply["ok"] is True
 
 
-def test_rubbish_on_the_socket_is_refused_and_the_connection_goes_on(keeper: Keeper) -> None:
+def test_malformed_packets_leave_the_connection_usable(keeper: Keeper) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as raw:
         raw.connect(str(keeper.path))
-        for rubbish in (b"{", b"[1]", b"\xff\xfe", b"x" * (PACKET_BYTES + 100), b"[" * 50_000):
-            raw.send(rubbish)
+        for malformed in (b"{", b"[1]", b"\xff\xfe", b"x" * (PACKET_BYTES + 100), b"[" * 50_000):
+            raw.send(malformed)
             reply = receive(raw)
-            assert reply is not None and reply[0]["ok"] is False and "this is no request" in reply[0]["why"]
+            assert reply is not None and reply[0]["ok"] is False and "malformed request" in reply[0]["why"]
         raw.send(b'{"v":1,"op":"list"}')
         reply = receive(raw)
         assert reply is not None and reply[0]["ok"] is True
@@ -185,7 +185,7 @@ def test_descriptors_of_refused_requests_are_closed(keeper: Keeper, client: Keep
     def count() -> int:
         return len(os.listdir(f"/proc/{keeper.process.pid}/fd"))
 
-    client.names()  # answered: the keeper has accepted this connection
+    client.names()  # a reply proves that the keeper has accepted this connection
     before, descriptor = count(), client.make(1)
     for _ in range(20):
         with pytest.raises(KeeperRefused):
@@ -194,41 +194,41 @@ def test_descriptors_of_refused_requests_are_closed(keeper: Keeper, client: Keep
     wait_until(lambda: count() <= before)
 
 
-def test_only_its_user_can_reach_it(keeper: Keeper) -> None:
+def test_socket_is_private(keeper: Keeper) -> None:
     assert stat.S_IMODE(os.stat(keeper.path).st_mode) == 0o600
     assert stat.S_IMODE(os.stat(keeper.path.parent).st_mode) == 0o700
     assert len(str(socket_path("/" + "a" * 4000, "h" * 300, uid=2**32 - 2))) < 108
 
 
-def test_a_folder_that_others_could_have_made_is_not_trusted(tmp_path: Path) -> None:
+def test_shared_or_symlinked_directory_is_rejected(tmp_path: Path) -> None:
     make_private_directory(tmp_path / "user" / "run")
     check_private_directory(tmp_path / "user" / "run")
     (tmp_path / "user" / "run").chmod(0o755)
     (tmp_path / "link").symlink_to(tmp_path / "user")
     for folder in (tmp_path / "user" / "run", tmp_path / "link"):
-        with pytest.raises(PermissionError, match="this user's alone"):
+        with pytest.raises(PermissionError, match="not a private directory"):
             check_private_directory(folder)
         with pytest.raises(PermissionError):
             make_private_directory(folder / "below" if folder.is_symlink() else folder)
 
 
-def test_two_keepers_of_a_run_on_a_host_are_one() -> None:
-    with a_keeper() as first:
+def test_second_keeper_on_a_node_exits() -> None:
+    with running_keeper() as first:
         KeeperClient.connect(first.path, 30.0).close()
         second = Keeper(first.run, "host1")
-        assert "there is one already" in second.process.communicate(timeout=10)[1]
+        assert "already running" in second.process.communicate(timeout=10)[1]
         assert second.process.returncode == 0
         KeeperClient.connect(first.path, 30.0).close()
-        words = first.end()
-        assert "it was told to" in words and first.process.returncode == 0
+        stderr = first.end()
+        assert "received a stop signal" in stderr and first.process.returncode == 0
         assert not first.path.parent.exists()
 
 
-def test_it_leaves_by_itself_when_nobody_is_connected_and_no_controller_writes() -> None:
-    with a_keeper("--orphan-timeout=0.2") as keeper:
+def test_orphaned_keeper_exits_after_the_last_client() -> None:
+    with running_keeper("--orphan-timeout=0.2") as keeper:
         connected = KeeperClient.connect(keeper.path, 30.0)
         with pytest.raises(subprocess.TimeoutExpired):
             keeper.process.wait(1.5)
         connected.close()
-        _, words = keeper.process.communicate(timeout=10)
-        assert "no controller for 0.2 s" in words
+        _, stderr = keeper.process.communicate(timeout=10)
+        assert "no controller for 0.2 s" in stderr

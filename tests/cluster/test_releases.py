@@ -107,4 +107,4 @@ def test_where_a_jobs_first_host_manages_its_steps_they_are_found_and_the_run_sa
         job.finish(0)
     assert isinstance(steps, list) and {"sft-r0-s1", "sft-r1-s1"} <= {step.name for step in steps}
     log = next((tmp_path / "runs" / ".submitit").glob(f"{job_id}_*log.err")).read_text()
-    assert "managed by its first host" in log and "the loss of that host ends the run" in log
+    assert "managed by the job's first node" in log and "losing that node ends the run" in log

@@ -167,7 +167,7 @@ def test_in_a_heterogeneous_job_the_run_uses_the_first_component(devcluster: Dev
         "#!/bin/bash\n#SBATCH -N 2 --no-kill\n#SBATCH hetjob\n#SBATCH -N 1\nexec slurm-ft run -- python train.py 3\n"
     )
     out = folder.call(SLURM_FT, "submit", "--local-run-dir", "job.sbatch")
-    assert "the run uses its first component alone" in out and "2 of 2 replicas finished" in out
+    assert "the run uses only its first component" in out and "2 of 2 replicas finished" in out
 
 
 def test_programs_that_a_script_runs_one_after_the_other_are_runs_of_their_own(
@@ -209,8 +209,8 @@ def test_a_job_that_waits_for_a_host_is_submitted_with_a_warning(devcluster: Dev
     try:
         out = folder.call(SLURM_FT, "submit", "--local-run-dir", "--no-wait", "job.sbatch")
         again = folder.call(SLURM_FT, "submit", "--local-run-dir", "--no-wait", "--replicas", "4", "--", "sleep", "1")
-        assert "warning: with the nodes that are up the job could not start" in out and "submitted job as job" in out
-        assert "warning: with the nodes that are up" in again and "submitted sleep as job" in again
+        assert "warning: the job cannot start on the nodes that are up" in out and "submitted job as job" in out
+        assert "warning: the job cannot start on the nodes that are up" in again and "submitted sleep as job" in again
     finally:
         folder.call("scancel", "--user", "root")
         folder.call("scontrol", "update", "nodename=node4", "state=resume")

@@ -129,4 +129,4 @@ def test_in_skypilots_step_of_one_host_the_run_has_all_hosts_of_the_job(folder: 
 def test_what_slurm_refuses_is_said_with_its_reason(folder: Folder) -> None:
     folder.call(SLURM_FT, "templates", "copy", "any_script")
     out = folder.call(SLURM_FT, "submit", "-p", "nowhere", "--local-run-dir", "any_script.sbatch", code=2)
-    assert "Slurm cannot give what was asked" in out and "partition" in out
+    assert "Slurm cannot satisfy the request" in out and "partition" in out

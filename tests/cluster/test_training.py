@@ -277,7 +277,7 @@ def test_more_replicas_than_nodes_wait_in_the_queue_as_with_sbatch_and_that_is_s
     job = submit("--replicas", "9", "--no-wait", "--", "python", str(PROGRAMS / "steps.py"), "1")
     out = job.finish(0)
     subprocess.run(["scancel", "--state=PENDING", "--partition=dev"], env=job.environ, check=True, timeout=30)
-    assert "warning: with the nodes that are up the job could not start" in out
+    assert "warning: the job cannot start on the nodes that are up" in out
     assert "Requested node configuration is not available" in out
 
 

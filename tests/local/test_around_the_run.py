@@ -96,7 +96,7 @@ def test_behind_a_shell_the_run_is_warned_by_its_own_clock_and_not_before_a_limi
     assert not script.events(Kind.STOP_REQUESTED)
     script.say_left("2:00")
     code, out = script.end()
-    assert code == 75 and "waits in the shell of this job's script until slurm-ft has ended" in out
+    assert code == 75 and "does not handle the time limit warning" in out
     assert "run ended with exit code 75" in out  # the events are in the job's log
 
 
@@ -105,4 +105,4 @@ def test_the_job_log_holds_what_one_rank_prints(tmp_path: Path) -> None:
     script = Script(tmp_path, "-N 1", "exec slurm-ft run --tail 0/0 -- python -c 'import say, p'", SLURM_STEPMGR="here")
     os.kill(script.process.pid, signal.SIGTERM)
     _, out = script.end()
-    assert "a word of rank 0" in out and "the loss of that host ends the run" in out
+    assert "a word of rank 0" in out and "losing that node ends the run" in out

@@ -433,6 +433,6 @@ def test_here_reads_the_given_environment(keyword):
 
 
 def test_here_fails_outside_a_slurm_job() -> None:
-    with pytest.raises(UsageError, match="no Slurm allocation around") as caught:
+    with pytest.raises(UsageError, match="no Slurm allocation found") as caught:
         Allocation.here({})
     assert "Allocation.local()" in caught.value.hint

@@ -47,7 +47,7 @@ def test_check_finds_slurm_ft_without_it_on_the_path() -> None:
 
 
 def test_hung_check_is_killed_with_its_children(tmp_path: Path) -> None:
-    assert run_check(f"sleep 600 & echo $! > {tmp_path}/pid; wait", 2.0) == "the check did not answer within 2 s"
+    assert run_check(f"sleep 600 & echo $! > {tmp_path}/pid; wait", 2.0) == "the check timed out after 2 s"
     child = int((tmp_path / "pid").read_text())
     wait_until(lambda: not lives(child), what="the check's child is gone")
 

@@ -158,7 +158,7 @@ def test_install_errors_are_explained_and_leave_no_files(
 def test_symlinked_staging_directory_is_rejected(archive: Archive, copy: Path, tmp_path: Path) -> None:
     (tmp_path / "elsewhere").mkdir()
     copy.parent.symlink_to(tmp_path / "elsewhere")
-    with pytest.raises(PermissionError, match="is not a folder of this user's alone"):
+    with pytest.raises(PermissionError, match="is not a private directory of this user"):
         host.install(copy, None, Path(archive.path), archive.sha256)
     assert list((tmp_path / "elsewhere").iterdir()) == []
 

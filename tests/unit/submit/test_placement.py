@@ -58,9 +58,9 @@ def test_placement_comes_from_slurm(scontrol: dict[str, str]) -> None:
 
 
 def test_node_count_mismatch_is_rejected(scontrol: dict[str, str]) -> None:
-    with pytest.raises(LaunchError, match="says that the job has 4 nodes") as caught:
+    with pytest.raises(LaunchError, match="reports that the job has 4 nodes") as caught:
         allocation_placement({**JOB, **scontrol, "SLURM_JOB_NUM_NODES": "4"})
-    assert "holds 3" in caught.value.message
+    assert "contains 3" in caught.value.message
 
 
 def test_invalid_hostlist_is_a_usage_error() -> None:
@@ -135,5 +135,5 @@ def test_sequential_programs_get_separate_run_folders(tmp_path: Path) -> None:
     assert names == "x-7 x-7.2 x-7.3 x-7 x-7.2"
     assert begin("d", job_id="8").root.name == "x-7"  # where that run is refused
     write_json(begin("a").again, {"after": "7", "job_id": "7", "how": "requeued"})
-    with pytest.raises(TryAgain, match="back into the queue"):
+    with pytest.raises(TryAgain, match="is being requeued"):
         begin("b")

@@ -88,7 +88,7 @@ def as_chain_link(request: Submission, number: int, run_dir: str, options: tuple
     Later links use the first link's run folder. Requeueing is disabled, because the next link resumes the run.
     """
     run_args = ("--no-requeue", f"--run-dir={run_dir}") if number > 1 else ("--no-requeue",)
-    return replace(request, words=request.run_args + run_args, options=request.options + options, chain=number)
+    return replace(request, run_args=request.run_args + run_args, options=request.options + options, chain=number)
 
 
 def submit_script(request: Submission) -> SubmittedJob:

@@ -96,6 +96,7 @@ def handle_request(
             replicator.fetch_if_newer(name, pid, packet.get("both") is True) if replicator is not None and claim else ""
         )
         entry, owner = store.get(name, pid, claim, wait)
+        # The wire format spells the key "neighbour".
         details = {"meta": entry.meta, "owner": owner, "bytes": entry.bytes, "neighbour": neighbor}
         return {"ok": True, **details}, entry.descriptors, entry
     if operation == "drop":

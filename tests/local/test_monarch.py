@@ -31,7 +31,7 @@ def run(folder: Path, *arguments: str) -> str:
 def test_a_monarch_program_runs_unchanged_and_a_lost_worker_loop_is_replaced(tmp_path: Path) -> None:
     assert run(tmp_path).startswith("[(0, ")
     out = run(tmp_path, "2", "1")
-    assert "lost slot 1 on local1 is lost: the step exited" in out
+    assert "lost slot 1 on local1 is lost: the job step exited" in out
     assert "replaced on local1" in out
     assert out.count("all placed [") == 2
     wait_until(lambda: not _left(str(tmp_path)), 20, "no worker loop is left")

@@ -415,8 +415,8 @@ def test_concurrent_meshes_are_isolated_and_keep_their_logs(tmp_path: Path) -> N
         ({"gpu": 0}, {}, "dimension gpu has size 0"),
         ({"host": 2}, {}, "reserved dimension name host"),
         ({"gpu": 1}, {"replicas": 0, "spares": -1}, "2 problems"),
-        ({"gpu": 1}, {"replicas": 3}, "3 replicas of 1 host need 3 hosts"),
-        ({"gpu": 1}, {"spares": 2}, "1 replica of 1 host and 2 spares"),
+        ({"gpu": 1}, {"replicas": 3}, "3 replicas of 1 node need 3 nodes"),
+        ({"gpu": 1}, {"spares": 2}, "1 replica of 1 node and 2 spares"),
     ],
 )
 def test_invalid_shape_is_rejected(per_host: dict[str, int], options: dict[str, int], message: str) -> None:

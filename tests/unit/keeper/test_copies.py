@@ -269,7 +269,7 @@ def test_another_switch_is_preferred_over_the_current_holder() -> None:
     ("keeper", "number", "replicas", "expected"),
     [("off", 2, 2, "--copies is 2 with --keeper off"), ("live", 2, 2, "--copies is 2 with --keeper live"),
      ("snapshot", 3, 2, "--copies is 3"), ("snapshot", 0, 2, "--copies is 0"),
-     ("both", 2, 1, "--copies is 2 with 1 host")],
+     ("both", 2, 1, "--copies is 2 with 1 node")],
 )  # fmt: skip
 def test_invalid_copies_option_is_rejected(keeper: str, number: int, replicas: int, expected: str) -> None:
     with pytest.raises(SpecError, match=expected):

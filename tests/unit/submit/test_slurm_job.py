@@ -129,7 +129,7 @@ def test_cli_watches_the_jobs_cluster(
     (cluster_b / "mine.sbatch").write_text("#!/bin/bash\n#SBATCH -N 2 -M b\nslurm-ft run -- true\n")
     watched = list[str]()
 
-    def wait(paths: RunPaths, job_id: str, cluster: str, where: str, since: int) -> int:
+    def wait(paths: RunPaths, job_id: str, cluster: str, where: str, *_: object) -> int:
         watched.append(where)
         return 0
 

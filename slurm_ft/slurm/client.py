@@ -30,6 +30,7 @@ from slurm_ft.slurm.hostlist import compress, expand
 from slurm_ft.slurm.reader import CommandReader, SlurmReader, parse_error
 from slurm_ft.slurm.units import NoTime, read_time
 from slurm_ft.slurm.views import AccountRow, Done, JobView, NoAccounting, StepView, Unknown, Unreachable
+from slurm_ft.slurm import json_rows
 
 __all__ = ["AccountRow", "Done", "JobView", "NoAccounting", "StepView", "Unknown", "Unreachable"]  # handed on
 
@@ -157,7 +158,7 @@ class SlurmClient:
         if found is not None:
             return found
         answer = self._commands.ask("sacct", *asked, "--json")
-        found = rows.account_in_json("" if isinstance(answer, Unreachable) else answer.out)
+        found = json_rows.account_in_json("" if isinstance(answer, Unreachable) else answer.out)
         return Unreachable("sacct's answer cannot be read") if found is None else found
 
     def log_files(self, job_id: int | str) -> list[Path]:

@@ -9,6 +9,7 @@ from typing import Protocol
 from slurm_ft.slurm import rows
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE, CommandAnswer, Commands
 from slurm_ft.slurm.views import JobView, StepView, Unknown, Unreachable
+from slurm_ft.slurm import json_rows
 
 
 class SlurmReader(Protocol):
@@ -59,7 +60,7 @@ class CommandReader:
         answer = self._about(job_id, "squeue", "--json", "--states=all", f"--jobs={job_id}")
         if not isinstance(answer, CommandAnswer):
             return answer
-        return _picked("squeue --json", job_id, rows.jobs_in_json(answer.out, time.time()), answer)
+        return _picked("squeue --json", job_id, json_rows.jobs_in_json(answer.out, time.time()), answer)
 
     def my_jobs(self) -> list[JobView] | Unreachable:
         answer = self.commands.ask("squeue", "--noheader", "--states=all", "--me", f"--Format={rows.NAMED_FORMAT}")

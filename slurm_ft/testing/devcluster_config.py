@@ -24,6 +24,8 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.testing import devcluster_processes
+from slurm_ft.testing import devcluster_network
+
 
 PROGRAMS = ("munged", "slurmctld", "slurmd", "srun", "sbatch", "scancel", "scontrol", "sinfo", "setsid")
 OF_SLURM = frozenset(PROGRAMS) - {"munged", "setsid"} | {"slurmstepd", "slurmdbd", "sacct", "sacctmgr"}
@@ -273,11 +275,11 @@ def gres_conf(folder: Path, shape: Shape) -> str:
 
 
 def slurm_conf(folder: Path, shape: Shape, ports: list[int]) -> str:
-    machine = devcluster_processes.machine()
+    machine = devcluster_network.machine()
     return SLURM_CONF.format(
         folder=folder,
         machine=machine,
-        address=f"{devcluster_processes.BLOCK}.{shape.subnet}.1" if shape.netns else LOOPBACK,
+        address=f"{devcluster_network.BLOCK}.{shape.subnet}.1" if shape.netns else LOOPBACK,
         user=user_name(),
         port=ports[0],
         gres_types="GresTypes=gpu" if shape.gpus else "# no GPUs",
@@ -301,7 +303,7 @@ def port_count(shape: Shape) -> int:
 
 
 def _node_lines(folder: Path, shape: Shape, machine: str, ports: list[int]) -> str:
-    network = devcluster_processes.Network(folder, shape.names)
+    network = devcluster_network.Network(folder, shape.names)
     size = f"CPUs={shape.cpus} RealMemory={shape.memory}" + (f" Gres=gpu:{shape.gpus}" if shape.gpus else "")
     return "\n".join(
         f"NodeName={name} NodeHostname={name if shape.netns else machine} "
@@ -316,92 +318,3 @@ def user_name() -> str:
     except KeyError:
         text = f"user {os.geteuid()} has no name on this machine, and Slurm wants one"
         raise LaunchError(text, hint="add the user to /etc/passwd, or run as another one") from None
-
-
-DATABASE_PROGRAMS = ("slurmdbd", "sacctmgr", "sacct", "mariadbd")
-DATABASE_PACKAGES = "apt-get install slurmdbd mariadb-server-core"
-INSTALL_SECONDS = 60.0
-
-SLURMDBD_CONF = """\
-DbdHost={machine}
-DbdAddr=127.0.0.1
-DbdPort={port}
-SlurmUser={user}
-AuthType=auth/munge
-AuthInfo=socket={folder}/munge.sock
-CommunicationParameters=NoInAddrAny
-PidFile={folder}/slurmdbd.pid
-LogFile={folder}/log/slurmdbd.log
-StorageType=accounting_storage/mysql
-StorageHost=localhost
-StorageUser={user}
-StorageLoc=slurm_acct_db
-{plugins}
-"""
-
-
-def find_database(slurm_root: str = "") -> dict[str, str]:
-    """Full paths of what accounting needs. Raises LaunchError where a program is not installed."""
-    try:
-        return find_programs(DATABASE_PROGRAMS, slurm_root)
-    except LaunchError as error:
-        raise LaunchError(error.message, hint=f"`{DATABASE_PACKAGES}`") from None
-
-
-def write_accounting(folder: Path, shape: Shape, port: int) -> None:
-    """The database's folder and the file that slurmdbd reads, which it takes from none but its own user."""
-    (folder / "db").mkdir(mode=0o700)
-    conf = folder / "slurmdbd.conf"
-    conf.touch(mode=0o600)
-    values = {"machine": devcluster_processes.machine(), "user": user_name(), "plugins": plugin_line(shape)}
-    conf.write_text(SLURMDBD_CONF.format(folder=folder, port=port, **values))
-
-
-def fill_database(folder: Path, programs: dict[str, str]) -> None:
-    """Make the system tables of an empty database: the stored procedures of slurmdbd live in them.
-
-    mariadb-install-db does this too, and four times slower: it adds help texts, time zones and views.
-    """
-    tables = Path(programs["mariadbd"]).resolve().parents[1] / "share/mysql/mysql_system_tables.sql"
-    log = folder / "log" / "mariadb-bootstrap.out"
-    try:
-        sql = b"create database mysql;\nuse mysql;\n" + tables.read_bytes()
-        with open(log, "wb") as out:
-            argv = [*_server(folder, programs), "--bootstrap"]
-            done = subprocess.run(argv, input=sql, stdout=out, stderr=out, timeout=INSTALL_SECONDS)
-    except OSError as error:
-        raise LaunchError(f"the database could not be made: {error}", hint=f"`{DATABASE_PACKAGES}`") from None
-    except subprocess.TimeoutExpired:
-        raise LaunchError(f"the database was not made in {INSTALL_SECONDS:.0f} s", hint="is the disk busy?") from None
-    if done.returncode:
-        raise LaunchError("the database could not be made", hint=f"see {log}")
-
-
-# Nothing in this database outlives the cluster: it need not be safe, nor large.
-_SMALL = (
-    "--innodb-buffer-pool-size=32M",
-    "--innodb-log-file-size=8M",
-    "--innodb-flush-log-at-trx-commit=0",
-    "--innodb-flush-method=nosync",
-    "--innodb-doublewrite=0",
-    "--performance-schema=0",
-)
-
-
-def mariadbd(folder: Path, programs: dict[str, str]) -> list[str]:
-    files = [f"--socket={database_socket(folder)}", f"--pid-file={folder / 'mariadbd.pid'}"]
-    return [*_server(folder, programs), *files, "--skip-networking"]
-
-
-def _server(folder: Path, programs: dict[str, str]) -> list[str]:
-    options = ["--no-defaults", f"--datadir={folder / 'db'}", f"--tmpdir={folder}", f"--user={user_name()}"]
-    return [programs["mariadbd"], *options, "--skip-grant-tables", "--skip-log-bin", *_SMALL]
-
-
-def database_socket(folder: Path) -> Path:
-    return folder / "mariadb.sock"
-
-
-def environment(folder: Path) -> dict[str, str]:
-    """What slurmdbd needs to find the database, and newer clients (MariaDB 11.4 on) to do without TLS there."""
-    return {"MYSQL_UNIX_PORT": os.fspath(database_socket(folder)), "MARIADB_TLS_DISABLE_PEER_VERIFICATION": "1"}

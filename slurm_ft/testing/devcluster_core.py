@@ -17,8 +17,13 @@ from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing import devcluster_quota as quota
 from slurm_ft.testing.devcluster_config import Shape
-from slurm_ft.testing.devcluster_processes import HOST, MARK, Network, Process, sweep
+from slurm_ft.testing.devcluster_processes import HOST
+from slurm_ft.testing.devcluster_processes import CLUSTER_TAG
+from slurm_ft.testing.devcluster_network import Network
+from slurm_ft.testing.devcluster_processes import Process
+from slurm_ft.testing.devcluster_network import sweep
 from slurm_ft.testing.folder_cluster import INIT, FolderCluster, detach, in_use, outside_slurm, resolve
+from slurm_ft.testing import devcluster_accounting
 
 ANSWER_SECONDS = 3.0  # for one Slurm command; whoever waits for more asks again
 USABLE = frozenset({"idle", "mixed", "allocated", "completing"})
@@ -98,7 +103,7 @@ class DevCluster(FolderCluster):
     def _check_machine(self) -> None:
         config.find_programs(slurm_root=self.shape.slurm_root)
         if self.shape.accounting:
-            config.find_database(self.shape.slurm_root)
+            devcluster_accounting.find_database(self.shape.slurm_root)
 
     def _recall(self) -> None:
         self.shape = config.shape_of(self.folder) or self.shape
@@ -125,12 +130,12 @@ class DevCluster(FolderCluster):
 
     def _start_accounting(self, deadline: float, port: int) -> None:
         """Database, slurmdbd and the cluster's name in it, in this order: slurmctld fetches its ids at its start."""
-        programs = config.find_database(self.shape.slurm_root)
-        config.write_accounting(self.folder, self.shape, port)
-        config.fill_database(self.folder, programs)
-        self._spawn("mariadbd", config.mariadbd(self.folder, programs))
-        self._await(config.database_socket(self.folder).is_socket, deadline, "mariadbd")
-        self._spawn("slurmdbd", [programs["slurmdbd"], "-D"], config.environment(self.folder))
+        programs = devcluster_accounting.find_database(self.shape.slurm_root)
+        devcluster_accounting.write_accounting(self.folder, self.shape, port)
+        devcluster_accounting.fill_database(self.folder, programs)
+        self._spawn("mariadbd", devcluster_accounting.mariadbd(self.folder, programs))
+        self._await(devcluster_accounting.database_socket(self.folder).is_socket, deadline, "mariadbd")
+        self._spawn("slurmdbd", [programs["slurmdbd"], "-D"], devcluster_accounting.environment(self.folder))
         add = ("sacctmgr", "--immediate", "--quiet", "add", "cluster", "devcluster")
         listed = ("sacctmgr", "--noheader", "--parsable2", "list", "cluster", "format=cluster")
         self._await(
@@ -149,7 +154,7 @@ class DevCluster(FolderCluster):
         command = [sys.executable, "-I", "-S", str(INIT), *command]
         if self.shape.netns:
             command = self.network.inside(name, command) if name in self.hosts else self.network.beside(command)
-        environment = outside_slurm() | {MARK: str(self.folder), HOST: name, "SLURM_CONF": str(self._conf)}
+        environment = outside_slurm() | {CLUSTER_TAG: str(self.folder), HOST: name, "SLURM_CONF": str(self._conf)}
         environment |= extra or {}
         with open(self.folder / "log" / f"{name}.out", "wb") as out:
             detach(command, environment, out, cwd=self.folder)

@@ -27,7 +27,10 @@ from slurm_ft.syscalls import ProcessHandle, start_time
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.devcluster_init import ENDED
-from slurm_ft.testing.devcluster_processes import HOST, MARK, WATCHER, Process
+from slurm_ft.testing.devcluster_processes import HOST
+from slurm_ft.testing.devcluster_processes import CLUSTER_TAG
+from slurm_ft.testing.devcluster_processes import WATCHER
+from slurm_ft.testing.devcluster_processes import Process
 
 ATTEMPTS = 3  # of `up`, when a port was taken between our look and the daemon's
 INIT = Path(__file__).with_name("devcluster_init.py")
@@ -143,7 +146,7 @@ class FolderCluster(ABC):
             raise UsageError(f"no process {self.owner} to live with: {error.strerror}") from None
         command = [sys.executable, "-m", self.MODULE, "watch", "--folder", str(self.folder)]
         with open(self.folder / "log" / "watcher.out", "ab") as out:
-            environment = outside_slurm() | {MARK: str(self.folder), HOST: WATCHER}
+            environment = outside_slurm() | {CLUSTER_TAG: str(self.folder), HOST: WATCHER}
             detach([*command, "--owner", str(self.owner), str(started)], environment, out)
 
     # -- waiting and locking
@@ -208,7 +211,7 @@ def in_use(folder: Path) -> bool:
 
 def outside_slurm() -> dict[str, str]:
     """This process's environment without the traces of a Slurm job or of another devcluster around it."""
-    ours = (MARK, HOST, "SLURMD_NODENAME", env.DEVCLUSTER)
+    ours = (CLUSTER_TAG, HOST, "SLURMD_NODENAME", env.DEVCLUSTER)
     return {
         key: value
         for key, value in os.environ.items()

@@ -47,7 +47,7 @@ def binds() -> list[str]:
     return ["/usr:/usr:ro", *(f"{place}:{place}:ro" for place in sorted(pythons) if not place.startswith("/usr"))]
 
 
-def lacking(runtime: str) -> str:
+def unavailable_reason(runtime: str) -> str:
     """Why there can be no container by this runtime here, or ''."""
     program = "runc" if runtime == "oci" else runtime
     if os.getuid() != 0:

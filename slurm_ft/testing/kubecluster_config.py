@@ -19,7 +19,8 @@ from typing import Any
 
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.testing import devcluster_config, images
-from slurm_ft.testing.devcluster_processes import BLOCK, cluster_id
+from slurm_ft.testing.devcluster_network import BLOCK
+from slurm_ft.testing.devcluster_network import cluster_id
 
 PROGRAMS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet")
 FROM_DEBIAN = ("etcd", "containerd", "ctr", "runc", "openssl")
@@ -30,7 +31,7 @@ CLAIM = "runs"
 SERVICES = "198.19"
 """The other half of the block for testing networks: there the API server has a second address, for pods."""
 ADDRESSES_A_NODE = 32
-MOST_NODES = 256 // ADDRESSES_A_NODE - 1
+MAX_NODES = 256 // ADDRESSES_A_NODE - 1
 GPU = "amd.com/gpu"
 
 SYSCTLS = {
@@ -92,8 +93,8 @@ class Shape:
     subnet: int = 0
 
     def __post_init__(self) -> None:
-        if not 1 <= self.nodes <= MOST_NODES:
-            raise UsageError(f"--nodes {self.nodes}", hint=f"there can be 1 to {MOST_NODES}")
+        if not 1 <= self.nodes <= MAX_NODES:
+            raise UsageError(f"--nodes {self.nodes}", hint=f"there can be 1 to {MAX_NODES}")
         if self.gpus < 0:
             raise UsageError(f"--gpus {self.gpus}", hint="0 or more")
 

@@ -24,10 +24,16 @@ from urllib.error import HTTPError
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing import kubecluster_config as config
-from slurm_ft.testing.devcluster_config import SYSTEM_FOLDERS, check_folder
-from slurm_ft.testing.devcluster_processes import HOST, MARK, Network, Process, sweep
+from slurm_ft.testing.devcluster_config import SYSTEM_FOLDERS
+from slurm_ft.testing.devcluster_config import check_folder
+from slurm_ft.testing.devcluster_processes import HOST
+from slurm_ft.testing.devcluster_processes import CLUSTER_TAG
+from slurm_ft.testing.devcluster_network import Network
+from slurm_ft.testing.devcluster_processes import Process
+from slurm_ft.testing.devcluster_network import sweep
 from slurm_ft.testing.folder_cluster import INIT, FolderCluster, detach, in_use, outside_slurm
 from slurm_ft.testing.kubecluster_config import CLAIM, CONTROL, Shape
+from slurm_ft.testing import devcluster_network
 
 ANSWER_SECONDS = 10.0
 CGROUPS = Path("/sys/fs/cgroup")
@@ -86,7 +92,7 @@ class KubeCluster(FolderCluster):
     # -- start and stop
 
     def _check_machine(self) -> None:
-        if why := processes.obstacle():
+        if why := devcluster_network.unavailable_reason():
             raise UsageError(f"no Kubernetes is possible here: {why}")
         config.check_machine()
 
@@ -130,7 +136,7 @@ class KubeCluster(FolderCluster):
     def _spawn(self, host: str, name: str, command: list[str]) -> None:
         """Start a daemon on a host, as nobody's child. `name` is that of its log."""
         path = os.pathsep.join([os.environ.get("PATH", os.defpath), *SYSTEM_FOLDERS])
-        environment = outside_slurm() | {MARK: str(self.folder), HOST: host, "PATH": path}
+        environment = outside_slurm() | {CLUSTER_TAG: str(self.folder), HOST: host, "PATH": path}
         command = [sys.executable, "-I", "-S", str(INIT), *command]
         if host != CONTROL:
             command = ["unshare", "--pid", "--fork", "--kill-child", *command]

@@ -18,13 +18,14 @@ from slurm_ft.testing import devcluster_config
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, SLURM_FT, Job
 from tests.waiting import wait_until
+from slurm_ft.testing import devcluster_accounting
 
 
 @pytest.fixture(scope="module")
 def accounted(slurm_programs: None, slurm_root: str) -> Iterator[DevCluster]:
     """Two hosts and their accounting."""
     try:
-        devcluster_config.find_database(slurm_root)
+        devcluster_accounting.find_database(slurm_root)
     except LaunchError as error:
         pytest.skip(f"{error.message} ({error.hint})")
     parent = Path(tempfile.mkdtemp(prefix="sft-", dir="/tmp"))

@@ -21,7 +21,7 @@ __all__ = ["submit"]
 
 @pytest.fixture(params=["podman", "oci"])
 def image(request: pytest.FixtureRequest, devcluster: DevCluster, tmp_path: Path) -> Iterator[Image]:
-    if why := images.lacking(request.param):
+    if why := images.unavailable_reason(request.param):
         pytest.skip(why)
     folder = tmp_path / "image"
     folder.mkdir()

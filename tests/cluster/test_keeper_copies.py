@@ -25,6 +25,7 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.testing import devcluster_processes
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, Job
+from slurm_ft.testing import devcluster_network
 
 STEPS = 160
 """Between two synchronisations: 8 s and more, which is longer than a repair."""
@@ -36,7 +37,7 @@ WORDS = re.compile(r"goes on from (\w+) at step (\d+)")
 @pytest.fixture(scope="module")
 def cluster(slurm_programs: None) -> Iterator[DevCluster]:
     """Four replicas and a spare."""
-    if why := devcluster_processes.obstacle():
+    if why := devcluster_network.unavailable_reason():
         pytest.skip(why)
     parent = Path(tempfile.mkdtemp(prefix="sft-", dir="/tmp"))
     with DevCluster(hosts=5, node_timeout=60, folder=parent / "c", die_with=os.getpid(), netns=True) as cluster:

@@ -23,6 +23,7 @@ from slurm_ft.testing import devcluster_processes
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, Job
 from tests.waiting import wait_until
+from slurm_ft.testing import devcluster_network
 
 PATIENCE = "600,600,5"
 """Each replica's own time-out for a collective, in seconds: that of the survivors is longer than this test may take,
@@ -32,13 +33,13 @@ and the one that is cut off soon looks for a new quorum."""
 @pytest.fixture(scope="module")
 def cluster(slurm_programs: None) -> Iterator[DevCluster]:
     """Four hosts, each in a network of its own."""
-    if why := devcluster_processes.obstacle():
+    if why := devcluster_network.unavailable_reason():
         pytest.skip(why)
     parent = Path(tempfile.mkdtemp(prefix="sft-", dir="/tmp"))
     with DevCluster(hosts=4, node_timeout=60, folder=parent / "c", die_with=os.getpid(), netns=True) as cluster:
         yield cluster
     left = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True).stdout
-    assert devcluster_processes.cluster_id(cluster.folder) not in left
+    assert devcluster_network.cluster_id(cluster.folder) not in left
     shutil.rmtree(parent)
 
 
@@ -113,9 +114,9 @@ def test_a_host_has_a_name_and_an_address_of_its_own_and_can_be_cut_healed_and_s
 def test_what_a_cluster_left_behind_is_swept_up_and_a_living_one_is_left_alone(
     cluster: DevCluster, tmp_path: Path
 ) -> None:
-    left = devcluster_processes.Network(tmp_path, ("node1",))
+    left = devcluster_network.Network(tmp_path, ("node1",))
     left.make(left.choose_subnet())
-    assert devcluster_processes.sweep(lambda folder: folder != tmp_path) == [left.id]
+    assert devcluster_network.sweep(lambda folder: folder != tmp_path) == [left.id]
     names = subprocess.run(["ip", "-brief", "link"], capture_output=True, text=True, timeout=20).stdout
     assert left.bridge not in names and cluster.network.bridge in names
     assert answers(cluster, "node1")
@@ -142,7 +143,7 @@ def test_an_agent_that_was_cut_off_dials_again_as_long_as_it_must(cluster: DevCl
     paths = RunPaths(tmp_path / "run")
     paths.create()
     make_keys(paths)
-    server = Server(paths, f"{devcluster_processes.BLOCK}.{cluster.shape.subnet}.1")
+    server = Server(paths, f"{devcluster_network.BLOCK}.{cluster.shape.subnet}.1")
     argv = cluster.network.inside("node2", [sys.executable, "-c", AGENT, str(paths.root)])
     said = tmp_path / "said"
     with open(said, "w") as output, subprocess.Popen(argv, stdout=output) as agent:
@@ -167,8 +168,8 @@ def test_a_host_that_is_cut_off_is_replaced_and_does_not_disturb_the_run_when_it
     # Everything goes by the fabric's addresses: with one host each, nothing on loopback reaches a peer.
     joined = {r: job.events(Kind.AGENT_JOINED, r)[-1].data for r in range(3)}
     assert len({about["address"] for about in joined.values()}) == 3
-    assert all(about["address"].startswith(devcluster_processes.BLOCK) for about in joined.values())
-    assert devcluster_processes.BLOCK in job.events(Kind.CONTROLLER_STARTED)[-1].data["endpoint"]
+    assert all(about["address"].startswith(devcluster_network.BLOCK) for about in joined.values())
+    assert devcluster_network.BLOCK in job.events(Kind.CONTROLLER_STARTED)[-1].data["endpoint"]
 
     victim = joined[2]["host"]
     assert ranks_on(cluster, victim)

@@ -13,6 +13,7 @@ from slurm_ft.errors import SlurmFTError
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing import kubecluster_config as config
 from slurm_ft.testing.kubecluster import KubeCluster
+from slurm_ft.testing import devcluster_network
 
 
 @pytest.fixture(scope="package")
@@ -22,7 +23,7 @@ def kubernetes() -> Iterator[KubeCluster]:
         config.check_machine()
     except SlurmFTError as error:
         pytest.skip(f"{error.message} ({error.hint})")
-    if why := processes.obstacle():
+    if why := devcluster_network.unavailable_reason():
         pytest.skip(why)
     parent = Path(tempfile.mkdtemp(prefix="sft-", dir="/tmp"))
     with KubeCluster(nodes=2, gpus=4, folder=parent / "c") as cluster:

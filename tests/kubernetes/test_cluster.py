@@ -50,7 +50,7 @@ def test_pods_of_two_nodes_reach_each_other_and_a_killed_one_and_a_dead_node_are
 
 def test_a_service_account_may_what_its_role_says(kubernetes: KubeCluster) -> None:
     try:
-        kubernetes.ask(PODS, user="system:serviceaccount:default:default").close()
+        kubernetes.request(PODS, user="system:serviceaccount:default:default").close()
     except HTTPError as error:
         assert error.code == 403
     else:

@@ -22,7 +22,7 @@ from tests.waiting import wait_until
 
 @pytest.fixture(scope="module", params=["podman", "apptainer"])
 def image(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Image:
-    if why := images.lacking(request.param):
+    if why := images.unavailable_reason(request.param):
         pytest.skip(why)
     return images.make(request.param, tmp_path_factory.mktemp(request.param))
 

@@ -271,7 +271,7 @@ def _start_with_spares(world: World, setting: Setting, inside: bool = False) -> 
 
 
 def container_missing() -> str:
-    return torchft_missing() or images.lacking(RUNTIME)
+    return torchft_missing() or images.unavailable_reason(RUNTIME)
 
 
 def keeper_missing() -> str:

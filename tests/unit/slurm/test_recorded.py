@@ -20,6 +20,7 @@ from slurm_ft.slurm.reader import CommandReader, pick
 from slurm_ft.slurm.states import ExitCode
 from slurm_ft.slurm.units import NoTime
 from slurm_ft.slurm.views import AccountRow
+from slurm_ft.slurm import json_rows
 
 RECORDED = Path(__file__).parents[2] / "recorded"
 RELEASES = sorted(place.name for place in RECORDED.iterdir() if place.name[0].isdigit())
@@ -39,7 +40,7 @@ def release(request: pytest.FixtureRequest) -> str:
 def jobs_of(release: str, form: str) -> dict[str, JobView]:
     found = {
         "text": lambda: rows.jobs(recorded(release, "squeue-names"), named=True),
-        "json": lambda: rows.jobs_in_json(recorded(release, "squeue-json"), NOW),
+        "json": lambda: json_rows.jobs_in_json(recorded(release, "squeue-json"), NOW),
         "scontrol": lambda: rows.scontrol(recorded(release, "scontrol")),
     }[form]()
     assert found is not None
@@ -89,13 +90,13 @@ def test_the_time_left_of_a_running_job_is_below_its_limit_in_text_and_counted_f
     assert isinstance(left, int) and 80000 < left <= 88200
     start = next(row.start for row in account_of(release, "text") if row.id == "5")
     assert start is not None
-    found = rows.jobs_in_json(recorded(release, "squeue-json"), start + 200)
+    found = json_rows.jobs_in_json(recorded(release, "squeue-json"), start + 200)
     assert found is not None
     assert next(view.time_left for view in found if view.job_id == "5") == 88200 - 200
 
 
 def test_scontrol_speaks_json_from_23_11_on(release: str) -> None:
-    found = rows.jobs_in_json(recorded(release, "scontrol-json"), NOW)
+    found = json_rows.jobs_in_json(recorded(release, "scontrol-json"), NOW)
     if release == "22.05":
         assert found is None
         return
@@ -127,7 +128,7 @@ def test_the_accounting_has_jobs_and_steps_with_their_ends(release: str, form: s
 
 def account_of(release: str, form: str) -> list[AccountRow]:
     answer = recorded(release, "sacct" if form == "text" else "sacct-json")
-    found = rows.account(answer) if form == "text" else rows.account_in_json(answer)
+    found = rows.account(answer) if form == "text" else json_rows.account_in_json(answer)
     assert found is not None
     return found
 
@@ -176,7 +177,7 @@ def test_words_of_a_sites_wrapper_around_the_output_are_passed_over(release: str
     assert text is not None
     assert {view.job_id: view.name for view in text}["6"] == UGLY
     assert len(text) == 9
-    document = rows.jobs_in_json(decode_output(wrapped("squeue-json")), NOW)
+    document = json_rows.jobs_in_json(decode_output(wrapped("squeue-json")), NOW)
     assert document is not None and len(document) == 9
     account = rows.account(decode_output(wrapped("sacct")))
     assert account == account_of(release, "text")
@@ -226,7 +227,7 @@ def test_a_job_that_a_federation_moved_is_found_where_it_runs() -> None:
     ],
 )
 def test_a_number_in_json_is_never_zero_by_mistake(value: Any, expected: Any) -> None:
-    assert rows.number(value) == expected
+    assert json_rows.number(value) == expected
 
 
 UNSET = {"set": False, "infinite": False, "number": 0}
@@ -250,7 +251,7 @@ UNSET = {"set": False, "infinite": False, "number": 0}
     ],
 )
 def test_an_exit_code_is_a_pair_in_every_spelling(value: Any, expected: ExitCode | None) -> None:
-    assert rows.exit_code(value) == expected
+    assert json_rows.exit_code(value) == expected
 
 
 @pytest.mark.parametrize(
@@ -270,7 +271,7 @@ def test_an_exit_code_is_a_pair_in_every_spelling(value: Any, expected: ExitCode
     ],
 )
 def test_a_state_in_json_is_a_word_or_a_base_with_flags(value: Any, name: str, base: str | None) -> None:
-    field = rows.state(value)
+    field = json_rows.state(value)
     assert (field.state.name, field.base and field.base.name) == (name, base)
 
 
@@ -294,7 +295,7 @@ def test_an_unreadable_answer_of_sacct_is_asked_for_as_json(release: str) -> Non
             return subprocess.CompletedProcess(argv, 0, out, b"")
 
     found = SlurmClient(Wrapped({})).account(1)
-    assert found == rows.account_in_json(decode_output(json_answer))
+    assert found == json_rows.account_in_json(decode_output(json_answer))
     # A time format of our own would make --json fail, and is not set there.
     assert not isinstance(found, NoAccounting | Unreachable)
 

@@ -10,6 +10,7 @@ import slurm_releases as releases
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.testing import devcluster_config
 from slurm_ft.testing import devcluster_config as config
+from slurm_ft.testing import devcluster_accounting
 
 
 @pytest.fixture
@@ -51,7 +52,7 @@ def test_accounting_has_a_port_of_its_own_and_a_file_that_only_its_user_reads(tm
     text = config.slurm_conf(tmp_path, shape, [1001, 1002, 1003, 1004])
     assert "AccountingStorageType=accounting_storage/slurmdbd" in text
     assert "AccountingStoragePort=1004" in text and "Port=1003 " in text and "Port=1004 CPUs" not in text
-    devcluster_config.write_accounting(tmp_path, shape, 1004)
+    devcluster_accounting.write_accounting(tmp_path, shape, 1004)
     conf = tmp_path / "slurmdbd.conf"
     assert conf.stat().st_mode & 0o777 == 0o600
     assert "DbdAddr=127.0.0.1" in conf.read_text() and "DbdPort=1004" in conf.read_text()
@@ -60,7 +61,7 @@ def test_accounting_has_a_port_of_its_own_and_a_file_that_only_its_user_reads(tm
 
 
 def test_the_database_has_no_network_port(tmp_path: Path) -> None:
-    argv = devcluster_config.mariadbd(tmp_path, {"mariadbd": "/usr/sbin/mariadbd"})
+    argv = devcluster_accounting.mariadbd(tmp_path, {"mariadbd": "/usr/sbin/mariadbd"})
     assert "--skip-networking" in argv and f"--socket={tmp_path}/mariadb.sock" in argv
 
 
@@ -73,7 +74,7 @@ def test_missing_programs_of_accounting_are_named_with_their_packages(monkeypatc
     monkeypatch.setenv("PATH", "/nowhere")
     monkeypatch.setattr(config, "SYSTEM_FOLDERS", ())
     with pytest.raises(LaunchError, match="slurmdbd") as caught:
-        devcluster_config.find_database()
+        devcluster_accounting.find_database()
     assert "mariadb-server-core" in caught.value.hint
 
 

@@ -9,11 +9,11 @@ import pytest
 
 from slurm_ft.errors import UsageError
 from slurm_ft.testing import kubecluster_config as config
-from slurm_ft.testing.devcluster_processes import Network
+from slurm_ft.testing.devcluster_network import Network
 
 
 def test_no_address_is_a_nodes_and_a_pods_or_that_of_pods_on_two_nodes(tmp_path: Path) -> None:
-    shape = config.Shape(nodes=config.MOST_NODES)
+    shape = config.Shape(nodes=config.MAX_NODES)
     hosts = (config.CONTROL, *shape.names)
     taken = [int(ip_address(Network(tmp_path, hosts).address(7, host))) for host in hosts]
     for number in range(1, shape.nodes + 1):

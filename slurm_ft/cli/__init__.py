@@ -1,11 +1,7 @@
-"""The command line: one click module a command, and a table that finds it.
+"""The `slurm-ft` command group and entry point.
 
-`COMMANDS` holds each command's module and its line in the help, so that `slurm-ft --help` imports no command
-and a command imports only what it needs. The function of `status` is `status_command`.
-
-`main` is the entry point. It differs from click's own in three ways: Ctrl-C leaves with 130, a reader that
-went away (`slurm-ft logs | head`) is not an error, and output that the terminal's encoding cannot hold is
-replaced instead of ending the command.
+The command NAME is `NAME_command` in `slurm_ft.cli.NAME`. `COMMANDS` holds the summaries, so `slurm-ft --help` imports
+no command.
 """
 
 from __future__ import annotations
@@ -25,25 +21,25 @@ from slurm_ft import __version__, log_level
 from slurm_ft.errors import UsageError
 
 COMMANDS = {
-    "submit": ("slurm_ft.cli.submit", "Submit a training as one Slurm job, or run it on this machine."),
-    "run": ("slurm_ft.cli.run", "Run a training inside this allocation; the last line of an sbatch script."),
-    "plan": ("slurm_ft.cli.prepare", "Say how many spares to ask for, how often to save and what to expect."),
+    "submit": ("slurm_ft.cli.submit", "Submit a training run to Slurm or Kubernetes, or start it locally."),
+    "run": ("slurm_ft.cli.run", "Start a training run in this allocation, from an sbatch script."),
+    "plan": ("slurm_ft.cli.prepare", "Estimate spare nodes, checkpoint interval and goodput."),
     "status": ("slurm_ft.cli.show", "Show the replicas of a run, like squeue."),
     "top": ("slurm_ft.cli.show", "Watch a run in the terminal, full-screen."),
     "dashboard": ("slurm_ft.cli.show", "Watch a run in a browser."),
-    "logs": ("slurm_ft.cli.show", "Print or follow what the ranks write."),
-    "explain": ("slurm_ft.cli.show", "Say why each replica is where it is and what comes next."),
-    "inject": ("slurm_ft.cli.control", "Break one rank of a running run, to see it repaired."),
+    "logs": ("slurm_ft.cli.show", "Print or follow the logs of ranks."),
+    "explain": ("slurm_ft.cli.show", "Explain each replica's state and what happens next."),
+    "inject": ("slurm_ft.cli.control", "Inject a fault into a run to test recovery."),
     "report": ("slurm_ft.cli.show", "Report incidents, recovery times and goodput."),
-    "metrics": ("slurm_ft.cli.show", "Give a run's figures to Prometheus."),
-    "save": ("slurm_ft.cli.control", "Ask the ranks of a run to save now, and say what came of it."),
-    "check": ("slurm_ft.cli.prepare", "Look whether hosts are fit to train; silent when all is well."),
-    "stop": ("slurm_ft.cli.control", "End a run in order: its ranks may save first."),
-    "cancel": ("slurm_ft.cli.control", "End a run now: scancel its job or end its local head."),
-    "list": ("slurm_ft.cli.show", "List the runs in the runs folder."),
-    "templates": ("slurm_ft.cli.setup", "List, show or copy sbatch scripts to start from."),
-    "config": ("slurm_ft.cli.setup", "Show the settings that hold here, and where each comes from."),
-    "env": ("slurm_ft.cli.setup", "Show which variables reach a job, a replica's step and a rank."),
+    "metrics": ("slurm_ft.cli.show", "Export a run's metrics to Prometheus."),
+    "save": ("slurm_ft.cli.control", "Save a checkpoint now."),
+    "check": ("slurm_ft.cli.prepare", "Run node health checks."),
+    "stop": ("slurm_ft.cli.control", "Stop a run gracefully, saving a checkpoint first."),
+    "cancel": ("slurm_ft.cli.control", "Cancel a run without waiting for a checkpoint."),
+    "list": ("slurm_ft.cli.show", "List runs, newest first."),
+    "templates": ("slurm_ft.cli.setup", "List, show or copy example sbatch scripts."),
+    "config": ("slurm_ft.cli.setup", "Show the effective settings and their origins."),
+    "env": ("slurm_ft.cli.setup", "Show which environment variables slurm-ft drops or sets."),
     "module": ("slurm_ft.cli.setup", "Print or write the modulefile of an installation."),
     "completion": ("slurm_ft.cli.setup", "Print the completion script of bash, zsh or fish."),
 }
@@ -53,7 +49,7 @@ EXIT_BROKEN_PIPE = 128 + signal.SIGPIPE
 
 
 class LazyGroup(click.Group):
-    """A group that imports a command when it is used, and not to list it."""
+    """A group that imports a command only when it is invoked."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -61,7 +57,7 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        command: click.Command = getattr(importlib.import_module(COMMANDS[cmd_name][0]), f"{cmd_name}_command")
+        command: click.Command = getattr(importlib.import_module(f"slurm_ft.cli.{cmd_name}"), f"{cmd_name}_command")
         return command
 
     def resolve_command(
@@ -75,20 +71,20 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem[str]]:
-        # From the table, since click's own imports each command to see whether it is hidden.
-        names = [CompletionItem(name, help=line) for name, (_, line) in COMMANDS.items() if name.startswith(incomplete)]
+        # click's implementation would import every command to check whether it is hidden.
+        names = [CompletionItem(name, help=line) for name, line in COMMANDS.items() if name.startswith(incomplete)]
         return names + click.Command.shell_complete(self, ctx, incomplete)
 
     def invoke(self, ctx: click.Context) -> Any:
-        # Here and not in `main`, because click takes a broken pipe for a failure and leaves with 1.
+        # Handle this before click does, which would exit with code 1.
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            _leave_without_reader()
+            _exit_on_broken_pipe()
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(name, line) for name, (_, line) in COMMANDS.items()])
+            formatter.write_dl(list(COMMANDS.items()))
 
 
 EPILOG = """\b
@@ -101,18 +97,18 @@ Examples:
 @click.command(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]}, epilog=EPILOG)
 @click.version_option(__version__, prog_name="slurm-ft", message="%(prog)s %(version)s")
 def cli() -> None:
-    """Keep a distributed PyTorch training alive inside one Slurm allocation."""
+    """Fault-tolerant PyTorch training inside one Slurm allocation."""
     log_level.configure("CLI")
 
 
 def main() -> NoReturn:
-    """The entry point `slurm-ft`."""
-    if any(word.startswith("--env") for word in sys.argv):
+    """Runs the CLI. Exits with 130 on Ctrl-C, and silently with 141 on a broken pipe (`slurm-ft logs | head`)."""
+    if any(argument.startswith("--env") for argument in sys.argv):
         from slurm_ft.cli.common import hide_secrets
 
         hide_secrets()
     for stream in (sys.stdout, sys.stderr):
-        _never_fail_to_encode(stream)
+        _replace_unencodable(stream)
     try:
         result = cli.main(prog_name="slurm-ft", standalone_mode=False)
         sys.stdout.flush()
@@ -122,18 +118,18 @@ def main() -> NoReturn:
     except (KeyboardInterrupt, click.Abort):
         sys.exit(EXIT_INTERRUPTED)
     except BrokenPipeError:
-        _leave_without_reader()
+        _exit_on_broken_pipe()
     sys.exit(result if isinstance(result, int) else 0)
 
 
-def _leave_without_reader() -> NoReturn:
-    # What is left in the buffer would raise again when Python flushes it at exit.
+def _exit_on_broken_pipe() -> NoReturn:
+    # Buffered output would raise again when Python flushes it at exit.
     with contextlib.suppress(OSError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     sys.exit(EXIT_BROKEN_PIPE)
 
 
-def _never_fail_to_encode(stream: TextIO) -> None:
+def _replace_unencodable(stream: TextIO) -> None:
     reconfigure = getattr(stream, "reconfigure", None)
     if reconfigure is not None:
         reconfigure(errors="replace")

@@ -32,14 +32,14 @@ from slurm_ft.paths import RunPaths
 @common.run_argument
 @common.dry_run_option
 def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
-    """End a run now: scancel its Slurm job, with all links of its chain, or send TERM to the head of a local run.
+    """Cancel a run now: scancel its Slurm job and any chained jobs, or send SIGTERM to a local run.
 
-    To let the ranks save first, use `slurm-ft stop`.
+    To save a checkpoint first, use `slurm-ft stop`.
     """
     paths = runs.find(run, runs_folder)
     snapshot = control.await_settled(paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
     if snapshot.ended is not None and not control.pending_job(paths, snapshot):
-        common.say(f"run {paths.root.name} has ended already, with exit code {snapshot.ended}")
+        common.say(f"run {paths.root.name} has already ended with exit code {snapshot.ended}")
         return
     plan = control.plan_cancel(paths, snapshot)
     if dry_run:
@@ -50,33 +50,33 @@ def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
 
 @common.command("stop", examples=("slurm-ft stop", "slurm-ft stop titan-4711 --no-wait"))
 @common.run_argument
-@click.option("--no-wait", is_flag=True, help="Ask for it and do not wait for the end.")
+@click.option("--no-wait", is_flag=True, help="Return without waiting for the run to end.")
 @common.dry_run_option
 def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool) -> None:
-    """End a run in order: ranks that can save do so first, then they get TERM.
+    """Stop a run gracefully: ranks save a checkpoint if they support it, then receive SIGTERM.
 
-    `touch stop` in the run folder does the same, for a colleague too.
+    Anyone with write access to the run folder can do the same with `touch stop` there.
     """
     paths = runs.find(run, runs_folder)
     if dry_run:
         click.echo(f"touch {paths.stop}")
         return
     snapshot = control.await_settled(paths, control.Deadline(control.SETTLE_TIMEOUT))
-    waits_in = control.pending_job(paths, snapshot)
-    if waits_in:
+    pending_job = control.pending_job(paths, snapshot)
+    if pending_job:
         control.stop(paths)
         common.say(
-            f"run {paths.root.name} waits in job {waits_in}, and stops as soon as that begins;"
+            f"run {paths.root.name} is pending as job {pending_job} and will stop when that job starts;"
             " `slurm-ft cancel` takes the job out of the queue"
         )
         return
     if snapshot.ended is not None:
-        common.say(f"run {paths.root.name} has ended already, with exit code {snapshot.ended}")
+        common.say(f"run {paths.root.name} has already ended with exit code {snapshot.ended}")
         return
     if snapshot.started is not None and liveness.is_alive(paths, snapshot, time.time()) is False:
-        raise RunFailed(f"nobody looks after run {paths.root.name} any more", "there is nothing to stop")
+        raise RunFailed(f"run {paths.root.name} has no live controller", "there is nothing to stop")
     control.stop(paths)
-    common.say(f"run {paths.root.name} is asked to stop")
+    common.say(f"requested a stop of run {paths.root.name}")
     if no_wait:
         return
     code = control.await_end(paths, liveness.AbandonedCheck(paths))
@@ -84,19 +84,19 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
         common.say(f"run {paths.root.name} was cancelled meanwhile")
         return
     if code is None:
-        raise RunFailed(f"run {paths.root.name} was left without having ended", "see `slurm-ft status`")
+        raise RunFailed(f"run {paths.root.name} lost its controller before it could stop", "see `slurm-ft status`")
     common.say(f"run {paths.root.name} has ended with exit code {code}: {exit_meaning(code)}")
 
 
 @common.command("save", examples=("slurm-ft save", "slurm-ft save titan-4711 --no-wait"))
 @common.run_argument
-@click.option("--no-wait", is_flag=True, help="Ask for it and do not wait for the answer.")
+@click.option("--no-wait", is_flag=True, help="Return without waiting for the checkpoint.")
 @common.dry_run_option
 def save_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool) -> None:
-    """Ask the ranks of a run to save, and wait until they have.
+    """Request a checkpoint and wait until it is written.
 
-    Ranks can save if they use slurm_ft.train.on_save, run `titan` or obey the run's --save-signal. Exit code 1:
-    nothing complete was saved. `touch save` in the run folder does the same, for a colleague too.
+    The program must be `titan`, use slurm_ft.train.on_save or handle the run's --save-signal. Exits with code 1 if no
+    complete checkpoint was saved. Anyone with write access to the run folder can also `touch save` there.
     """
     paths = runs.find(run, runs_folder)
     if dry_run:
@@ -105,19 +105,19 @@ def save_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     now = time.time()
     snapshot = runs.read(paths, now).snapshot
     if snapshot.ended is not None:
-        raise RunFailed(f"run {paths.root.name} has ended, with exit code {snapshot.ended}", "nothing can save")
+        raise RunFailed(f"run {paths.root.name} has ended, with exit code {snapshot.ended}", "only an active run can save a checkpoint")
     if snapshot.started is not None and liveness.is_alive(paths, snapshot, now) is False:
-        raise RunFailed(f"nobody looks after run {paths.root.name} any more", "nothing can save")
+        raise RunFailed(f"run {paths.root.name} has no live controller", "only an active run can save a checkpoint")
     follower = Follower.from_now(paths.events)
     control.request_save(paths)
-    common.say(f"run {paths.root.name} is asked to save")
+    common.say(f"requested a checkpoint of run {paths.root.name}")
     if no_wait:
         return
     ended = control.await_save(follower, liveness.AbandonedCheck(paths))
     if ended is None:
-        raise RunFailed(f"run {paths.root.name} ended before it had saved", "see `slurm-ft status`")
+        raise RunFailed(f"run {paths.root.name} ended before the checkpoint was saved", "see `slurm-ft status`")
     if not ended.data.get("complete"):
-        raise RunFailed(f"nothing complete was saved: {ended.data.get('why', '')}",
+        raise RunFailed(f"no complete checkpoint was saved: {ended.data.get('why', '')}",
                         "see slurm_ft.train.on_save in docs/saving.md")  # fmt: skip
     click.echo(f"step {ended.data['step']}" + (f" {ended.data['path']}" if ended.data.get("path") else ""))
 
@@ -127,16 +127,16 @@ _UNITS = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
 
 
 def _duration(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
-    """Seconds, of a number with or without s, m or h."""
+    """Parses a duration such as 30, 30s, 10m or 1h into seconds."""
     if value is None:
         return None
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smh]?)", value)
-    if not found or float(found[1]) == 0:
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smh]?)", value)
+    if not match or float(match[1]) == 0:
         raise click.BadParameter(f"`{value}` is not a duration; write for example 30s, 10m or 1h", ctx, param)
-    return float(found[1]) * _UNITS[found[2]]
+    return float(match[1]) * _UNITS[match[2]]
 
 
-def _checked_kinds(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+def _validate_kinds(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
     for value in values:
         try:
             parse_fault(value)
@@ -151,7 +151,7 @@ def _fault_list() -> str:
         + (f" ({fault.lasts:g} s)" if fault.lasts else "")
         for name, fault in FAULTS.items()
     ]
-    return "\b\nKinds, what each strikes, and how:\n" + "\n".join(rows)
+    return "\b\nFault kinds, with target, effect and default duration:\n" + "\n".join(rows)
 
 
 @common.command(
@@ -159,23 +159,23 @@ def _fault_list() -> str:
     examples=("slurm-ft inject --replica 2 --kind kill", "slurm-ft inject titan-4711 --every 30s --for 10m --seed 7"),
 )
 @common.run_argument
-@click.option("--replica", type=click.IntRange(min=0), metavar="R", help="The replica.")
+@click.option("--replica", type=click.IntRange(min=0), metavar="R", help="Target replica.")
 @click.option("--rank", type=click.IntRange(min=0), default=0, show_default=True, metavar="N",
-              help="The rank in it. A fault of a host strikes the host of this rank.")  # fmt: skip
-@click.option("--kind", "kinds", callback=_checked_kinds, multiple=True, metavar="KIND",
-              help="See the list. With --every several; by default those that need no spare, no Slurm and no "
-              "memory limit.")  # fmt: skip
-@click.option("--at-step", type=click.IntRange(min=0), metavar="N", help="Wait for this training step of the replica.")
+              help="Target rank within the replica. Node faults hit this rank's node.")  # fmt: skip
+@click.option("--kind", "kinds", callback=_validate_kinds, multiple=True, metavar="KIND",
+              help="Fault kind from the list above. With --every it is repeatable and defaults to all kinds that "
+              "need no spare node, Slurm or memory limit.")  # fmt: skip
+@click.option("--at-step", type=click.IntRange(min=0), metavar="N", help="Inject when the replica reaches training step N.")
 @click.option(
     "--wait", type=click.FloatRange(min=0), metavar="S",
-    help=f"Wait up to S seconds for the run and the step.  [default: {WAIT_SECONDS:g} with --at-step, else 0]",
+    help=f"Wait up to S seconds for the run to start and reach --at-step.  [default: {WAIT_SECONDS:g} with --at-step, else 0]",
 )  # fmt: skip
 @click.option("--seconds", callback=_duration, metavar="T",
-              help="How long a fault lasts that ends by itself.  [default: see the list]")  # fmt: skip
-@click.option("--every", callback=_duration, metavar="T", help="Strike again and again, on average every T.")
+              help="Duration of a temporary fault.  [default: see the list above]")  # fmt: skip
+@click.option("--every", callback=_duration, metavar="T", help="Inject random faults repeatedly, on average every T (such as 30s).")
 @click.option("--for", "duration", callback=_duration, metavar="T", default="10m", show_default=True,
-              help="End a campaign (--every) after T.")  # fmt: skip
-@click.option("--seed", type=int, metavar="N", help="Of a campaign's choices; a new one, and told, by default.")
+              help="With --every, stop injecting after T.")  # fmt: skip
+@click.option("--seed", type=int, metavar="N", help="Random seed for --every.  [default: chosen at random and printed]")
 @common.dry_run_option
 def inject_command(
     run: str | None,
@@ -191,65 +191,65 @@ def inject_command(
     seed: int | None,
     dry_run: bool,
 ) -> None:
-    """Break something of a running run on purpose, to see it repaired.
+    """Inject a fault into an active run to test recovery.
 
-    It does not wait for the repair. With --every it strikes replicas at random, but never the last healthy one.
+    Returns without waiting for the recovery. --every picks replicas at random, but never the last healthy one.
     """
-    patience = Deadline(wait if wait is not None else WAIT_SECONDS if at_step is not None else 0.0)
+    deadline = Deadline(wait if wait is not None else WAIT_SECONDS if at_step is not None else 0.0)
     if every is None:
-        request = control.injection_request(replica, rank, _checked_once(kinds, replica), seconds)
-        _once(control.await_run(run, runs_folder, patience), request, at_step, patience, dry_run)
+        request = control.injection_request(replica, rank, _single_kind(kinds, replica), seconds)
+        _inject_once(control.await_run(run, runs_folder, deadline), request, at_step, deadline, dry_run)
         return
     if replica is not None or at_step is not None or seconds is not None:
-        raise UsageError("--every strikes replicas at random", "leave out --replica, --rank, --at-step and --seconds")
-    chosen = seed if seed is not None else random.SystemRandom().randrange(1 << 31)
-    strikes = list(schedule_faults(chosen, kinds or DEFAULT_FAULTS, every, duration))
-    common.say(f"seed {chosen}: {len(strikes)} strikes in {duration:g} s")
+        raise UsageError("--every picks replicas at random", "remove --replica, --rank, --at-step and --seconds")
+    campaign_seed = seed if seed is not None else random.SystemRandom().randrange(1 << 31)
+    schedule = list(schedule_faults(campaign_seed, kinds or DEFAULT_FAULTS, every, duration))
+    common.say(f"seed {campaign_seed}: {len(schedule)} faults in {duration:g} s")
     if dry_run:
-        for strike in strikes:
-            click.echo(f"{strike.at:8.1f} s  {strike.kind}")
+        for fault in schedule:
+            click.echo(f"{fault.at:8.1f} s  {fault.kind}")
         return
-    paths = control.await_run(run, runs_folder, patience)
+    paths = control.await_run(run, runs_folder, deadline)
     watch = RunWatch(paths)
-    control.await_step(watch, None, None, patience)
-    each = RunSpec.from_json(read_json(paths.spec)).replica
-    run_campaign(strikes, watch, each.ranks, each.hosts, request_injector(paths, watch), _tell)
+    control.await_step(watch, None, None, deadline)
+    replica_spec = RunSpec.from_json(read_json(paths.spec)).replica
+    run_campaign(schedule, watch, replica_spec.ranks, replica_spec.hosts, request_injector(paths, watch), _print_result)
 
 
-def _checked_once(kinds: tuple[str, ...], replica: int | None) -> str:
+def _single_kind(kinds: tuple[str, ...], replica: int | None) -> str:
     if len(kinds) != 1:
-        raise UsageError(f"{len(kinds)} kinds of fault are given", "give one --kind, or --every for many")
+        raise UsageError(f"expected one --kind, got {len(kinds)}", "pass exactly one --kind, or use --every for several")
     target = parse_fault(kinds[0])[0].target
     if target is not Target.RUN and replica is None:
-        raise UsageError(f"`{kinds[0]}` strikes a {target} of a replica", "say which with --replica")
+        raise UsageError(f"the fault `{kinds[0]}` needs a target replica", "select one with --replica")
     return kinds[0]
 
 
-def _once(paths: RunPaths, request: dict[str, Any], at_step: int | None, patience: Deadline, dry_run: bool) -> None:
+def _inject_once(paths: RunPaths, request: dict[str, Any], at_step: int | None, deadline: Deadline, dry_run: bool) -> None:
     if dry_run:
         common.say(f"would write {control.request_path(paths, request)}:")
         click.echo(json.dumps(request))
         return
     watch = RunWatch(paths)
-    control.await_step(watch, request["replica"], at_step, patience)
+    control.await_step(watch, request["replica"], at_step, deadline)
     kind = request["kind"]
-    lasts = request.get("seconds", parse_fault(kind)[0].lasts or 0.0)
-    control.inject(paths, request, watch, Deadline(control.RESPONSE_TIMEOUT + lasts))
-    whom = _whom(kind, request["replica"], request["rank"])
-    common.say(f"{kind}: {whom} of run {paths.root.name} was struck")
+    duration = request.get("seconds", parse_fault(kind)[0].lasts or 0.0)
+    control.inject(paths, request, watch, Deadline(control.RESPONSE_TIMEOUT + duration))
+    target = _describe_target(kind, request["replica"], request["rank"])
+    common.say(f"{kind}: injected into {target} of run {paths.root.name}")
 
 
-def _whom(kind: str, replica: int | None, rank: int) -> str:
+def _describe_target(kind: str, replica: int | None, rank: int) -> str:
     target = parse_fault(kind)[0].target
     if target is Target.RUN:
-        return f"the {kind}" if kind in ("controller", "lighthouse") else "the folder"
-    return f"rank {rank} of replica {replica}" if target is Target.RANK else f"a host of replica {replica}"
+        return f"the {kind}" if kind in ("controller", "lighthouse") else "the run folder"
+    return f"rank {rank} of replica {replica}" if target is Target.RANK else f"a node of replica {replica}"
 
 
-def _tell(blow: InjectionResult) -> None:
-    where = _whom(blow.fault.kind, blow.replica, blow.rank) if blow.replica is not None else "the run"
-    outcome = f"not struck: {blow.error}" if blow.error else f"struck {where}"
-    common.say(f"{blow.fault.at:8.1f} s  {blow.fault.kind}: {outcome}")
+def _print_result(result: InjectionResult) -> None:
+    target = _describe_target(result.fault.kind, result.replica, result.rank) if result.replica is not None else "the run"
+    outcome = f"not injected: {result.error}" if result.error else f"injected into {target}"
+    common.say(f"{result.fault.at:8.1f} s  {result.fault.kind}: {outcome}")
 
 
 inject_command.help = f"{inspect.cleandoc(inject_command.help or '')}\n\n{_fault_list()}"

@@ -17,14 +17,14 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _OPTIONS = (
     click.option("--volume", "volumes", multiple=True, metavar="CLAIM:/PATH",
-                 help="Kubernetes: a claim that all pods mount there; the first holds the run folder; repeatable."),
-    click.option("--namespace", metavar="NAME", help="Kubernetes: the namespace.  [default: kubectl's]"),
+                 help="Mount a PersistentVolumeClaim in every pod. The first holds the run folder. Repeatable."),
+    click.option("--namespace", metavar="NAME", help="Kubernetes namespace.  [default: kubectl's current namespace]"),
     click.option("--pod-template", type=click.Path(exists=True, dir_okay=False), metavar="FILE",
-                 help="Kubernetes: a Pod in YAML, with what the run's pods are to have beside ours."),
+                 help="Pod manifest (YAML) to use as the base of the run's pods."),
     click.option("--gpu-resource", default="amd.com/gpu", show_default=True, metavar="NAME",
-                 help="Kubernetes: what the cluster calls its GPUs."),
+                 help="Kubernetes resource name of the GPUs."),
     click.option("--service-account", metavar="NAME",
-                 help="Kubernetes: one that may look after pods.  [default: slurm-ft, made where it is missing]"),
+                 help="Service account that is allowed to manage pods.  [default: slurm-ft, created if missing]"),
 )  # fmt: skip
 KUBERNETES_ONLY = ("volumes", "namespace", "pod_template", "gpu_resource", "service_account")
 SLURM_ONLY = (
@@ -38,14 +38,14 @@ def kubernetes_options(function: F) -> F:
 
 
 def submit_to_kubernetes(options: dict[str, Any]) -> None:
-    """Submit the run, and show how it gets on unless that is not wanted."""
+    """Submits the run as a Kubernetes Job and follows it, unless --no-wait or --parsable is set."""
     from slurm_ft.launch.kubernetes.api import Api, default_namespace
     from slurm_ft.launch.kubernetes.manifests import PodOptions, parse_memory, parse_volume
     from slurm_ft.submit import kubernetes_job
 
     for item in click.get_current_context().command.params:
         if item.name in SLURM_ONLY and was_typed(item.name):
-            raise UsageError(f"{item.opts[0]} is for Slurm", "a --pod-template says what Kubernetes' pods are to have")
+            raise UsageError(f"{item.opts[0]} is for Slurm", "configure pods with --pod-template")
     gpus = (options["gpus_per_node"] or 0) if was_typed("gpus_per_node") else 0
     spec = make_spec(
         {**options, "image": "", "spares": options["spares"] if was_typed("spares") else 0},
@@ -53,7 +53,7 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
         1 if options["replicas"] is None else options["replicas"],
         options["ranks_per_node"] or gpus or 1,
     )
-    wanted = PodOptions(
+    pod_options = PodOptions(
         image=options["image"],
         volumes=tuple(parse_volume(text) for text in options["volumes"]),
         gpus=gpus,
@@ -64,7 +64,7 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
     )
     request = kubernetes_job.prepare(
         spec,
-        wanted,
+        pod_options,
         options["runs"],
         options["run_dir"],
         options["setup"],
@@ -85,10 +85,10 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
     if options["no_wait"]:
         return
     try:
-        code = kubernetes_job.follow(api, request.run, click.echo, lambda words: say(f"warning: {words}"))
+        code = kubernetes_job.follow(api, request.run, click.echo, lambda message: say(f"warning: {message}"))
     except KeyboardInterrupt:
         kubectl = f"kubectl -n {api.namespace}"
-        say(f"left the run to itself; `{kubectl} logs -f job/{request.run}` shows it")
-        say(f"`{kubectl} delete job {request.run}` ends it")
+        say(f"detached from the run; `{kubectl} logs -f job/{request.run}` shows it")
+        say(f"`{kubectl} delete job {request.run}` cancels it")
         code = 128 + signal.SIGINT
     sys.exit(code)

@@ -1,4 +1,4 @@
-"""`slurm-ft run`: the run's head in this process; the last line of an sbatch script."""
+"""`slurm-ft run`: runs the head in this process, usually as the last line of an sbatch script."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from slurm_ft.cli.option_groups import GroupedCommand
 
 from slurm_ft import config, env
 from slurm_ft.agent.launchers import check_launcher
@@ -50,68 +51,68 @@ Examples:
 """
 
 
-def given(words: Sequence[str], origin: str) -> dict[str, Any]:
-    """The options that these words give, by the names of parameters. Raises UsageError for words that are wrong."""
+def parse_options(argv: Sequence[str], origin: str) -> dict[str, Any]:
+    """Parses `slurm-ft run` arguments and returns the options that they set. Raises UsageError, citing `origin`."""
     try:
-        context = run_command.make_context("slurm-ft run", [*words, "--", "-"])
+        context = run_command.make_context("slurm-ft run", [*argv, "--", "-"])
     except click.UsageError as error:
         raise UsageError(f"{origin}: {error.format_message()}", "see `slurm-ft run -h`") from None
     return {name: value for name, value in context.params.items() if name != "command" and was_typed(name, context)}
 
 
-def _with_the_scripts(options: dict[str, Any]) -> dict[str, Any]:
-    """These options above those of the script's `# SLURM_FT` lines, and below those of `slurm-ft submit SCRIPT`."""
-    own = {name: value for name, value in options.items() if was_typed(name)}
+def _merge_script_options(options: dict[str, Any]) -> dict[str, Any]:
+    """Merges options by precedence: `slurm-ft submit SCRIPT`, then this command line, then `# SLURM_FT` lines."""
+    explicit = {name: value for name, value in options.items() if was_typed(name)}
     os.environ.update(job_script_environ(os.environ))
-    lines = given(job_script_args(os.environ), "# SLURM_FT lines")
-    above = given(shlex.split(os.environ.get(env.OPTIONS, "")), f"${env.OPTIONS}")
-    environment = [*lines.get("environment", ()), *own.get("environment", ()), *above.get("environment", ())]
-    return options | lines | own | above | {"environment": environment}
+    lines = parse_options(job_script_args(os.environ), "# SLURM_FT lines")
+    overrides = parse_options(shlex.split(os.environ.get(env.OPTIONS, "")), f"${env.OPTIONS}")
+    environment = [*lines.get("environment", ()), *explicit.get("environment", ()), *overrides.get("environment", ())]
+    return options | lines | explicit | overrides | {"environment": environment}
 
 
-class RunCommand(Configured):
+class RunCommand(Configured, GroupedCommand):
     keys = ("runs", *SETTINGS)
 
 
 @click.command(cls=RunCommand, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--cluster", type=click.Choice(["slurm", "local"]), default="slurm", show_default=True)
+@click.option("--cluster", type=click.Choice(["slurm", "local"]), default="slurm", show_default=True, help="Run in the current Slurm allocation or on this machine.")
 @spec_options
 def run_command(**options: Any) -> None:
-    """Run COMMAND in this allocation, and look after it until it ends.
+    """Run COMMAND once per rank in this allocation, restarting replicas that fail.
 
-    Each node is a replica unless --replicas says otherwise. Lines `# SLURM_FT --replicas=4` at the top of the job's
-    script are options too; those of this command win.
+    By default each node is one replica. Options can also be set by lines such as `# SLURM_FT --replicas=4` at the top
+    of the sbatch script; the command line overrides them.
     """
     if env.SOCKET in os.environ:
         raise UsageError(
-            f"this is rank {os.environ.get('RANK', '?')} of a run already, and a `slurm-ft run` in it would be another",
-            "give the training program itself to `slurm-ft run --`, or submit the script that has `slurm-ft run` in it",
+            f"this is rank {os.environ.get('RANK', '?')} of a run already; `slurm-ft run` cannot be nested",
+            "pass the training program itself to `slurm-ft run --`, or submit the script that has `slurm-ft run` in it",
         )
-    options = _with_the_scripts(options)
+    options = _merge_script_options(options)
     local = options["cluster"] == "local"
     options["signal_is_warning"] = not options["save_signal"]
     options["save_signal"] = options["save_signal"] or ("" if local else job_signals.checkpoint_signal(os.environ))
-    place = None if local else allocation_placement(os.environ)
+    location = None if local else allocation_placement(os.environ)
     if not options["name"] and not local and os.environ.get("SLURM_JOB_NAME"):
         options["name"] = folder_name(without_suffix(os.environ["SLURM_JOB_NAME"]))
-    spec = _spec(options, place)
+    spec = _spec(options, location)
     check_program(spec.replica, sys.executable)
     check_launcher(spec.replica)
     runs = Path(options["runs"])
-    if place is None:
-        place = local_placement(spec, new_job_id(runs, spec.name))
-    if len(place.hosts) < spec.hosts:
+    if location is None:
+        location = local_placement(spec, new_job_id(runs, spec.name))
+    if len(location.hosts) < spec.hosts:
         raise UsageError(
-            f"the run needs {spec.hosts} hosts and the allocation has {len(place.hosts)}",
+            f"the run needs {spec.hosts} nodes, but the allocation has {len(location.hosts)}",
             "lower --replicas, --nodes-per-replica or --spares, or ask Slurm for more nodes",
         )
     if not local:
-        check_gpus(place, os.environ)
-    job_id = os.environ.get("SLURM_JOB_ID", place.job_id)
-    root = (options["run_dir"] or str(runs / f"{spec.name}-{place.job_id}")).replace("%j", job_id)
-    paths = RunPaths(root) if local else folder_in_job(root, spec, place.job_id)
+        check_gpus(location, os.environ)
+    job_id = os.environ.get("SLURM_JOB_ID", location.job_id)
+    root = (options["run_dir"] or str(runs / f"{spec.name}-{location.job_id}")).replace("%j", job_id)
+    paths = RunPaths(root) if local else folder_in_job(root, spec, location.job_id)
     if options["dry_run"]:
-        click.echo(dry_run(paths, spec, place))
+        click.echo(dry_run(paths, spec, location))
         return
     if not local and is_secondary_task(os.environ):
         wait_for_first_task(paths.lease)
@@ -121,14 +122,14 @@ def run_command(**options: Any) -> None:
             click.echo(f"note: this job has used {root} already; this is a new run, without its checkpoints", err=True)
         elif not options["run_dir"]:
             warn_if_name_reused(runs, spec.name)
-    sys.exit(_look_after(paths, spec, place, options["tail"], local, options["verbose"]))
+    sys.exit(_supervise(paths, spec, location, options["tail"], local, options["verbose"]))
 
 
-def _spec(options: dict[str, Any], place: HeadLocation | None) -> RunSpec:
-    """The run that these options ask for; what they leave open is as the job has it."""
+def _spec(options: dict[str, Any], location: HeadLocation | None) -> RunSpec:
+    """Builds the RunSpec. The numbers of replicas and ranks default to the allocation's nodes and GPUs."""
     replicas, ranks = options["replicas"], options["ranks_per_node"]
     if replicas is None:
-        hosts = len(place.hosts) if place else 1
+        hosts = len(location.hosts) if location else 1
         replicas = max(1, (hosts - options["spares"]) // max(1, options["nodes_per_replica"]))
     if ranks is None:
         gpus = os.environ.get("SLURM_GPUS_ON_NODE", "")
@@ -136,20 +137,20 @@ def _spec(options: dict[str, Any], place: HeadLocation | None) -> RunSpec:
     return make_spec(options, options["cluster"], replicas, ranks)
 
 
-def _look_after(paths: RunPaths, spec: RunSpec, place: HeadLocation, tail: str, local: bool, verbose: bool) -> int:
-    """Look after the run until it is over; gives its exit code."""
-    if not local and (over := skip_reason(paths, os.environ)):
-        click.echo(over, err=True)
+def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, tail: str, local: bool, verbose: bool) -> int:
+    """Supervises the run until it ends, and returns its exit code."""
+    if not local and (reason := skip_reason(paths, os.environ)):
+        click.echo(reason, err=True)
         return 0
     open_run(paths, spec)
     if not local:
         for name, value in config.settings(os.environ, Path.cwd()).variables().items():
             os.environ.setdefault(name, value)
-        for words in job_warnings(os.environ):
-            click.echo(f"warning: {words}", err=True)
+        for warning in job_warnings(os.environ):
+            click.echo(f"warning: {warning}", err=True)
     click.echo(f"run folder: {paths.root}", err=True)
     with stream_to_job_log(paths, tail, verbose):
-        code = supervise_run(paths, place, *(() if local else time_limit_alarm(spec.policy, place.job_id)), spec=spec)
+        code = supervise_run(paths, location, *(() if local else time_limit_alarm(spec.policy, location.job_id)), spec=spec)
     for line in exit_summary(paths, code):
         click.echo(line, err=True)
     if not local:
@@ -157,9 +158,9 @@ def _look_after(paths: RunPaths, spec: RunSpec, place: HeadLocation, tail: str, 
     return code
 
 
-def dry_run(paths: RunPaths, spec: RunSpec, place: HeadLocation) -> str:
-    """What each replica's step would be, as the very command lines."""
-    layout = assign(list(place.hosts), spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
+def dry_run(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> str:
+    """Returns the command line of each replica's job step."""
+    layout = assign(list(location.hosts), spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
     rank = shlex.join(rank_argv(spec.replica.command, PYTHON if spec.replica.image else sys.executable))
     image = f", in a container of {spec.replica.image}" if spec.replica.image else ""
     lines = [f"# run folder {paths.root}", f"# each rank{image}: {rank}"]

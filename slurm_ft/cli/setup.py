@@ -31,18 +31,18 @@ from slurm_ft.submit.job_environ import variables_to_drop
 @common.command(
     "config", examples=("slurm-ft config --show-origin", "slurm-ft config --profile lumi-g"), cls=click.Command
 )
-@click.option("--show-origin", is_flag=True, help="Say where each value comes from, and where it is documented.")
+@click.option("--show-origin", is_flag=True, help="Show the file or variable that set each value, and its source.")
 @common.json_option
-@click.option("--profiles", is_flag=True, help="List the site profiles that are shipped, and leave.")
-@click.option("--profile", metavar="NAME", help="Print a shipped profile's file, and leave.")
-@click.option("--sample", is_flag=True, help="Print a file that has every setting in a comment, and leave.")
-@click.option("--slurm", is_flag=True, help="Say which Slurm is here and who asks it (pyslurm or its commands).")
+@click.option("--profiles", is_flag=True, help="List the bundled site profiles.")
+@click.option("--profile", metavar="NAME", help="Print a bundled site profile.")
+@click.option("--sample", is_flag=True, help="Print a sample settings file with every setting commented out.")
+@click.option("--slurm", is_flag=True, help="Show the Slurm version and whether queries use pyslurm or Slurm's commands.")
 def config_command(
     show_origin: bool, as_json: bool, profiles: bool, profile: str | None, sample: bool, slurm: bool
 ) -> None:
-    """Show the settings that hold for this user in this folder.
+    """Show the effective settings for this user and directory.
 
-    From high to low: options, variables, ./slurm-ft.toml, the user's file, the site's file, a profile, defaults.
+    Precedence, highest first: options, environment variables, ./slurm-ft.toml, user file, site file, profile, defaults.
     """
     if profiles:
         for name in config.profiles():
@@ -54,11 +54,11 @@ def config_command(
     elif slurm:
         _slurm(as_json)
     else:
-        found = config.settings(os.environ, Path.cwd())
+        settings = config.settings(os.environ, Path.cwd())
         if as_json:
-            common.print_json(_as_json(found))
+            common.print_json(_as_json(settings))
         else:
-            click.echo("\n".join(_lines(found, show_origin)))
+            click.echo("\n".join(_lines(settings, show_origin)))
 
 
 def _slurm(as_json: bool) -> None:
@@ -70,22 +70,22 @@ def _slurm(as_json: bool) -> None:
     if as_json:
         common.print_json({"schema": 1, "slurm": release, "reader": choice.reader.name, "why": choice.why})
     else:
-        click.echo(f"Slurm {release}, asked by {choice.reader.name} ({choice.why})")
+        click.echo(f"Slurm {release}, queried through {choice.reader.name} ({choice.why})")
 
 
-def _lines(found: config.Settings, show_origin: bool) -> Iterator[str]:
+def _lines(settings: config.Settings, show_origin: bool) -> Iterator[str]:
     for key in config.KEYS:
-        if items := found.lists.get(key.name):
+        if items := settings.lists.get(key.name):
             yield f"{key.name} = ["
             yield from (_line(f"  {json.dumps(item.value, ensure_ascii=False)},", item, show_origin) for item in items)
             yield "]"
-        elif item := found.single.get(key.name):
+        elif item := settings.single.get(key.name):
             yield _line(f"{key.name} = {json.dumps(item.value, ensure_ascii=False)}", item, show_origin)
-    if found.network:
+    if settings.network:
         yield "\n[network]"
-    for name, item in found.network.items():
-        own = "  # your environment has a value, which stays" if show_origin and name in os.environ else ""
-        yield _line(f"{name} = {json.dumps(item.value, ensure_ascii=False)}", item, show_origin) + own
+    for name, item in settings.network.items():
+        note = "  # overridden by your environment" if show_origin and name in os.environ else ""
+        yield _line(f"{name} = {json.dumps(item.value, ensure_ascii=False)}", item, show_origin) + note
 
 
 def _line(text: str, item: config.Value, show_origin: bool) -> str:
@@ -94,20 +94,23 @@ def _line(text: str, item: config.Value, show_origin: bool) -> str:
     return f"{text:<34}  # {item.origin}{f' ({item.source})' if item.source else ''}"
 
 
-def _as_json(found: config.Settings) -> dict[str, object]:
+def _as_json(settings: config.Settings) -> dict[str, object]:
     def entry(item: config.Value) -> dict[str, object]:
         return {"value": item.value, "origin": item.origin, "source": item.source}
 
     return {
         "schema": 1,
-        "settings": {name: entry(item) for name, item in found.single.items()}
-        | {name: [entry(item) for item in items] for name, items in found.lists.items()},
-        "network": {name: entry(item) for name, item in found.network.items()},
+        "settings": {name: entry(item) for name, item in settings.single.items()}
+        | {name: [entry(item) for item in items] for name, items in settings.lists.items()},
+        "network": {name: entry(item) for name, item in settings.network.items()},
     }
 
 
 class VariableRow(NamedTuple):
-    """What happens to one variable on its way into `into`: dropped, set, set-if-unset or extended."""
+    """How a variable changes on entering a job, job step or rank. The field names are JSON keys.
+
+    `what` is dropped, set, set-if-unset or extended.
+    """
 
     into: str
     variable: str
@@ -116,13 +119,13 @@ class VariableRow(NamedTuple):
 
 
 @common.command("env", examples=("slurm-ft env", "slurm-ft env --into rank --json"))
-@click.option("--into", type=click.Choice(["job", "step", "rank"]), help="Only what happens on the way into this.")
+@click.option("--into", type=click.Choice(["job", "step", "rank"]), help="Show only the changes at this stage.")
 @common.json_option
 def env_command(into: str | None, as_json: bool) -> None:
-    """Show which of your variables are dropped, and which are set, on the way into a job and its ranks.
+    """Show which environment variables slurm-ft drops or sets. Values are not printed.
 
-    Others cross unchanged. `job` is the way from this shell into a submitted job, `step` from there into a replica's
-    step, `rank` from there into a rank.
+    The stages are `job` (from this shell to a submitted job), `step` (to a replica's job step) and `rank` (to the
+    training process). All other variables pass unchanged.
     """
     rows = [row for row in (*_job(os.environ), *_step(os.environ), *_rank()) if into in (None, row.into)]
     if as_json:
@@ -145,65 +148,65 @@ def _step(surroundings: Mapping[str, str]) -> Iterator[VariableRow]:
     from slurm_ft.launch.srun import INHERITED_VARIABLES, step_environment
 
     after = step_environment(surroundings, "")
-    gone = (
+    dropped = (
         sorted(set(surroundings) - set(after)) if "SLURM_JOB_ID" in surroundings else ["SLURM_*", "SRUN_*", "SBATCH_*"]
     )
     kept = ", ".join(sorted(INHERITED_VARIABLES))
-    for name in gone:
-        yield VariableRow("step", name, "dropped", f"each option of a step is written out; kept: {kept}")
+    for name in dropped:
+        yield VariableRow("step", name, "dropped", f"srun options are passed explicitly; kept: {kept}")
     for name in sorted(set(step_environment({}, ""))):
-        yield VariableRow("step", name, "set", MEANINGS.get(name, "tells srun's own failure from the program's"))
+        yield VariableRow("step", name, "set", MEANINGS.get(name, "distinguishes srun's own failure from the program's"))
 
 
 MEANINGS = {item.name: item.meaning for item in env.VARIABLES}
 
 
 def _rank() -> Iterator[VariableRow]:
-    """What an agent sets, found by trying it on an empty environment and on one that has the names already."""
-    place = RankContext("", 0, 1, 1, 1, 0, 0, 1, 1, "host", 1, "", "lighthouse", "")
-    names = rank_environment({}, place, {}, ())
-    with_own = rank_environment(dict.fromkeys(names, "own"), place, {}, ())
+    """Yields the variables that the agent sets, by building a rank's environment with and without existing values."""
+    context = RankContext("", 0, 1, 1, 1, 0, 0, 1, 1, "host", 1, "", "lighthouse", "")
+    names = rank_environment({}, context, {}, ())
+    with_own = rank_environment(dict.fromkeys(names, "own"), context, {}, ())
     for name in sorted(names):
         what = "set-if-unset" if with_own[name] == "own" else "extended" if "own" in with_own[name] else "set"
-        yield VariableRow("rank", name, what, MEANINGS.get(name, WORDS.get(name, "-")))
+        yield VariableRow("rank", name, what, MEANINGS.get(name, RANK_DEFAULT_REASONS.get(name, "-")))
 
 
-WORDS = {
-    "OMP_NUM_THREADS": "1: ranks share the host's cores",
-    "PYTHONUNBUFFERED": "1: what a rank prints is in its log at once",
-    "RES_OPTIONS": "a question to the nameserver that is lost costs 1 s and not 5",
-    "RUST_LOG": "warn: torchft's Rust half is talkative",
-    "THP_MEM_ALLOC_ENABLE": "1: large pages for torch on the host; a dead rank is gone sooner",
-    "no_proxy": "the replica's hosts: torchft speaks HTTP between them",
-    "NO_PROXY": "the replica's hosts: torchft speaks HTTP between them",
+RANK_DEFAULT_REASONS = {
+    "OMP_NUM_THREADS": "1: ranks share the node's cores",
+    "PYTHONUNBUFFERED": "1: output reaches the rank's log immediately",
+    "RES_OPTIONS": "a lost DNS query costs 1 s instead of 5 s",
+    "RUST_LOG": "warn: reduces the logging of torchft's Rust code",
+    "THP_MEM_ALLOC_ENABLE": "1: huge pages for CPU tensors, so a killed rank exits faster",
+    "no_proxy": "the replica's nodes, so torchft's HTTP traffic bypasses proxies",
+    "NO_PROXY": "the replica's nodes, so torchft's HTTP traffic bypasses proxies",
 }
 
 
 NAME = "slurm-ft"
-WHATIS = "keeps a distributed PyTorch training alive inside one Slurm allocation"
+WHATIS = "fault-tolerant PyTorch training inside one Slurm allocation"
 HELP = (
-    "slurm-ft runs a training as replicas and starts a broken one again, in the same job.",
+    "slurm-ft trains with several replicas and restarts failed ones within the same job.",
     "First steps: slurm-ft --help, man slurm-ft.",
     "In an sbatch script: exec slurm-ft run -- python train.py",
 )
 XDG_DEFAULT = "/usr/local/share:/usr/share"
-"""What an unset XDG_DATA_DIRS means (XDG Base Directory Specification); setting it must not hide these."""
+"""The default of an unset XDG_DATA_DIRS, which the modulefile must preserve."""
 
 
 def tcl(prefix: str, version: str = __version__) -> str:
-    """The modulefile for Environment Modules, which Lmod reads too."""
+    """Returns the Tcl modulefile, for Environment Modules or Lmod."""
     lines = [
         "#%Module1.0",
         f"# Written by slurm-ft {version}.",
-        *(f"module-whatis {tcl_word(line)}" for line in _whatis(version)),
+        *(f"module-whatis {quote_tcl(line)}" for line in _whatis(version)),
         "proc ModulesHelp { } {",
-        *(f"    puts stderr {tcl_word(line)}" for line in HELP),
+        *(f"    puts stderr {quote_tcl(line)}" for line in HELP),
         "}",
         f"conflict {NAME}",
-        f"set root {tcl_word(_checked(prefix))}",
+        f"set root {quote_tcl(_validate_prefix(prefix))}",
         "setenv SLURM_FT_ROOT $root",
         "prepend-path PATH $root/bin",
-        "# The empty entry at the end stands for the system's own pages.",
+        "# The trailing empty entry keeps the system's man pages.",
         "prepend-path MANPATH $root/share/man",
         "append-path MANPATH {}",
         "prepend-path XDG_DATA_DIRS $root/share",
@@ -213,17 +216,17 @@ def tcl(prefix: str, version: str = __version__) -> str:
 
 
 def lua(prefix: str, version: str = __version__) -> str:
-    """The modulefile for Lmod."""
-    words = "\\n".join(HELP)
+    """Returns the Lua modulefile for Lmod."""
+    help_text = "\\n".join(HELP)
     lines = [
         f"-- Written by slurm-ft {version}.",
-        *(f"whatis({lua_word(line)})" for line in _whatis(version)),
-        f'help("{words}")',
+        *(f"whatis({quote_lua(line)})" for line in _whatis(version)),
+        f'help("{help_text}")',
         f'conflict("{NAME}")',
-        f"local root = {lua_word(_checked(prefix))}",
+        f"local root = {quote_lua(_validate_prefix(prefix))}",
         'setenv("SLURM_FT_ROOT", root)',
         'prepend_path("PATH", root .. "/bin")',
-        "-- The empty entry at the end stands for the system's own pages.",
+        "-- The trailing empty entry keeps the system's man pages.",
         'prepend_path("MANPATH", root .. "/share/man")',
         'append_path("MANPATH", "")',
         'prepend_path("XDG_DATA_DIRS", root .. "/share")',
@@ -236,7 +239,7 @@ FORMATS = {"tcl": tcl, "lua": lua}
 
 
 def write(folder: Path, prefix: str, version: str = __version__) -> list[Path]:
-    """Write both below `folder`, which is then fit for MODULEPATH; gives their paths."""
+    """Writes both modulefiles under `folder`, which can go on MODULEPATH, and returns their paths."""
     texts = {folder / NAME / version: tcl(prefix, version), folder / NAME / f"{version}.lua": lua(prefix, version)}
     (folder / NAME).mkdir(parents=True, exist_ok=True)
     for path, text in texts.items():
@@ -245,32 +248,30 @@ def write(folder: Path, prefix: str, version: str = __version__) -> list[Path]:
 
 
 def own_prefix() -> str:
-    """The installation that this process belongs to: what scripts/install_centre made, or our environment."""
+    """Returns this installation's prefix: the one from scripts/install_centre, or the Python environment."""
     environment = Path(sys.prefix)
-    centre = environment.parent
-    return str(centre if (centre / "bin" / "slurm-ft").exists() else environment)
+    parent = environment.parent
+    return str(parent if (parent / "bin" / "slurm-ft").exists() else environment)
 
 
 def _whatis(version: str) -> tuple[str, str, str]:
     return f"Name: {NAME}", f"Version: {version}", f"Description: {WHATIS}"
 
 
-def _checked(prefix: str) -> str:
-    """The prefix as it may stand in a search path. Raises UsageError for one that may not."""
+def _validate_prefix(prefix: str) -> str:
+    """Returns the normalized prefix. Raises UsageError if it cannot be used in PATH."""
     if not prefix.startswith("/"):
-        raise UsageError(f"the prefix `{prefix}` is not an absolute path", "give the whole path of the installation")
+        raise UsageError(f"the prefix `{prefix}` is not an absolute path", "use the full path of the installation")
     if ":" in prefix or "\n" in prefix:
-        raise UsageError(f"the prefix {prefix!r} cannot stand in a search path", "install it under another name")
+        raise UsageError(f"the prefix {prefix!r} contains a colon or newline", "install it under another name")
     return prefix.rstrip("/") or "/"
 
 
-def tcl_word(text: str) -> str:
-    """A word that Tcl takes literally."""
+def quote_tcl(text: str) -> str:
     return '"' + re.sub(r'([\\"$\[\]{}])', r"\\\1", text) + '"'
 
 
-def lua_word(text: str) -> str:
-    """A string that Lua takes literally."""
+def quote_lua(text: str) -> str:
     return '"' + re.sub(r'([\\"])', r"\\\1", text) + '"'
 
 
@@ -282,9 +283,9 @@ def lua_word(text: str) -> str:
     "--format", "form", type=click.Choice(list(FORMATS)),
     help="tcl for Environment Modules, lua for Lmod.  [default: lua where Lmod is loaded, else tcl]",
 )  # fmt: skip
-@click.option("--prefix", type=click.Path(), help="The installation to load.  [default: this one]")
+@click.option("--prefix", type=click.Path(), help="Install prefix that the module loads.  [default: this one]")
 @click.option("--write", "folder", type=click.Path(path_type=Path), metavar="FOLDER",
-              help="Write both formats below FOLDER, as slurm-ft/VERSION, instead.")  # fmt: skip
+              help="Write both formats to FOLDER/slurm-ft/ instead of printing.")  # fmt: skip
 @common.dry_run_option
 def module_command(form: str | None, prefix: str | None, folder: Path | None, dry_run: bool) -> None:
     """Print the modulefile that loads an installation of slurm-ft.
@@ -303,16 +304,16 @@ def module_command(form: str | None, prefix: str | None, folder: Path | None, dr
         common.say(f"wrote {path}")
 
 
-PLACES = {
+INSTALL_PATHS = {
     "bash": "share/bash-completion/completions/slurm-ft",
     "zsh": "share/zsh/site-functions/_slurm-ft",
     "fish": "share/fish/vendor_completions.d/slurm-ft.fish",
 }
-"""Where each shell looks for its completion script, below an installation's prefix."""
+"""Where each shell looks for completion scripts, relative to the install prefix."""
 
 
 def script(shell: str) -> str:
-    """The completion script for a shell of PLACES. No shell is run for it: this machine may not have that one."""
+    """Returns click's completion script without running the shell, which may not be installed."""
     kind = get_completion_class(shell)
     assert kind is not None
     completer = kind(click.Group(), {}, "slurm-ft", "_SLURM_FT_COMPLETE")
@@ -324,11 +325,12 @@ def script(shell: str) -> str:
     examples=("slurm-ft completion bash > ~/.local/share/bash-completion/completions/slurm-ft",
               "slurm-ft completion fish | source"),
 )  # fmt: skip
-@click.argument("shell", type=click.Choice(list(PLACES)), metavar="bash|zsh|fish")
+@click.argument("shell", type=click.Choice(list(INSTALL_PATHS)), metavar="bash|zsh|fish")
 def completion_command(shell: str) -> None:
-    """Print the script that lets your shell complete slurm-ft.
+    """Print the tab completion script for a shell.
 
-    In a start-up file of bash or zsh: `eval "$(slurm-ft completion bash)"`. A centre's module does it, but not for zsh.
+    For bash, add `eval "$(slurm-ft completion bash)"` to ~/.bashrc; likewise for zsh. A site's slurm-ft module already
+    enables completion for bash and fish.
     """
     click.echo(script(shell))
 
@@ -344,9 +346,9 @@ FOLDER = files("slurm_ft").joinpath("sbatch_templates")
 
 
 def names() -> list[str]:
-    """sbatch scripts by their bare name, task files of SkyPilot with their ending."""
-    found = (item.name.removesuffix(".sbatch") for item in FOLDER.iterdir() if item.name.endswith((".sbatch", ".yaml")))
-    return sorted(found)
+    """Returns the template names: sbatch scripts without their suffix, SkyPilot task files with it."""
+    templates = (item.name.removesuffix(".sbatch") for item in FOLDER.iterdir() if item.name.endswith((".sbatch", ".yaml")))
+    return sorted(templates)
 
 
 def file_of(name: str) -> str:
@@ -354,7 +356,7 @@ def file_of(name: str) -> str:
 
 
 def text(name: str) -> str:
-    """A template's text. Raises UsageError with the ones that there are."""
+    """Returns a template's content. Raises UsageError for an unknown name."""
     if name not in (known := names()):
         close = difflib.get_close_matches(name, known, 1)
         hint = f"did you mean `{close[0]}`?" if close else f"templates: {', '.join(known)}"
@@ -363,29 +365,29 @@ def text(name: str) -> str:
 
 
 def program(name: str) -> str:
-    """The text of the training script that a template brings with it; '' when it has none."""
+    """Returns the template's training script (train_ddp.py for train_ddp.sbatch), or '' if it has none."""
     file = FOLDER.joinpath(f"{name}.py")
     return file.read_text(encoding="utf-8") if file.is_file() else ""
 
 
 def summary(name: str) -> str:
-    """The first sentence of a template's comment."""
+    """Returns the first sentence of a template's header comment."""
     lines = [line[2:] for line in text(name).splitlines() if line.startswith("# ")]
     return " ".join(lines).split(". ")[0].rstrip(".")
 
 
-def _complete(ctx: click.Context, parameter: click.Parameter, begun: str) -> list[str]:
-    return [name for name in names() if name.startswith(begun)]
+def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+    return [name for name in names() if name.startswith(incomplete)]
 
 
 @click.group(epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
 def templates_command() -> None:
-    """sbatch scripts to start from, for `sbatch` or `slurm-ft submit`."""
+    """Example sbatch scripts, for `sbatch` or `slurm-ft submit`."""
 
 
 @common.command("list", examples=("slurm-ft templates list", "slurm-ft templates list | grep titan"))
-def list_them() -> None:
-    """List the templates, each with one sentence."""
+def list_templates() -> None:
+    """List the templates with a one-line summary."""
     width = max(map(len, names()))
     for name in names():
         click.echo(f"{name:<{width}}  {summary(name)}")
@@ -393,7 +395,7 @@ def list_them() -> None:
 
 @common.command("show", examples=("slurm-ft templates show chain", "slurm-ft templates show chain > my_job.sbatch"))
 @click.argument(
-    "name", shell_complete=lambda ctx, parameter, begun: [name for name in names() if name.startswith(begun)]
+    "name", shell_complete=_complete
 )
 def show(name: str) -> None:
     """Print a template."""
@@ -402,43 +404,42 @@ def show(name: str) -> None:
 
 @common.command("copy", examples=("slurm-ft templates copy any_script", "slurm-ft templates copy chain my_job.sbatch"))
 @click.argument(
-    "name", shell_complete=lambda ctx, parameter, begun: [name for name in names() if name.startswith(begun)]
+    "name", shell_complete=_complete
 )
 @click.argument("target", required=False, type=click.Path(path_type=Path), metavar="[FILE]")
 @common.dry_run_option
 def copy(name: str, target: Path | None, dry_run: bool) -> None:
-    """Copy a template to FILE, or into the current folder, with its training script if it has one. Nothing is
-    overwritten."""
+    """Copy a template and its training script, if any, to FILE or the current directory. Never overwrites files."""
     content, training = text(name), program(name)
     target = target or Path(file_of(name))
     target = target / file_of(name) if target.is_dir() else target
-    beside = target.with_name(f"{name}.py")
+    script_path = target.with_name(f"{name}.py")
     if dry_run:
-        click.echo(f"# would write {target}" + (f" and {beside}" if training else ""))
+        click.echo(f"# would write {target}" + (f" and {script_path}" if training else ""))
         return
     if not _write(target, content):
-        raise UsageError(f"`{target}` is there already", "name another file")
+        raise UsageError(f"`{target}` already exists", "choose another file name")
     if training:
-        common.say(f"wrote {beside}" if _write(beside, training) else f"{beside} is there already, and stays as it is")
-    how = (
-        "its first lines say how it is launched"
+        common.say(f"wrote {script_path}" if _write(script_path, training) else f"{script_path} already exists and was not changed")
+    hint = (
+        "see its header for how to launch it"
         if name.endswith(".yaml")
         else f"submit it with `slurm-ft submit {target}`"
     )
-    common.say(f"wrote {target}; {how}")
+    common.say(f"wrote {target}; {hint}")
 
 
 def _write(target: Path, content: str) -> bool:
-    """Write a new file; False when there is one."""
+    """Creates a file. Returns False if it already exists."""
     try:
         with target.open("x", encoding="utf-8") as file:
             file.write(content)
     except FileExistsError:
         return False
     except OSError as error:
-        raise UsageError(f"`{target}` cannot be written: {error.strerror}", "name another file") from None
+        raise UsageError(f"`{target}` cannot be written: {error.strerror}", "choose another file name") from None
     return True
 
 
-for verb in (list_them, show, copy):
-    templates_command.add_command(verb)
+for subcommand in (list_templates, show, copy):
+    templates_command.add_command(subcommand)

@@ -30,32 +30,32 @@ from slurm_ft.slurm.client import cluster_of
 
 @common.command("list", examples=("slurm-ft list", "slurm-ft list --runs /shared/runs --json"))
 @common.runs_option
-@click.option("--noheader", is_flag=True, help="Print no column names.")
+@click.option("--noheader", is_flag=True, help="Omit the column headers.")
 @common.json_option
 def list_command(runs_folder: str, noheader: bool, as_json: bool) -> None:
-    """List the runs in the runs folder, the newest first.
+    """List runs, newest first.
 
-    STATE has the exit code of a run that has ended. DEAD is one that was left without having ended in order, and
-    WAITING one whose job has not started.
+    STATE includes the exit code of a finished run. DEAD means that the run's controller died without recording an end.
+    WAITING means that its job has not started.
     """
     folder, now = Path(runs_folder), time.time()
     if not folder.is_dir():
-        raise RunFolderError(f"there is no folder `{folder}`", "name the folder of all runs with --runs")
-    found = listing.entries(folder, now)
-    _warn(*(trouble for entry in found for trouble in entry.warnings))
+        raise RunFolderError(f"there is no directory `{folder}`", "pass the parent directory of the run folders with --runs")
+    entries = listing.entries(folder, now)
+    _warn(*(warning for entry in entries for warning in entry.warnings))
     if as_json:
-        common.print_json(listing.to_json(found, now))
+        common.print_json(listing.to_json(entries, now))
         return
-    if not found:
+    if not entries:
         common.say(f"there are no runs in `{folder}`")
         return
-    for line in listing.lines(found, now, not noheader):
+    for line in listing.lines(entries, now, not noheader):
         click.echo(line)
 
 
-def _warn(*troubles: str) -> None:
-    for trouble in filter(None, troubles):
-        common.say(f"warning: {trouble}")
+def _warn(*warnings: str) -> None:
+    for warning in filter(None, warnings):
+        common.say(f"warning: {warning}")
 
 
 HISTORY = 10
@@ -66,11 +66,11 @@ HISTORY = 10
 )
 @common.run_argument
 @click.argument("replicas", required=False, metavar="[REPLICAS]")
-@click.option("-f", "--follow", "following", is_flag=True, help="Keep showing the run until it ends.")
+@click.option("-f", "--follow", "following", is_flag=True, help="Print events until the run ends.")
 @click.option("--verbose", "-v", is_flag=True, help="With --follow, also print routine events, such as rank exits.")
 @click.option("--format", "columns", metavar="COL,...",
               help="Columns to show; +COL,... adds TOKENS, PHASE, QUORUM or TIME to the usual ones.")  # fmt: skip
-@click.option("--noheader", is_flag=True, help="Print neither the line about the run nor the column names.")
+@click.option("--noheader", is_flag=True, help="Omit the run summary and the column headers.")
 @common.json_option
 @click.pass_context
 def status_command(
@@ -86,8 +86,8 @@ def status_command(
 ) -> None:
     """Show the replicas of a run, like squeue.
 
-    RUN is a run folder, a run's name, a job id or `last`; without it $SLURM_FT_RUN, $SLURM_JOB_ID or the last run
-    is meant. REPLICAS is a selector such as 2 or 1,3,5-8. With --follow the exit code is the run's.
+    RUN is a run folder, run name, job ID or `last`. It defaults to $SLURM_FT_RUN, then $SLURM_JOB_ID, then the latest
+    run. REPLICAS is a selector such as 2 or 1,3,5-8. With --follow, the command exits with the run's exit code.
     """
     run, replicas = runs.split_arguments(run, replicas, runs_folder)
     paths = runs.find(run, runs_folder)
@@ -118,7 +118,7 @@ def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader:
 
 
 def _follow(paths: RunPaths, verbose: bool) -> int:
-    """Show the run until it ends; 1 when nobody looks after it any more."""
+    """Follows the run and returns its exit code, or 1 if its controller died."""
     policy, _ = runs.policy_of(paths)
     code = follow(
         paths,
@@ -130,7 +130,7 @@ def _follow(paths: RunPaths, verbose: bool) -> int:
         verbose=verbose,
     )
     if code is None:
-        common.say(f"nobody looks after the run in `{paths.root}` any more, and it has not ended in order")
+        common.say(f"the run in `{paths.root}` has no live controller and did not end cleanly")
         return 1
     return code
 
@@ -141,18 +141,18 @@ FOLLOWED_LINES = 10
 @common.command("logs", examples=("slurm-ft logs 2/0 -n 50", "slurm-ft logs titan-4711 -f"))
 @common.run_argument
 @click.argument("replica", required=False, metavar="[REPLICA[/RANK]]")
-@click.option("-f", "--follow", "following", is_flag=True, help="Print what is added until the run ends.")
-@click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="This attempt; the last one by default.")
+@click.option("-f", "--follow", "following", is_flag=True, help="Print new output until the run ends.")
+@click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Show the replica's Nth start.  [default: the latest]")
 @click.option(
     "-n", "--lines", type=click.IntRange(min=0), metavar="LINES",
-    help=f"The last LINES of each log; all by default, {FOLLOWED_LINES} with --follow.",
+    help=f"Print the last LINES of each log.  [default: all, or {FOLLOWED_LINES} with --follow]",
 )  # fmt: skip
 def logs_command(
     run: str | None, replica: str | None, runs_folder: str, following: bool, attempt: int | None, lines: int | None
 ) -> None:
-    """Print or follow what the ranks write.
+    """Print or follow the stdout and stderr of ranks.
 
-    REPLICA is a selector such as 2, 2/0 or 1,3-5. One argument alone is a RUN if there is such a run.
+    Select replicas and ranks as 2, 2/0 or 1,3-5. A single argument is read as RUN if such a run exists.
     """
     run, replica = runs.split_arguments(run, replica, runs_folder, logs.TARGET)
     paths = runs.find(run, runs_folder)
@@ -170,24 +170,24 @@ def logs_command(
 @click.argument("replicas", required=False, metavar="[REPLICA]")
 @common.json_option
 def explain_command(run: str | None, replicas: str | None, runs_folder: str, as_json: bool) -> None:
-    """Say why each replica is in its state and what comes next, with its first failure.
+    """Explain each replica's state, its first failure and what happens next.
 
-    It also shows the budgets of repairs, and the time-outs, with a warning where a value of yours breaks their order.
+    Also shows the restart budgets and timeouts, and warns if a timeout that you set conflicts with another.
     """
     run, replicas = runs.split_arguments(run, replicas, runs_folder)
     paths = runs.find(run, runs_folder)
     now = time.time()
     reading, ledger = runs.read(paths, now), ledger_of(paths)
-    policy, trouble = runs.policy_of(paths)
-    _warn(*reading.warnings, trouble)
+    policy, warning = runs.policy_of(paths)
+    _warn(*reading.warnings, warning)
     snapshot = status.select(reading.snapshot, replicas)
     alive = liveness.is_alive(paths, reading.snapshot, now)
-    moment = snapshot.t if alive is False and snapshot.t is not None else now  # a run that was left ends with its news
+    moment = snapshot.t if alive is False and snapshot.t is not None else now  # a dead run's clock stops
     explained = explain.explain(snapshot, ledger, moment, policy, alive)
     if as_json:
-        about = status.to_json(snapshot, now, alive, str(paths.root))
-        told = {**explain.to_json(explained, policy), **explain.timeouts_json(policy, ledger)}
-        common.print_json({"schema": about["schema"], "run": about["run"], **told})
+        summary = status.to_json(snapshot, now, alive, str(paths.root))
+        details = {**explain.to_json(explained, policy), **explain.timeouts_json(policy, ledger)}
+        common.print_json({"schema": summary["schema"], "run": summary["run"], **details})
         return
     click.echo(status.headline(reading.snapshot, now, alive))
     queue = "" if snapshot.started is not None else describe_job(paths, snapshot)
@@ -211,17 +211,17 @@ PLOTS = (".png", ".svg", ".pdf")
     "--html",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Write the report with its curves as one page, to open or to mail.",
+    help="Write the report with charts as a self-contained HTML page.",
 )
 @click.option(
     "--plot",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Draw one figure, for a paper: as .png, .svg or .pdf.",
+    help="Write one figure as .png, .svg or .pdf.",
 )
-@click.option("--figure", metavar="NAME", help="With --plot: which figure; a wrong name lists them.")
-@click.option("--sacct", is_flag=True, help="Put the rows of Slurm's accounting beside the run's own steps.")
-@click.option("--clusters", default="", metavar="NAME", help="With --sacct: the cluster to ask, on sites with several.")
+@click.option("--figure", metavar="NAME", help="Figure for --plot. An unknown name prints the choices.")
+@click.option("--sacct", is_flag=True, help="Compare the run's job steps with Slurm's accounting records.")
+@click.option("--clusters", default="", metavar="NAME", help="Cluster to query with --sacct, on multi-cluster sites.")
 def report_command(
     run: str | None,
     other: str | None,
@@ -233,14 +233,13 @@ def report_command(
     sacct: bool,
     clusters: str,
 ) -> None:
-    """Report how a run went: its replicas, every incident with its repair, goodput, and advice.
+    """Report a run's replicas, incidents, recovery times and goodput, with recommendations.
 
-    It works during the run and after it. With OTHER, two runs stand side by side. docs/report.md says what each figure
-    means.
+    Works during and after the run. With OTHER, compares two runs. docs/report.md defines each number.
     """
     paths = [runs.find(name, runs_folder) for name in (run, other)[: 1 if other is None else 2]]
     if other is not None and (html or sacct):
-        raise UsageError(f"{'--html' if html else '--sacct'} is for one run", "leave OTHER out")
+        raise UsageError(f"{'--html' if html else '--sacct'} is for one run", "remove the second run")
     if figure and not plot:
         raise UsageError("--figure is for --plot", "add --plot FILE")
     if plot:
@@ -257,45 +256,45 @@ def report_command(
 
 def _plot(paths: Sequence[RunPaths], file: Path, name: str | None) -> None:
     if file.suffix.lower() not in PLOTS:
-        raise UsageError(f"`{file}` does not end in {', '.join(PLOTS)}", "its ending says what is written")
-    figures = importlib.import_module("slurm_ft.observe.figures")  # with matplotlib
+        raise UsageError(f"`{file}` does not end in {', '.join(PLOTS)}", "the file extension selects the format")
+    figures = importlib.import_module("slurm_ft.observe.figures")  # imports matplotlib
     if name is not None and name not in figures.FIGURES:
-        known = "; ".join(f"{known}: {words}" for known, words in figures.FIGURES.items())
+        known = "; ".join(f"{known}: {content}" for known, content in figures.FIGURES.items())
         raise UsageError(f"there is no figure `{name}`", known)
     figures.draw(paths, file, name or next(iter(figures.FIGURES)))
     common.say(f"wrote {file}")
 
 
 def _write_page(paths: RunPaths, file: Path) -> None:
-    from slurm_ft.observe import page  # with jinja2
+    from slurm_ft.observe import page  # imports jinja2
 
-    words = page.of_run(paths)
+    content = page.of_run(paths)
     try:
-        file.write_text(words, encoding="utf-8")
+        file.write_text(content, encoding="utf-8")
     except OSError as error:
-        raise UsageError(f"`{file}` cannot be written: {error.strerror}", "name another file") from None
+        raise UsageError(f"`{file}` cannot be written: {error.strerror}", "choose another file name") from None
     common.say(f"wrote {file}")
 
 
 def _compare(paths: Sequence[RunPaths], as_json: bool) -> None:
-    found, now = [report.of_run(one) for one in paths], time.time()
-    alive = [liveness.is_alive(one, computed.snapshot, now) for one, computed in zip(paths, found, strict=True)]
+    reports, now = [report.of_run(run_paths) for run_paths in paths], time.time()
+    alive = [liveness.is_alive(run_paths, computed.snapshot, now) for run_paths, computed in zip(paths, reports, strict=True)]
     if as_json:
-        common.print_json({"schema": 1, "runs": list(map(report.to_json, found, alive))})
+        common.print_json({"schema": 1, "runs": list(map(report.to_json, reports, alive))})
         return
-    for line in comparison(found, alive):
+    for line in comparison(reports, alive):
         click.echo(line)
 
 
 def _report(paths: RunPaths, as_json: bool, sacct: bool, clusters: str) -> None:
     computed = report.of_run(paths)
     alive = liveness.is_alive(paths, computed.snapshot, time.time())
-    _warn("" if computed.sessions else f"`{paths.events}` holds no event yet: the run has not started")
+    _warn("" if computed.sessions else f"`{paths.events}` has no events yet: the run has not started")
     accounts = None
     if sacct:
-        told = list(event_log.read(paths.events))
-        found = accounting.query(told, clusters or cluster_of(os.environ))
-        accounts = accounting.reconcile(told, computed.incidents, found, computed.snapshot.ended)
+        events = list(event_log.read(paths.events))
+        rows = accounting.query(events, clusters or cluster_of(os.environ))
+        accounts = accounting.reconcile(events, computed.incidents, rows, computed.snapshot.ended)
     if as_json:
         value = report.to_json(computed, alive)
         common.print_json(value if accounts is None else value | {"accounting": accounting.to_json(accounts)})
@@ -307,29 +306,29 @@ def _report(paths: RunPaths, as_json: bool, sacct: bool, clusters: str) -> None:
 # --- watching a run from elsewhere ---------------------------------------------------------------------------------
 
 
-INSTEAD = "`slurm-ft status --follow` tells the same line by line"
+FALLBACK_HINT = "`slurm-ft status --follow` works without it"
 
 
 @common.command("top", examples=("slurm-ft top", "slurm-ft top titan-4711"))
 @common.run_argument
 def top_command(run: str | None, runs_folder: str) -> None:
-    """Watch a run in the terminal, full-screen.
+    """Watch a run in a full-screen terminal view.
 
-    It shows how fast the run trains, its loss, its replicas and its last incidents. The arrows choose a replica; `l`
-    follows its log, `e` explains its state, `s` shows the stacks that its ranks have last written, and `q` leaves.
+    Shows throughput, loss, replicas and recent incidents. Arrow keys select a replica; `l` follows its log, `e`
+    explains its state, `s` shows its latest stack dumps, and `q` quits.
     """
     if not (sys.stdin.isatty() and sys.stdout.isatty()) or os.environ.get("TERM", "dumb") == "dumb":
-        raise UsageError("`slurm-ft top` needs a terminal to draw on", INSTEAD)
+        raise UsageError("`slurm-ft top` needs a terminal to draw on", FALLBACK_HINT)
     paths = runs.find(run, runs_folder)
     try:
-        import textual  # noqa: F401 - or a fault of ours would be taken for its absence
+        import textual  # noqa: F401 - imported separately, so other import errors are not masked
     except ImportError:
-        hint = f'pip install "slurm-ft[top]"; {INSTEAD}'
+        hint = f'pip install "slurm-ft[top]"; {FALLBACK_HINT}'
         raise UsageError("`slurm-ft top` needs textual, which is not installed", hint) from None
     from slurm_ft.observe import top
     from slurm_ft.observe.top_data import Watch
 
-    top.Top(Watch(paths)).run(mouse=False)  # with the mouse people copy from their terminal
+    top.Top(Watch(paths)).run(mouse=False)  # keep the terminal's text selection working
 
 
 @common.command("dashboard", examples=("slurm-ft dashboard", "slurm-ft dashboard titan-4711 --port 8123"))
@@ -337,17 +336,17 @@ def top_command(run: str | None, runs_folder: str) -> None:
 @click.option("--port", type=click.IntRange(0, 65535), default=0, metavar="N",
               help="The port to listen on.  [default: any free one]")  # fmt: skip
 def dashboard_command(run: str | None, runs_folder: str, port: int) -> None:
-    """Show the page of `slurm-ft report --html` in a browser, live, with the logs of all ranks.
+    """Serve a live HTML report of a run, with the logs of all ranks.
 
-    It listens on this machine alone, and only a browser that was given the printed address sees anything. Ctrl-C ends
-    it; the run does not notice.
+    The server listens on localhost only and requires the token in the printed URL. Ctrl-C stops it without affecting
+    the run.
     """
-    from slurm_ft.observe.dashboard import Dashboard  # with jinja2
+    from slurm_ft.observe.dashboard import Dashboard  # imports jinja2
 
     with Dashboard(runs.find(run, runs_folder), port) as dashboard:
         click.echo(dashboard.address)
-        common.say(f"from your own machine, type there first: {dashboard.tunnel}")
-        common.say("Ctrl-C ends it")
+        common.say(f"for remote access, run this on your own machine first: {dashboard.tunnel}")
+        common.say("press Ctrl-C to stop the dashboard")
         dashboard.serve_forever()
 
 
@@ -359,63 +358,63 @@ LOOPBACK = "127.0.0.1"
 )
 @common.run_argument
 @click.option("--write", "file", type=click.Path(path_type=Path), metavar="FILE.prom",
-              help="Write them into a file for node exporter's textfile collector.")  # fmt: skip
+              help="Write the metrics to a file for node exporter's textfile collector.")  # fmt: skip
 @click.option("--every", type=click.FloatRange(min=0, min_open=True), metavar="SECONDS",
-              help="With --write: write again so often, until the run ends.")  # fmt: skip
-@click.option("--serve", "place", metavar="[ADDRESS:]PORT",
-              help=f"Serve them over HTTP, until interrupted.  [default address: {LOOPBACK}]")  # fmt: skip
-@click.option("--grafana", is_flag=True, help="Print a Grafana dashboard for them, to be imported there.")
+              help="With --write, update the file every SECONDS until the run ends.")  # fmt: skip
+@click.option("--serve", "listen", metavar="[ADDRESS:]PORT",
+              help=f"Serve the metrics over HTTP until interrupted.  [default address: {LOOPBACK}]")  # fmt: skip
+@click.option("--grafana", is_flag=True, help="Print a dashboard as JSON for import into Grafana.")
 def metrics_command(
-    run: str | None, runs_folder: str, file: Path | None, every: float | None, place: str | None, grafana: bool
+    run: str | None, runs_folder: str, file: Path | None, every: float | None, listen: str | None, grafana: bool
 ) -> None:
-    """Give a run's figures to Prometheus: print them, write them into a file, or serve them.
+    """Print, write or serve a run's metrics in Prometheus format.
 
-    docs/monitoring.md has their names. The run folder is all that is read, so it works on any host that sees it.
+    Works on any machine that can read the run folder. docs/monitoring.md lists the metrics.
     """
-    if sum((file is not None, place is not None, grafana)) > 1:
-        raise UsageError("--write, --serve and --grafana exclude each other", "choose one")
+    if sum((file is not None, listen is not None, grafana)) > 1:
+        raise UsageError("--write, --serve and --grafana are mutually exclusive", "choose one")
     if every is not None and file is None:
-        raise UsageError("--every says how often a file is written", "name it with --write FILE.prom")
+        raise UsageError("--every requires --write", "add --write FILE.prom")
     if grafana:
         click.echo(files("slurm_ft").joinpath("observe/grafana.json").read_text(encoding="utf-8"), nl=False)
         return
-    address, port = listens_on(place) if place is not None else ("", 0)
+    address, port = listens_on(listen) if listen is not None else ("", 0)
     paths = runs.find(run, runs_folder)
-    found = metrics.RunMetrics(paths)
-    if place is not None:
-        endpoint = metrics.serve(found, address, port, time.time)
+    run_metrics = metrics.RunMetrics(paths)
+    if listen is not None:
+        endpoint = metrics.serve(run_metrics, address, port, time.time)
         common.say(endpoint.url)
         endpoint.thread.join()
     elif file is not None:
-        _write(found, file, every, liveness.AbandonedCheck(paths))
+        _write(run_metrics, file, every, liveness.AbandonedCheck(paths))
     else:
-        click.echo(metrics.text(found.read(time.time())), nl=False)
+        click.echo(metrics.text(run_metrics.read(time.time())), nl=False)
 
 
-def listens_on(place: str) -> tuple[str, int]:
-    """Address and port in `[ADDRESS:]PORT`; one of IPv6 stands in brackets. Raises UsageError."""
-    match = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]:|([^\[\]:]+):)?(\d{1,5})", place, re.ASCII)
+def listens_on(listen: str) -> tuple[str, int]:
+    """Parses `[ADDRESS:]PORT`, with an IPv6 address in brackets. Raises UsageError if it is malformed."""
+    match = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]:|([^\[\]:]+):)?(\d{1,5})", listen, re.ASCII)
     if match is None or int(match[3]) > 65535:
-        raise UsageError(f"--serve is `{place}`", "write PORT or ADDRESS:PORT, such as 9180 or 0.0.0.0:9180")
+        raise UsageError(f"invalid --serve `{listen}`", "write PORT or ADDRESS:PORT, such as 9180 or 0.0.0.0:9180")
     return match[1] or match[2] or LOOPBACK, int(match[3])
 
 
-def _write(found: metrics.RunMetrics, file: Path, every: float | None, gone: Callable[[], bool]) -> None:
-    """Write the file once, or until the run has ended or was left by everybody."""
+def _write(run_metrics: metrics.RunMetrics, file: Path, every: float | None, is_abandoned: Callable[[], bool]) -> None:
+    """Writes the metrics file once, or repeatedly until the run ends or its controller dies."""
     if file.suffix != ".prom":
         raise UsageError(f"`{file}` does not end in .prom", "node exporter reads no other files")
-    _write_once(found, file)
-    while every is not None and not found.ended:
+    _write_once(run_metrics, file)
+    while every is not None and not run_metrics.ended:
         time.sleep(every)
-        every = None if gone() else every  # asked before the last reading, which then has all there is
+        every = None if is_abandoned() else every  # check first, so the final write includes all events
         try:
-            _write_once(found, file)
+            _write_once(run_metrics, file)
         except UsageError as error:  # a full disk may have room again
             common.say(f"warning: {error.message}")
 
 
-def _write_once(found: metrics.RunMetrics, file: Path) -> None:
+def _write_once(run_metrics: metrics.RunMetrics, file: Path) -> None:
     try:
-        write_atomic(file, metrics.text(found.read(time.time())))
+        write_atomic(file, metrics.text(run_metrics.read(time.time())))
     except OSError as error:
-        raise UsageError(f"`{file}` cannot be written: {error.strerror}", "choose a folder that is yours") from None
+        raise UsageError(f"`{file}` cannot be written: {error.strerror}", "choose a writable directory") from None

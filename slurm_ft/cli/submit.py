@@ -1,8 +1,4 @@
-"""`slurm-ft submit`: one Slurm job for the whole run, or the same on this machine.
-
-`submission` says what `slurm-ft submit SCRIPT` asks of sbatch, and of the `slurm-ft run` in the script. It calls no
-Slurm.
-"""
+"""`slurm-ft submit`: submits a run to Slurm or Kubernetes, or starts it on this machine."""
 
 from __future__ import annotations
 
@@ -20,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from slurm_ft.cli.option_groups import GroupedCommand
 from click.core import ParameterSource
 
 from slurm_ft import config, control
@@ -63,63 +60,63 @@ from slurm_ft.submit.titan_check import check_titan
 
 SBATCH = {"time_limit": "time", "partition": "partition", "account": "account", "qos": "qos",
           "gpus_per_node": "gpus-per-node", "cpus_per_node": "cpus-per-task", "mem": "mem"}  # fmt: skip
-"""Our options that are one of sbatch's."""
-OTHER_WORDS = {
+"""Maps parameters of `submit` to sbatch options."""
+EQUIVALENT_OPTIONS = {
     "gpus-per-node": {"gres", "gpus", "gpus-per-task", "gpus-per-socket", "tres-per-task"},
     "mem": {"mem-per-cpu", "mem-per-gpu"},
     "cpus-per-task": {"cpus-per-gpu"},
 }
-"""Other options by which a script asks for the same: a setting is not laid over them."""
-EXTENT = {"replicas", "nodes_per_replica", "spares"}
+"""sbatch options that request the same resource. If a script uses one, the matching setting is not applied."""
+SIZE_OPTIONS = {"replicas", "nodes_per_replica", "spares"}
 
 
-def submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str, int]:
-    """The sbatch call, the run folder (`%j` stands for the job's id), and the number of nodes.
+def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str, int]:
+    """Returns the sbatch call, the run folder (`%j` is the job ID) and the node count for a user's script.
 
-    Raises UsageError for lines that `slurm-ft run` would not understand, or that ask for too few nodes.
+    Raises UsageError if the script has invalid `slurm-ft run` options or requests too few nodes.
     """
     context = click.get_current_context()
     script = replace(script, options={**script.options, **sbatch_lines.options_from_environ(os.environ)})
     if options["setup"]:
-        raise UsageError("--setup goes into a script that slurm-ft writes", f"put the line into {script.path}")
+        raise UsageError("--setup cannot be used with your own sbatch script", f"put the line into {script.path}")
     typed = {item.name for item in context.command.params if item.name and was_typed(item.name)}
-    words = [
-        word for item in run.run_command.params if item.name in typed for word in _words(item, options[item.name or ""])
+    argv = [
+        arg for item in run.run_command.params if item.name in typed for arg in _to_argv(item, options[item.name or ""])
     ]
-    lines = run.given(script.run_args, f"{script.path}, # SLURM_FT lines")
-    own, program = _own_run(script)
-    chosen = lines | own | {name: options[name] for name in typed}
-    run_dir = _run_dir(script, options, chosen)
-    nodes = _nodes(script, chosen, bool(typed & EXTENT))
-    asked = {}
-    for name, word in SBATCH.items():
-        by_script = not script.options.keys().isdisjoint({word} | OTHER_WORDS.get(word, set()))
+    lines = run.parse_options(script.run_args, f"{script.path}, # SLURM_FT lines")
+    own, program = _parse_run_line(script)
+    effective = lines | own | {name: options[name] for name in typed}
+    run_dir = _run_dir(script, options, effective)
+    nodes = _nodes(script, effective, bool(typed & SIZE_OPTIONS))
+    requested = {}
+    for name, arg in SBATCH.items():
+        by_script = not script.options.keys().isdisjoint({arg} | EQUIVALENT_OPTIONS.get(arg, set()))
         if options[name] not in (None, "") and (name in typed or not by_script):
-            asked[word] = options[name]
-    asked |= {} if "job-name" in script.options else {"job-name": script.path.name}  # as sbatch would call it
-    if nodes and ("nodes" not in script.options or typed & EXTENT):
-        asked["nodes"] = nodes
-    uneven = sbatch_lines.uneven_gpus({**script.options, **{name: str(value) for name, value in asked.items()}})
+            requested[arg] = options[name]
+    requested |= {} if "job-name" in script.options else {"job-name": script.path.name}  # sbatch's default
+    if nodes and ("nodes" not in script.options or typed & SIZE_OPTIONS):
+        requested["nodes"] = nodes
+    uneven = sbatch_lines.uneven_gpus({**script.options, **{name: str(value) for name, value in requested.items()}})
     if uneven:
-        raise UsageError(f"{script.path}: {uneven}, and each has as many ranks", "write #SBATCH --gpus-per-node=N")
-    named = [f"--{name}={value}" for name, value in asked.items()]
-    warning = warning_seconds(Policy(save_within=chosen.get("save_within") or Policy().save_within))
-    asked_here = (*named, *options["sbatch_args"])
-    arguments = (*missing_options(script, warning), *asked_here)
+        raise UsageError(f"{script.path}: {uneven}, but every node runs the same number of ranks", "write #SBATCH --gpus-per-node=N")
+    named = [f"--{name}={value}" for name, value in requested.items()]
+    warning = warning_seconds(Policy(save_within=effective.get("save_within") or Policy().save_within))
+    overrides = (*named, *options["sbatch_args"])
+    arguments = (*missing_options(script, warning), *overrides)
     late = late_signal_warning(script, options["sbatch_args"], warning)
     short = short_limit_warning(*limit_and_warning(script, arguments, warning))
-    script_here = replace(script, options=scripts.options_with(script, asked_here))
-    launch = check_launch(script_here)
-    ranks = chosen.get("ranks_per_node", sbatch_lines.gpus_per_node(script_here.options))
+    effective_script = replace(script, options=scripts.options_with(script, overrides))
+    launch = check_launch(effective_script)
+    ranks = effective.get("ranks_per_node", sbatch_lines.gpus_per_node(effective_script.options))
     if program and ranks:
-        check_launcher(ReplicaSpec(program, chosen.get("nodes_per_replica") or 1, ranks))
-        _check_titan_in_script(program, options["command"][1:], ranks, chosen)
-    for trouble in filter(None, (*script_warnings(script), launch, late, short)):
-        click.echo(f"warning: {trouble}", err=True)
+        check_launcher(ReplicaSpec(program, effective.get("nodes_per_replica") or 1, ranks))
+        _check_titan_in_script(program, options["command"][1:], ranks, effective)
+    for message in filter(None, (*script_warnings(script), launch, late, short)):
+        click.echo(f"warning: {message}", err=True)
     only_run = len(re.findall(r"^[^#\n]*slurm-ft\s+run\b", script.text, re.MULTILINE)) == 1
-    _check_resume(run_dir, program if only_run else (), bool(chosen.get("force_resume")))
-    words.append(f"--run-dir={run_dir}")
-    request = Submission(script, arguments, tuple(options["command"][1:]), tuple(words), warning=warning)
+    _check_resume(run_dir, program if only_run else (), bool(effective.get("force_resume")))
+    argv.append(f"--run-dir={run_dir}")
+    request = Submission(script, arguments, tuple(options["command"][1:]), tuple(argv), warning=warning)
     return request, run_dir, nodes or 2
 
 
@@ -137,65 +134,65 @@ def _is_literal(program: tuple[str, ...]) -> bool:
     return "-c" not in program and not re.search(r"[$`*\"']", name if name.endswith(".py") else " ".join(program))
 
 
-def _check_titan_in_script(program: Sequence[str], passed: Sequence[str], ranks: int, chosen: dict[str, Any]) -> None:
+def _check_titan_in_script(program: Sequence[str], passed: Sequence[str], ranks: int, effective: dict[str, Any]) -> None:
     """Check a script's `titan` command, unless the shell computes a part of it. `passed` are the script's arguments."""
-    words = tuple(item for word in program for item in (passed if word == "$@" else [word]))
-    nodes = chosen.get("nodes_per_replica", 1)
-    if nodes and "image" not in chosen and all(shlex.quote(word) == word for word in words):
-        check_titan(ReplicaSpec(words, nodes, ranks), chosen.get("replicas") or 1)
+    argv = tuple(item for arg in program for item in (passed if arg == "$@" else [arg]))
+    nodes = effective.get("nodes_per_replica", 1)
+    if nodes and "image" not in effective and all(shlex.quote(arg) == arg for arg in argv):
+        check_titan(ReplicaSpec(argv, nodes, ranks), effective.get("replicas") or 1)
 
 
-def _own_run(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """The options that the script's own `slurm-ft run` has, None for those that the shell works out, and its program.
+def _parse_run_line(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Returns the options and program of the script's `slurm-ft run` line. Values that the shell expands are None.
 
-    Raises UsageError for options that it would not understand.
+    Raises UsageError for invalid options.
     """
-    found = launch_line.own_run(script.text)
-    if found is None:
+    run_line = launch_line.own_run(script.text)
+    if run_line is None:
         return {}, ()
-    number, words, program = found
-    names = {word: item.name for item in run.run_command.params for word in item.opts}
+    number, argv, program = run_line
+    names = {arg: item.name for item in run.run_command.params for arg in item.opts}
     known: list[str] = []
     unknown: dict[str, Any] = {}
-    for word in words:
-        option = word if word.startswith("-") else known.pop() if known and "$" in word else ""
-        if "$" in word or "`" in word:
+    for arg in argv:
+        option = arg if arg.startswith("-") else known.pop() if known and "$" in arg else ""
+        if "$" in arg or "`" in arg:
             unknown[names.get(option.partition("=")[0]) or ""] = None
         else:
-            known.append(word)
-    given = run.given(shlex.split(" ".join(known)), f"{script.path}, line {number}")
-    return given | unknown, tuple(word.strip("\"'") for word in program)
+            known.append(arg)
+    given = run.parse_options(shlex.split(" ".join(known)), f"{script.path}, line {number}")
+    return given | unknown, tuple(arg.strip("\"'") for arg in program)
 
 
-def _words(item: click.Parameter, value: Any) -> list[str]:
-    """An option as it was typed; those that the job needs no word of are left out."""
+def _to_argv(item: click.Parameter, value: Any) -> list[str]:
+    """Converts an option back to arguments, or to [] if the job does not need it."""
     if not isinstance(item, click.Option) or item.name in ("cluster", "dry_run", "run_dir", "runs"):
         return []
     if item.is_flag:
         return [item.opts[0]] if value else list(item.secondary_opts[:1])
     values = value if item.multiple else [value]
-    return [f"{item.opts[0]}={one}" for one in values]
+    return [f"{item.opts[0]}={entry}" for entry in values]
 
 
-def _run_dir(script: Script, options: dict[str, Any], chosen: dict[str, Any]) -> str:
-    if chosen.get("run_dir"):
-        return str(Path(chosen["run_dir"]).absolute())
-    runs = Path(chosen.get("runs") or options["runs"]).absolute()
-    return f"{runs}/{chosen.get('name') or folder_name(script.name)}-%j"
+def _run_dir(script: Script, options: dict[str, Any], effective: dict[str, Any]) -> str:
+    if effective.get("run_dir"):
+        return str(Path(effective["run_dir"]).absolute())
+    runs = Path(effective.get("runs") or options["runs"]).absolute()
+    return f"{runs}/{effective.get('name') or folder_name(script.name)}-%j"
 
 
-def _nodes(script: Script, chosen: dict[str, Any], typed: bool) -> int:
-    """The nodes that the run needs, or those of the script where nothing says how many replicas there are."""
-    asked = script.options.get("nodes", "")
-    fewest = re.match(r"\d+(?![\dkm])", asked)  # of `2-4` the job may get 2
-    number = int(fewest[0]) if fewest else 0
-    known = all(chosen[name] is not None for name in EXTENT & chosen.keys())
-    if not known or not chosen.get("replicas") or chosen.get("cluster") == "local":
+def _nodes(script: Script, effective: dict[str, Any], typed: bool) -> int:
+    """Returns the number of nodes that the run needs, or the script's --nodes if the replica count is unknown."""
+    requested = script.options.get("nodes", "")
+    minimum = re.match(r"\d+(?![\dkm])", requested)  # of `2-4` the job may get 2
+    number = int(minimum[0]) if minimum else 0
+    known = all(effective[name] is not None for name in SIZE_OPTIONS & effective.keys())
+    if not known or not effective.get("replicas") or effective.get("cluster") == "local":
         return number
-    needed: int = chosen["replicas"] * chosen.get("nodes_per_replica", 1) + chosen.get("spares", 0)
+    needed: int = effective["replicas"] * effective.get("nodes_per_replica", 1) + effective.get("spares", 0)
     if number and needed > number and not typed:
         raise UsageError(
-            f"{script.path} asks Slurm for {asked} nodes, and its replicas need {needed}",
+            f"{script.path} asks Slurm for {requested} nodes, and its replicas need {needed}",
             f"nodes = replicas x nodes-per-replica + spares: write #SBATCH --nodes={needed}",
         )
     return needed if typed else max(number, needed)
@@ -208,41 +205,43 @@ Examples:
   slurm-ft submit --cluster kubernetes --image IMAGE --volume runs:/runs --replicas 4 -- python train.py
 """
 
-DETACHED = "left the run to itself"
+DETACHED = "detached from the run"
 
 
-class SubmitCommand(Configured):
+class SubmitCommand(Configured, GroupedCommand):
     keys = tuple(key.name for key in config.KEYS if key.kind != "texts")
 
 
 @click.command(cls=SubmitCommand, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--cluster", type=click.Choice(["auto", "slurm", "local", "kubernetes"]), default="auto",
-              show_default=True, help="auto is Slurm, and an error where there is no sbatch.")  # fmt: skip
+              show_default=True, help="Where to run. auto means Slurm and fails if sbatch is missing.")  # fmt: skip
 @spec_options
-@click.option("--time", "time_limit", help="The job's time limit, as sbatch takes it.")
-@click.option("--partition", "-p", help="Slurm's partition.")
-@click.option("--account", "-A", help="Slurm's account.")
-@click.option("--qos", help="Slurm's quality of service.")
-@click.option("--gpus-per-node", type=int, help="GPUs on each host.")
-@click.option("--cpus-per-node", type=int, help="CPUs on each host.")
-@click.option("--mem", help="Memory on each host, as sbatch takes it.")
+@click.option("--time", "time_limit", help="The job's time limit, in sbatch's format.")
+@click.option("--partition", "-p", help="Slurm partition.")
+@click.option("--account", "-A", help="Slurm account.")
+@click.option("--qos", help="Slurm quality of service.")
+@click.option("--gpus-per-node", type=int, help="GPUs per node.")
+@click.option("--cpus-per-node", type=int, help="CPUs per node.")
+@click.option("--mem", help="Memory per node, in sbatch's format.")
 @click.option("--sbatch-arg", "sbatch_args", multiple=True, metavar="--OPTION=VALUE",
-              help="Any other option of sbatch's; repeatable.")  # fmt: skip
-@click.option("--setup", multiple=True, metavar="LINE", help="A shell line to run in the job first; repeatable.")
-@click.option("--local-run-dir", is_flag=True, help="The run folder is shared although its place looks local.")
+              help="Pass an extra option to sbatch. Repeatable.")  # fmt: skip
+@click.option("--setup", multiple=True, metavar="LINE", help="Shell line to run at the start of the job, such as `module load rocm`. Repeatable.")
+@click.option("--local-run-dir", is_flag=True, help="Skip the check that the run folder is on a shared file system.")
 @click.option(
     "--chain", type=click.IntRange(1), default=1, show_default=True, metavar="N",
-    help="N jobs; each goes on where the time limit has ended the one before.",
+    help="Submit N dependent jobs. Each resumes the run when the previous one reaches its time limit.",
 )  # fmt: skip
 @kubernetes_options
-@click.option("--no-wait", is_flag=True, help="Return when it is submitted.")
-@click.option("--parsable", is_flag=True, help="Print only the job's id; implies --no-wait.")
+@click.option("--no-wait", is_flag=True, help="Exit after submitting instead of following the run.")
+@click.option("--parsable", is_flag=True, help="Print only the job ID. Implies --no-wait.")
 def submit_command(**options: Any) -> None:
-    """Submit COMMAND as one job of replicas x nodes-per-replica + spares nodes, and show how it gets on.
+    """Submit COMMAND as a fault-tolerant training run and follow its progress.
 
-    COMMAND may be an sbatch script with `slurm-ft run` in it; options of this command win over its lines.
+    The job has replicas x nodes-per-replica + spares nodes, and COMMAND runs once per rank. COMMAND can also be an
+    sbatch script that calls `slurm-ft run`; options given here override the script's.
 
-    Without --no-wait the exit code is the run's. Ctrl-C leaves the run alone; on a terminal it asks first.
+    Exits with the run's exit code, unless --no-wait is set. Ctrl-C detaches without stopping the run; on a terminal it
+    asks first.
     """
     script = scripts.find(options["command"])
     if options["cluster"] == "kubernetes":
@@ -256,13 +255,13 @@ def submit_command(**options: Any) -> None:
         return
     cluster = _cluster(options["cluster"], options["dry_run"])
     if cluster == "local":
-        _without_settings_for_slurm(options)
+        _reset_slurm_settings(options)
     given = (options["ranks_per_node"], _gpus(options, cluster), 1)
     ranks = next(number for number in given if number is not None)
     replicas = 1 if options["replicas"] is None else options["replicas"]
     spec = make_spec(options, cluster, replicas, ranks)
     submit = _submit_local if cluster == "local" else _submit_slurm
-    since = _written(options["run_dir"])
+    since = _existing_log_size(options["run_dir"])
     submitted = submit(options, spec)
     if submitted is None:
         return
@@ -270,28 +269,28 @@ def submit_command(**options: Any) -> None:
 
 
 def _gpus(options: dict[str, Any], cluster: str) -> int | None:
-    """The GPUs that the job asks for on each host, by whatever option of sbatch's; the last one counts."""
+    """Returns the GPUs per node that the job requests through any sbatch option. The last option wins."""
     if cluster == "local":
         return options["gpus_per_node"]  # type: ignore[no-any-return]
     nodes = (options["replicas"] or 1) * options["nodes_per_replica"] + options["spares"]
     site = config.settings(os.environ, Path.cwd()).get_list("sbatch_args")
-    more = sbatch_lines.parse_options(word for option in (*site, *options["sbatch_args"]) for word in option.split())
-    asked = sbatch_lines.gpus_per_node({"nodes": str(nodes), **more})
-    if was_typed("gpus_per_node") or asked is None:
+    more = sbatch_lines.parse_options(arg for option in (*site, *options["sbatch_args"]) for arg in option.split())
+    requested = sbatch_lines.gpus_per_node({"nodes": str(nodes), **more})
+    if was_typed("gpus_per_node") or requested is None:
         return options["gpus_per_node"]  # type: ignore[no-any-return]
-    options["gpus_per_node"] = None  # a setting, which sbatch would add to what was asked for
-    return asked
+    options["gpus_per_node"] = None  # drop the setting, or sbatch would add both requests
+    return requested
 
 
-def _written(run_dir: str | None) -> int:
-    """How much of the log in this run folder is of earlier sessions."""
+def _existing_log_size(run_dir: str | None) -> int:
+    """Returns the size of the event log that earlier jobs wrote in this run folder."""
     return log_size(RunPaths(run_dir).events) if run_dir and "%j" not in run_dir else 0
 
 
 def _submit_script(script: Script, options: dict[str, Any]) -> None:
-    """Submit the user's own script, and show its run as one of ours."""
+    """Submits the user's sbatch script and follows its run."""
     _cluster("slurm", options["dry_run"])
-    request, run_dir, nodes = submission(script, options)
+    request, run_dir, nodes = build_submission(script, options)
     check_allowed(options["sbatch_args"], config.settings(os.environ, Path.cwd()).get_list("allowed_sbatch_args"))
     if options["dry_run"]:
         for name, value in request.variables.items():
@@ -304,7 +303,7 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
     def link(number: int, first: str, after: tuple[str, ...]) -> SubmittedJob:
         return submit_script(as_chain_link(request, number, run_dir.replace("%j", first), after) if number else request)
 
-    since = _written(run_dir)
+    since = _existing_log_size(run_dir)
     with reserve_run_folder(run_dir):
         links = submit_chain(options["chain"], link)
     first = links[0]
@@ -320,7 +319,7 @@ def _submit_script(script: Script, options: dict[str, Any]) -> None:
 
 
 def _show_array(options: dict[str, Any], name: str, job_id: str, run_dir: str) -> None:
-    """Each task of an array is a run of its own, and begins when Slurm lets it: nobody waits here for one of them."""
+    """Prints how to find the runs of a job array. Each task is a separate run, so none is followed."""
     if options["parsable"]:
         click.echo(job_id)
         return
@@ -330,10 +329,9 @@ def _show_array(options: dict[str, Any], name: str, job_id: str, run_dir: str) -
 
 
 def _show(
-    options: dict[str, Any], name: str, job_id: str, paths: RunPaths, cluster: str, since: int, where: str
+    options: dict[str, Any], name: str, job_id: str, paths: RunPaths, cluster: str, since: int, slurm_cluster: str
 ) -> None:
-    """Say what was submitted, and wait for its end unless that is not wanted. `where` is Slurm's name of the cluster
-    on a site with several."""
+    """Prints the job ID and follows the run, unless --no-wait or --parsable is set."""
     if options["parsable"]:
         click.echo(job_id)
         return
@@ -341,15 +339,15 @@ def _show(
     click.echo(f"run folder: {paths.root}", err=True)
     if options["no_wait"]:
         return
-    code = _wait(paths, job_id, cluster, where, since, options["verbose"])
+    code = follow_run(paths, job_id, cluster, slurm_cluster, since, options["verbose"])
     if 0 < code < 128 and cluster == "slurm":  # a setup line may have failed without ending the script
-        for log in SlurmClient(cluster=where).log_files(job_id)[-1:]:
+        for log in SlurmClient(cluster=slurm_cluster).log_files(job_id)[-1:]:
             click.echo(f"job log: {log}", err=True)
     sys.exit(code)
 
 
 def _cluster(choice: str, dry_run: bool) -> str:
-    """Where to run. A dry run needs no Slurm."""
+    """Resolves --cluster to "slurm" or "local". A dry run does not need sbatch."""
     if choice == "local" or dry_run or shutil.which("sbatch"):
         return "local" if choice == "local" else "slurm"
     raise UsageError(
@@ -358,8 +356,8 @@ def _cluster(choice: str, dry_run: bool) -> str:
     )
 
 
-def _without_settings_for_slurm(options: dict[str, Any]) -> None:
-    """What a site set for its hosts says nothing about this machine."""
+def _reset_slurm_settings(options: dict[str, Any]) -> None:
+    """Resets defaults from site settings, which describe Slurm nodes and not this machine."""
     context = click.get_current_context()
     for name, default in (("gpus_per_node", None), ("spares", 0)):
         if context.get_parameter_source(name) is ParameterSource.DEFAULT_MAP:
@@ -371,22 +369,22 @@ def _submit_local(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     check_launcher(spec.replica)
     check_titan(spec.replica, spec.replicas)
     if options["tail"]:
-        raise UsageError("--tail writes into the log of a job, and here is none", "`slurm-ft logs 0/0 -f` shows it")
+        raise UsageError("--tail needs a job log, which local runs do not have", "use `slurm-ft logs 0/0 -f`")
     announce(spec, Path(options["runs"]), options["run_dir"])
-    place = local_run.new_submission(spec, Path(options["runs"]), options["run_dir"])
+    pending = local_run.new_submission(spec, Path(options["runs"]), options["run_dir"])
     if options["dry_run"]:
-        click.echo(run.dry_run(place.paths, spec, local_placement(spec, place.job_id)))
+        click.echo(run.dry_run(pending.paths, spec, local_placement(spec, pending.job_id)))
         return None
-    return local_run.start(spec, place)
+    return local_run.start(spec, pending)
 
 
 def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     check_image(spec.replica.image)
     check_titan(spec.replica, spec.replicas)
-    if options["chain"] > 1:  # the next link goes on, not the same job
+    if options["chain"] > 1:  # the next job in the chain resumes the run
         spec = replace(spec, policy=replace(spec.policy, requeue=False))
 
-    named = {word: options[name] for name, word in SBATCH.items()}
+    named = {arg: options[name] for name, arg in SBATCH.items()}
     short = short_limit_warning(options["time_limit"], warning_seconds(spec.policy))
     if short:
         click.echo(f"warning: {short}", err=True)
@@ -405,32 +403,32 @@ def _submit_slurm(options: dict[str, Any], spec: RunSpec) -> Submitted | None:
     return submit_run(request, options["local_run_dir"], options["chain"])
 
 
-def _wait(paths: RunPaths, job_id: str, cluster: str, where: str = "", since: int = 0, verbose: bool = False) -> int:
-    """Show the run until it ends; gives its exit code. What stands before the byte `since` of its log is not its."""
-    gone: Callable[[], bool] = _watch(paths, job_id, where) if cluster == "slurm" else liveness.AbandonedCheck(paths)
+def follow_run(paths: RunPaths, job_id: str, cluster: str, slurm_cluster: str = "", since: int = 0, verbose: bool = False) -> int:
+    """Follows the run and returns its exit code. Events before byte offset `since` belong to earlier jobs."""
+    gone: Callable[[], bool] = _watch(paths, job_id, slurm_cluster) if cluster == "slurm" else liveness.AbandonedCheck(paths)
     terminal = sys.stderr.isatty() and sys.stdin.isatty()
     history: int | None = None
     while True:
         try:
             since = _await_start(paths, since, gone) if since else 0
             code = follow(paths, sys.stdout, sys.stdout.isatty(), gone, history=history, since=since, verbose=verbose)
-            following = _following(paths, job_id, code, where, since) if cluster == "slurm" else ""
+            next_job = _next_job(paths, job_id, code, slurm_cluster, since) if cluster == "slurm" else ""
         except KeyboardInterrupt:
             history = 0  # what was shown is not shown again
-            answer = click.prompt("\nstop the run, leave it alone, or watch on?", default="leave", err=True,
+            answer = click.prompt("\nstop the run, leave it running, or keep watching?", default="leave", err=True,
                                   type=click.Choice(["stop", "leave", "watch"])) if terminal else "leave"  # fmt: skip
             if answer == "watch":
                 continue
             if answer == "stop":
                 control.stop(paths)
                 continue
-            click.echo(f"{DETACHED}; come back with `slurm-ft status {paths.root} --follow`", err=True)
+            click.echo(f"{DETACHED}; reattach with `slurm-ft status {paths.root} --follow`", err=True)
             return 128 + signal.SIGINT
-        if following:
-            job_id, history, gone = following, 0, _watch(paths, following, where)
+        if next_job:
+            job_id, history, gone = next_job, 0, _watch(paths, next_job, slurm_cluster)
             continue
         if code is None:
-            raise diagnose(paths, job_id, since, SlurmClient(cluster=where) if cluster == "slurm" else None)
+            raise diagnose(paths, job_id, since, SlurmClient(cluster=slurm_cluster) if cluster == "slurm" else None)
         for line in exit_summary(paths, code):
             click.echo(line, err=True)
         return code
@@ -446,29 +444,28 @@ def _await_start(paths: RunPaths, since: int, gone: Callable[[], bool]) -> int:
     return start
 
 
-def _watch(paths: RunPaths, job_id: str, where: str) -> JobWatch:
-    return JobWatch(paths, job_id, partial(click.echo, err=True), cluster=where)
+def _watch(paths: RunPaths, job_id: str, slurm_cluster: str) -> JobWatch:
+    return JobWatch(paths, job_id, partial(click.echo, err=True), cluster=slurm_cluster)
 
 
-def _following(paths: RunPaths, job_id: str, code: int | None, where: str, since: int) -> str:
-    """The job to watch next when the run has left this one with this code, None without a last word; '' when it does
-    not go on."""
-    if code is None:  # the next link of a chain begins however this one has ended
+def _next_job(paths: RunPaths, job_id: str, code: int | None, slurm_cluster: str, since: int) -> str:
+    """Returns the ID of the job that continues the run, or ''. `code` is None if this job recorded no exit code."""
+    if code is None:  # the next job in a chain starts regardless of how this one ended
         link = next(iter(requeue.links_after(paths, job_id)), "")
         if link:
-            click.echo(diagnose(paths, job_id, since, SlurmClient(cluster=where)).message, err=True)
+            click.echo(diagnose(paths, job_id, since, SlurmClient(cluster=slurm_cluster)).message, err=True)
             click.echo(requeue.describe_continuation(link, job_id), err=True)
         return link
     if code != EXIT_TRY_AGAIN:
         return ""
-    # The next link may have begun before this one was seen to be gone: then it was that one's session that ended.
+    # The next job may have started before this one's end was noticed; then the exit code is that job's.
     ended = runs.read(paths, time.time()).snapshot.job_id or job_id
-    found = wait_for_next_job(paths, ended, lambda: False)
-    if found is None:
+    continuation = wait_for_next_job(paths, ended, lambda: False)
+    if continuation is None:
         return ""
-    following, words = found
-    click.echo(words, err=True)
-    if wait_for_resume(paths, _watch(paths, following, where)):
-        return following
-    diagnose(paths, following, log_size(paths.events), SlurmClient(cluster=where)).show()
+    next_job, message = continuation
+    click.echo(message, err=True)
+    if wait_for_resume(paths, _watch(paths, next_job, slurm_cluster)):
+        return next_job
+    diagnose(paths, next_job, log_size(paths.events), SlurmClient(cluster=slurm_cluster)).show()
     return ""

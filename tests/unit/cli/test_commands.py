@@ -1,4 +1,4 @@
-"""The command line as a user meets it, in this process; and its start-up, in processes of its own."""
+"""The CLI's commands, run in-process, and its startup cost, measured in subprocesses."""
 
 import json
 import subprocess
@@ -36,13 +36,13 @@ def call(folder: Path, *arguments: str, **environment: str) -> Result:
 def test_the_help_lists_every_command_with_one_line(folder: Path, flag: str) -> None:
     result = call(folder, flag)
     assert result.exit_code == 0
-    for name, (_, line) in COMMANDS.items():
+    for name, line in COMMANDS.items():
         assert f"  {name}" in result.stdout
         assert line.split()[0] in result.stdout
 
 
 @pytest.mark.parametrize("name", OWN)
-def test_each_help_ends_with_two_examples_of_the_command_itself(folder: Path, name: str) -> None:
+def test_help_ends_with_two_examples(folder: Path, name: str) -> None:
     result = call(folder, name, "-h")
     assert result.exit_code == 0
     lines = result.stdout.rstrip().splitlines()
@@ -50,18 +50,18 @@ def test_each_help_ends_with_two_examples_of_the_command_itself(folder: Path, na
     assert all(line.strip().startswith(f"slurm-ft {name}") for line in lines[-2:])
 
 
-def test_the_version_is_the_packages(folder: Path) -> None:
+def test_version(folder: Path) -> None:
     assert call(folder, "--version").stdout == f"slurm-ft {slurm_ft.__version__}\n"
 
 
-def test_a_misspelt_command_is_a_usage_error_with_the_right_one(folder: Path) -> None:
+def test_misspelled_command_suggests_a_match(folder: Path) -> None:
     result = call(folder, "stauts")
     assert result.exit_code == 2
     assert "did you mean `status`?" in result.stderr
     assert "report" in call(folder, "xyz").stderr
 
 
-def test_status_puts_data_on_stdout_and_words_on_stderr(folder: Path) -> None:
+def test_status_separates_data_and_warnings(folder: Path) -> None:
     RunPaths(folder / "titan-4711").state.write_text("{")
     result = call(folder, "status", "--noheader", "--format", "replica,state")
     assert result.exit_code == 0
@@ -76,21 +76,21 @@ def test_status_selects_replicas_by_run_and_selector_or_selector_alone(folder: P
     assert call(folder, "status", "9").exit_code == 2
 
 
-def test_status_follow_of_an_ended_run_leaves_with_its_exit_code(tmp_path: Path) -> None:
+def test_status_follow_returns_the_exit_code(tmp_path: Path) -> None:
     write_run(tmp_path / "crash-1", failed_run())
     result = call(tmp_path, "status", "-f")
     assert result.exit_code == 1
     assert "run ended with exit code 1" in result.stdout
 
 
-def test_status_follow_of_a_run_that_everybody_left_says_so(tmp_path: Path) -> None:
+def test_status_follow_reports_a_dead_run(tmp_path: Path) -> None:
     import os
 
     paths = write_run(tmp_path / "left-1", healed_run()[:30])
     os.utime(paths.events, (T0, T0))
     result = call(tmp_path, "status", "-f")
     assert result.exit_code == 1
-    assert "nobody looks after the run" in result.stderr
+    assert "has no live controller" in result.stderr
 
 
 @pytest.mark.parametrize("name", ["status", "explain", "report", "list"])
@@ -100,7 +100,7 @@ def test_json_is_one_object_with_a_schema(folder: Path, name: str) -> None:
     assert result.stderr == ""
 
 
-def test_a_loss_that_is_no_number_any_more_is_null_in_json_and_seen_in_text(tmp_path: Path) -> None:
+def test_nan_loss_is_null_in_json(tmp_path: Path) -> None:
     state = {"t": time.time(), "started": T0, "replicas": [{"id": 0, "state": "TRAINING", "loss": float("nan")}]}
     write_run(tmp_path / "r", [], state)
     assert json.loads(call(tmp_path, "status", "--json").stdout)["replicas"][0]["loss"] is None
@@ -108,7 +108,7 @@ def test_a_loss_that_is_no_number_any_more_is_null_in_json_and_seen_in_text(tmp_
 
 
 @pytest.mark.parametrize("name", ["status", "logs", "explain", "report", "stop", "cancel"])
-def test_a_run_that_is_not_there_is_a_usage_error_with_a_hint(folder: Path, name: str) -> None:
+def test_unknown_run_is_a_usage_error(folder: Path, name: str) -> None:
     result = call(folder, name, "titen")
     assert result.exit_code == 2
     assert "error: there is no run `titen`" in result.stderr
@@ -117,7 +117,7 @@ def test_a_run_that_is_not_there_is_a_usage_error_with_a_hint(folder: Path, name
 
 
 @pytest.mark.parametrize("name", ["status", "explain", "report", "list"])
-def test_a_reader_gets_on_with_every_file_missing_or_damaged(tmp_path: Path, name: str) -> None:
+def test_readers_tolerate_missing_or_corrupt_files(tmp_path: Path, name: str) -> None:
     contents = (None, b"", b"\x00\xff", b"[]", b"{}", b'{"replicas": 1}')
     for file in ("run.json", "events.jsonl", "state.json", "lock"):
         for number, content in enumerate(contents):
@@ -146,7 +146,7 @@ def test_logs_follow_ends_with_the_run(folder: Path) -> None:
     assert call(folder, "logs", "2/0", "-f", "-n", "1").stdout_bytes == b"b\n"
 
 
-def test_the_report_tells_a_run_that_has_not_started(tmp_path: Path) -> None:
+def test_report_warns_if_the_run_has_not_started(tmp_path: Path) -> None:
     write_run(tmp_path / "w-1", [])
     result = call(tmp_path, "report")
     assert result.exit_code == 0
@@ -158,7 +158,7 @@ def test_the_report_tells_a_run_that_has_not_started(tmp_path: Path) -> None:
 
 
 def running(folder: Path, count: int = 30) -> RunPaths:
-    """A run that trains, with fresh news."""
+    """Writes an active run with recent events."""
     events = healed_run()[:count]
     shift = time.time() - events[-1].t
     moved = [Event(event.t + shift, event.kind, event.replica, event.data) for event in events]
@@ -176,7 +176,7 @@ def test_inject_dry_run_prints_the_request_and_writes_nothing(folder: Path, kind
 
 
 @pytest.mark.parametrize("kind", ["hug", "exit", "exit:", "exit:256", "exit:-1"])
-def test_inject_refuses_a_kind_that_there_is_not(folder: Path, kind: str) -> None:
+def test_inject_rejects_unknown_kinds(folder: Path, kind: str) -> None:
     result = call(folder, "inject", "--replica", "2", "--kind", kind)
     assert result.exit_code == 2
     assert "is not a known fault kind" in result.stderr
@@ -205,10 +205,10 @@ def test_stop_and_cancel_of_an_ended_run_change_nothing(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["stop", "cancel"])
-def test_stop_and_cancel_do_not_take_the_end_of_a_session_for_that_of_the_run(
+def test_stop_and_cancel_work_between_jobs(
     folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    """Its head is still there: it puts the job back, or a new one begins."""
+    """The head is still alive and may requeue the job or start the next one."""
     monkeypatch.setattr(control, "SETTLE_TIMEOUT", 0.0)
     monkeypatch.setattr(control, "CANCEL_SETTLE_TIMEOUT", 0.0)
     paths = running(folder)
@@ -216,15 +216,15 @@ def test_stop_and_cancel_do_not_take_the_end_of_a_session_for_that_of_the_run(
     write_json(paths.state, ended)
     lease.take(paths.lease, lease.Claim(1, "here", "another machine", 1, "815"))
     result = call(folder, name, "live-1", "--no-wait" if name == "stop" else "--dry-run")
-    assert "has ended" not in result.output
+    assert "ended" not in result.output
     assert paths.stop.exists() if name == "stop" else result.stdout == "scancel 815\n"
 
 
-def test_stop_of_a_run_that_everybody_left_says_so(tmp_path: Path) -> None:
+def test_stop_reports_a_dead_run(tmp_path: Path) -> None:
     write_run(tmp_path / "left-1", healed_run()[:30])
     result = call(tmp_path, "stop")
     assert result.exit_code == 1
-    assert "nobody looks after" in result.stderr
+    assert "has no live controller" in result.stderr
 
 
 def test_cancel_dry_run_prints_the_command_without_slurm(folder: Path) -> None:
@@ -243,8 +243,8 @@ def python(*arguments: str) -> str:
 
 def test_help_imports_no_command_and_no_reader_imports_torch_or_the_launchers() -> None:
     code = "import sys, slurm_ft.cli\nprint([m for m in sys.modules if m.startswith('slurm_ft.cli.')])"
-    assert python("-c", code).strip() == "[]"
-    modules = ", ".join(COMMANDS[name][0] for name in OWN)
+    assert python("-c", code).strip() == "['slurm_ft.cli.app']"
+    modules = ", ".join(f"slurm_ft.cli.{name}" for name in OWN)
     heavy = "('torch', 'numpy', 'submitit', 'jinja2', 'zmq', 'asyncio')"
     code = f"import sys, {modules}\nprint([m for m in {heavy} if m in sys.modules])"
     assert python("-c", code).strip() == "[]"
@@ -264,13 +264,13 @@ CLICKS = 6
 
 
 def test_help_costs_no_more_than_a_few_imports_of_click() -> None:
-    """Work that is done, and not time that passes: a loaded machine is slow. Each has its best of five."""
+    """Compares the best of five CPU times, which machine load does not affect."""
     costs = [tuple(map(float, python("-c", HELP).splitlines()[-1].split())) for _ in range(5)]
     yardstick, answer = (min(cost) for cost in zip(*costs, strict=True))
     assert answer < CLICKS * yardstick
 
 
-def test_a_reader_that_went_away_is_no_error(folder: Path) -> None:
+def test_broken_pipe_is_silent(folder: Path) -> None:
     path = RunPaths(folder / "titan-4711").rank_log(0, 1, 0)
     path.parent.mkdir(parents=True)
     path.write_bytes(b"x" * 79 + b"\n" + b"y\n" * 200_000)
@@ -283,7 +283,7 @@ def test_a_reader_that_went_away_is_no_error(folder: Path) -> None:
         assert process.wait(10) == 141
 
 
-def test_a_terminal_that_cannot_show_a_name_gets_a_replacement(tmp_path: Path) -> None:
+def test_unencodable_output_is_replaced(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [], {"t": T0, "name": "学l", "started": T0, "ended": 0})
     argv = [sys.executable, "-c", "from slurm_ft.cli import main; main()", "status", str(paths.root)]
     done = subprocess.run(argv, env={"PYTHONIOENCODING": "latin-1", "PATH": ""}, capture_output=True)
@@ -291,6 +291,6 @@ def test_a_terminal_that_cannot_show_a_name_gets_a_replacement(tmp_path: Path) -
     assert done.stdout.startswith(b"?l  DONE:0")
 
 
-def test_states_keep_their_words_without_colour() -> None:
+def test_state_colors() -> None:
     assert status.color("FAILED:1") == "bad"
     assert status.color("TRAINING") == "good"

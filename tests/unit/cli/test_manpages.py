@@ -17,7 +17,7 @@ def test_there_is_a_page_for_slurm_ft_and_for_each_command(tmp_path: Path) -> No
     assert {path.name for path in (tmp_path / "man1").iterdir()} == names
 
 
-def test_words_that_roff_would_take_for_its_own_stay_words() -> None:
+def test_roff_is_escaped() -> None:
     assert manpages.text(".SH is no heading") == "\\&.SH is no heading"
     assert manpages.text("a\\nb --c") == "a\\enb \\-\\-c"
     assert manpages.text("see `x`") == "see \\fBx\\fR"
@@ -44,6 +44,6 @@ def test_man_shows_each_page_without_a_warning(tmp_path: Path) -> None:
     assert "SLURM_FT_RUNS" in done.stdout
 
 
-def test_a_centre_writes_the_pages_by_the_documented_command(tmp_path: Path) -> None:
+def test_pages_are_written_by_the_documented_command(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "slurm_ft.cli.manpages", str(tmp_path)], check=True)
     assert (tmp_path / "man1" / "slurm-ft-submit.1").stat().st_size

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
-import functools
-import importlib.util
 import json
 import os
-import re
-import shutil
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -19,19 +13,6 @@ import click
 from click.core import ParameterSource
 
 from slurm_ft import config, env
-from slurm_ft.core.spec import (
-    CONTAINER_RUNTIMES,
-    ON_DIVERGENCE,
-    STANDBY,
-    Budget,
-    HostSpec,
-    Policy,
-    ReplicaSpec,
-    RunSpec,
-)
-from slurm_ft.env import KEEPER_MODES
-from slurm_ft.errors import SpecError, UsageError
-from slurm_ft.rank_command import expand_titan, is_python, program_index
 
 PARAMETERS = {"runs": ("runs", "runs_folder"), "time": ("time_limit",)}
 """Maps settings to the command parameters they provide defaults for, where the names differ."""
@@ -58,11 +39,13 @@ class Configured(click.Command):
         }
         if keys_by_parameter and not ctx.resilient_parsing and not {"-h", "--help"} & set(own_args):
             defaults = config.settings(os.environ, Path.cwd()).defaults()
-            ctx.default_map = {name: defaults[key] for name, key in keys_by_parameter.items() if name and key in defaults}
+            ctx.default_map = {
+                name: defaults[key] for name, key in keys_by_parameter.items() if name and key in defaults
+            }
         return super().parse_args(ctx, args)
 
 
-def was_typed(name: str, context: click.Context | None = None) -> bool:
+def is_explicit(name: str, context: click.Context | None = None) -> bool:
     """Returns whether a parameter came from the command line rather than from a setting or default."""
     return (context or click.get_current_context()).get_parameter_source(name) is ParameterSource.COMMANDLINE
 
@@ -108,264 +91,16 @@ def print_json(value: Mapping[str, Any]) -> None:
     click.echo(json.dumps(value, indent=1, ensure_ascii=False, allow_nan=False))
 
 
-def say(message: str) -> None:
+def print_message(message: str) -> None:
     click.echo(message, err=True)
 
 
-def coloured() -> bool:
+def warn(*warnings: str) -> None:
+    """Prints each nonempty warning."""
+    for warning in filter(None, warnings):
+        print_message(f"warning: {warning}")
+
+
+def use_color() -> bool:
     """Returns whether stdout is a color terminal and NO_COLOR is unset."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
-
-
-# --- values of --env may be secrets, and every user of a host can read all command lines (`ps`) -----------------
-
-
-OPTION = b"--env"
-ARG_START, ARG_END = 47, 48
-"""Zero-based indexes of arg_start and arg_end in /proc/self/stat: the addresses of the command line."""
-
-
-def secret_spans(argv: Sequence[bytes]) -> list[tuple[int, int]]:
-    """Returns the (start, end) offsets of the `--env` values in the NUL-separated command line."""
-    spans, offset, is_value = [], 0, False
-    for argument in argv:
-        if argument == b"--":
-            break
-        text = argument.removeprefix(OPTION + b"=") if argument.startswith(OPTION + b"=") else argument if is_value else b""
-        _, equals, value = text.partition(b"=")
-        if equals and value:
-            spans.append((offset + len(argument) - len(value), offset + len(argument)))
-        is_value = argument == OPTION
-        offset += len(argument) + 1
-    return spans
-
-
-def hide_secrets() -> None:
-    """Overwrites the `--env` values in /proc/self/cmdline. sys.argv is a copy and keeps them."""
-    with contextlib.suppress(OSError, ValueError, IndexError):
-        fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
-        start, end = (int(fields[number - 2]) for number in (ARG_START, ARG_END))
-        line = Path("/proc/self/cmdline").read_bytes()
-        if not start or end - start != len(line):
-            return
-        for first, last in secret_spans(line.split(b"\0")):
-            ctypes.memset(start + first, ord("x"), last - first)
-
-
-# --- the options that `submit` and `run` share -------------------------------------------------------------------
-
-
-_DEFAULTS = Policy()
-LOCAL_ORPHAN_TIMEOUT = 120.0
-"""Shorter for local runs, which have no head failover and no shared file system to wait for."""
-
-_OPTIONS = (
-    click.option("--name", help="Name of the run.  [default: the program's name]"),
-    click.option("--run-dir", type=click.Path(),
-                 help="Run folder for logs and checkpoints. Reuse it to resume.  [default: RUNS/NAME-JOBID]"),
-    click.option("--force-resume", is_flag=True, help="Resume in --run-dir even if a different program created it."),
-    click.option("--runs", type=click.Path(), metavar="DIR", default="runs", show_default=True, help=RUNS_HELP),
-    click.option("--replicas", type=int, help="Number of data-parallel model replicas. Each restarts independently."),
-    click.option("--min-replicas", type=int, default=1, show_default=True,
-                 help="Pause training while fewer replicas than this are healthy."),
-    click.option("--nodes-per-replica", type=int, default=1, show_default=True, help="Number of nodes per replica."),
-    click.option("--ranks-per-node", type=int, help="Training processes per node.  [default: one per GPU, or 1]"),
-    click.option("--spares", type=int, default=0, show_default=True, help="Number of idle spare nodes that replace failed nodes."),
-    click.option("--restarts-in-place", type=int, default=_DEFAULTS.in_place.restarts, show_default=True,
-                 help=f"Maximum restarts of a replica inside its existing job step per {_DEFAULTS.in_place.seconds:.0f} s."),
-    click.option("--restarts-by-step", type=int, default=_DEFAULTS.step.restarts, show_default=True,
-                 help=f"Maximum restarts of a replica as a new job step on the same nodes per {_DEFAULTS.step.seconds:.0f} s."),
-    click.option("--hang-after", type=float, metavar="SECONDS",
-                 help="Restart a replica that makes no progress for SECONDS. 0 disables hang detection.  [default: "
-                      f"{_DEFAULTS.hang_after:g}, but only warn if the program uses neither torchft nor report()]"),
-    click.option("--outage-timeout", type=float, default=_DEFAULTS.outage_timeout, show_default=True, metavar="SECONDS",
-                 help="Once training has started, wait up to SECONDS for storage, the network or lost nodes to recover."),
-    click.option("--reconnect-timeout", type=float, default=_DEFAULTS.reconnect_timeout, show_default=True,
-                 metavar="SECONDS", help="Wait up to SECONDS for an unreachable node to reconnect if no spare node can replace it."),
-    click.option("--slow-after", type=float, default=_DEFAULTS.slow_after, show_default=True, metavar="SECONDS",
-                 help="Report a node as a straggler after it has been slower than its peers for SECONDS. 0 disables detection."),
-    click.option("--replace-slow", is_flag=True, help="Replace stragglers with spare nodes."),
-    click.option("--on-divergence", type=click.Choice(ON_DIVERGENCE), default=_DEFAULTS.on_divergence,
-                 show_default=True, help="What to do when the replicas' weights diverge."),
-    click.option("--save-every", default="", metavar="INTERVAL",
-                 help="Write a checkpoint at this interval: a duration (30m), training steps (500), or off.  "
-                      "[default: 30m for titan and the templates]"),
-    click.option("--keep-saves", type=click.IntRange(min=0), metavar="N",
-                 help="Delete all but the newest N checkpoints and the final one; 0 keeps all.  "
-                      "[default: 2 for titan and the templates, else all]"),
-    click.option("--save-within", type=float, default=_DEFAULTS.save_within, show_default=True, metavar="SECONDS",
-                 help="Time allowed for the final checkpoint before a stop or the time limit."),
-    click.option("--save-signal", default="", metavar="SIGNAL",
-                 help="Signal that makes your program save a checkpoint, such as SIGUSR1. Not needed with slurm_ft.train.  [default: none]"),
-    click.option("--requeue/--no-requeue", default=True, show_default=True,
-                 help="Requeue the job and resume when it reaches its time limit."),
-    click.option("--zygote/--no-zygote", default=True, show_default=True,
-                 help="Fork ranks from a process with preloaded imports, for faster restarts."),
-    click.option("--standby", type=click.Choice(STANDBY), default="spares", show_default=True,
-                 help="Which nodes keep a standby agent with preloaded imports, for faster failover."),
-    click.option("--stage", default="", metavar="DIR",
-                 help="Copy the Python environment to the node-local directory DIR and start ranks from there."),
-    click.option("--health-check", default="", metavar="COMMAND",
-                 help="Command that exits nonzero on an unhealthy node, such as `slurm-ft check`."),
-    click.option("--on-event", default="", metavar="COMMAND",
-                 help="Command to run on important events, such as the end of the run. It receives JSON on stdin."),
-    click.option("--gpu-cpus", default="", metavar="LISTS",
-                 help="Pin ranks to CPUs: one CPU list per GPU, such as `0-7 8-15`."),
-    click.option("--keeper", type=click.Choice(list(KEEPER_MODES)), default="off", show_default=True,
-                 help="Keep training state in memory that survives a rank's crash: the live tensors, snapshots, or both."),
-    click.option("--copies", type=int, default=1, show_default=True, metavar="N",
-                 help="Number of copies of each --keeper snapshot. 2 stores one in another node's memory."),
-    click.option("--state-transport", default="", metavar="TRANSPORT",
-                 help="How a restarted replica fetches a peer's state: auto, tcp, fabric (libfabric) or fabric:PROVIDER.  [default: auto]"),
-    click.option("--image", default="", metavar="IMAGE",
-                 help="Run the ranks in this container image: a file or a URI such as docker://rocm/pytorch."),
-    click.option("--bind", "binds", multiple=True, metavar="SRC[:DEST[:ro]]",
-                 help="Bind-mount a directory into the container. Repeatable."),
-    click.option("--container-runtime", default="", metavar="NAME",
-                 help=f"One of {', '.join(CONTAINER_RUNTIMES)}.  [default: detected on the nodes]"),
-    click.option("--env", "environment", multiple=True, metavar="NAME=VALUE", help="Set an environment variable in every rank. Repeatable."),
-    click.option("--tail", default="", metavar="REPLICA[/RANK]",
-                 help="Copy this rank's output to the job's log."),
-    click.option("--verbose", "-v", is_flag=True, help=VERBOSE_HELP),
-    click.option("--dry-run", is_flag=True, help=DRY_RUN_HELP),
-    click.argument("command", nargs=-1, type=click.UNPROCESSED),
-)  # fmt: skip
-
-
-def spec_options(function: F) -> F:
-    """Adds the options that `make_spec` reads."""
-    return functools.reduce(lambda wrapped, option: option(wrapped), reversed(_OPTIONS), function)
-
-
-HOST_SETTINGS = ("health_check", "gpu_cpus", "stage")
-SETTINGS = (*HOST_SETTINGS, "on_event", "image", "container_runtime", "save_every")
-"""The settings that provide defaults for these options."""
-
-
-def _host_spec(options: Mapping[str, Any], cluster: str) -> HostSpec:
-    """Returns the node configuration. Site settings describe Slurm nodes, so other clusters use only explicit
-    options.
-    """
-    settings = config.settings(os.environ, Path.cwd())
-    if cluster != "slurm":
-        typed = {name: options[name] for name in (*HOST_SETTINGS, "container_runtime") if was_typed(name)}
-        return HostSpec(**typed, spare_check=settings.single["spare_check"].value)
-    return HostSpec(
-        gpu_cpus=options["gpu_cpus"],
-        srun_args=settings.get_list("srun_args"),
-        scratch=settings.single["scratch"].value if "scratch" in settings.single else "",
-        health_check=options["health_check"],
-        spare_check=settings.single["spare_check"].value,
-        container_runtime=options["container_runtime"],
-        stage=options["stage"],
-    )
-
-
-def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per_node: int) -> RunSpec:
-    """Builds the RunSpec from the options. Raises SpecError listing every problem."""
-    command = tuple(options["command"])
-    image = options["image"] if cluster != "local" or was_typed("image") else ""
-    orphan_timeout = max(_DEFAULTS.orphan_timeout, options["outage_timeout"])  # isolated agents wait out an outage too
-    policy = Policy(
-        min_replicas=options["min_replicas"],
-        in_place=Budget(options["restarts_in_place"], _DEFAULTS.in_place.seconds),
-        step=Budget(options["restarts_by_step"], _DEFAULTS.step.seconds),
-        hang_after=_DEFAULTS.hang_after if options["hang_after"] is None else options["hang_after"],
-        hang_after_given=options["hang_after"] == _DEFAULTS.hang_after,
-        outage_timeout=options["outage_timeout"],
-        reconnect_timeout=options["reconnect_timeout"],
-        slow_after=options["slow_after"],
-        replace_slow=options["replace_slow"],
-        on_divergence=options["on_divergence"],
-        save_within=options["save_within"],
-        save_every=options["save_every"],
-        keep_saves=_DEFAULTS.keep_saves if options["keep_saves"] is None else options["keep_saves"],
-        requeue=options["requeue"],
-        orphan_timeout=LOCAL_ORPHAN_TIMEOUT if cluster == "local" else orphan_timeout,
-    )
-    return RunSpec(
-        name=options["name"] or default_name(command),
-        replica=ReplicaSpec(
-            command,
-            options["nodes_per_replica"],
-            ranks_per_node,
-            parse_env_options(options["environment"]) | _variable_if_set(env.STATE_TRANSPORT, options["state_transport"]),
-            options["zygote"],
-            _signal_name(options["save_signal"]),
-            options["keeper"],
-            options["standby"],
-            image,
-            (*config.settings(os.environ, Path.cwd()).get_list("binds"), *options["binds"]) if image else (),
-            options["copies"],
-            _periodic_signal(options),
-        ),
-        replicas=replicas,
-        spares=options["spares"],
-        cluster=cluster,
-        policy=policy,
-        host=_host_spec(options, cluster),
-        on_event=options["on_event"],
-        force_resume=options["force_resume"],
-    ).validate()
-
-
-def _periodic_signal(options: Mapping[str, Any]) -> bool:
-    """Programs exit after TERM, INT and the job's time limit warning, so these never request a periodic checkpoint."""
-    harmless = _signal_name(options["save_signal"]) not in ("", "SIGTERM", "SIGINT")
-    return bool(options["save_every"]) and harmless and not options.get("signal_is_warning")
-
-
-def _variable_if_set(variable: str, text: str) -> dict[str, str]:
-    return {variable: text} if text else {}
-
-
-def _signal_name(text: str) -> str:
-    """Normalizes USR1, usr1 and SIGUSR1 to SIGUSR1."""
-    name = text.upper()
-    return f"SIG{name}" if name and not name.startswith("SIG") else name
-
-
-def parse_env_options(items: Sequence[str]) -> dict[str, str]:
-    """Parses NAME=VALUE options. Raises SpecError for a malformed one."""
-    invalid = [item for item in items if not item.partition("=")[0] or "=" not in item]
-    if invalid:
-        raise SpecError([(f"--env `{item}` has no `=`", "write --env NAME=VALUE") for item in invalid])
-    return dict(item.split("=", 1) for item in items)
-
-
-def default_name(command: Sequence[str]) -> str:
-    """Derives a run name from the command's script, module or program."""
-    if not command:
-        return "run"
-    name = command[0]
-    index = program_index(command) if is_python(name) else None
-    if index is not None:
-        name = command[index + 1] if command[index] == "-m" and index + 1 < len(command) else command[index]
-    return folder_name(Path(name).stem.rpartition(".")[2])
-
-
-def folder_name(text: str) -> str:
-    """Replaces characters that are unsafe in a directory name."""
-    return "".join(letter if letter.isalnum() or letter in "._-" else "-" for letter in text).strip("-") or "run"
-
-
-def check_program(replica: ReplicaSpec, python: str) -> None:
-    """Raises UsageError if the program or its container image does not exist on this machine."""
-    command = replica.command
-    if replica.image:
-        check_image(replica.image)
-        return
-    if command[0] == "titan" and importlib.util.find_spec("torchtitan") is None:
-        raise UsageError("`titan` needs torchtitan, which is not installed", 'pip install "/path/to/slurm-ft[train]"')
-    argv = expand_titan(command, python)
-    if shutil.which(argv[0]) is None:
-        raise UsageError(f"there is no program `{argv[0]}` here", "check its spelling, the PATH and loaded modules")
-    index = program_index(argv) if is_python(argv[0]) else None
-    if index is not None and not argv[index].startswith("-") and not Path(argv[index]).exists():
-        raise UsageError(f"there is no script `{argv[index]}`", f"paths are relative to {Path.cwd()}")
-
-
-def check_image(image: str) -> None:
-    """Raises UsageError if `image` looks like a path but does not exist."""
-    if re.match(r"[./~]|.*\.(sif|sqsh|img)$", image) and not Path(image).exists():
-        raise UsageError(f"there is no image `{image}`", "use an existing file or a URI such as docker://NAME")

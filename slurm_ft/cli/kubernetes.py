@@ -10,7 +10,8 @@ from typing import Any, TypeVar
 
 import click
 
-from slurm_ft.cli.common import make_spec, say, was_typed
+from slurm_ft.cli.common import is_explicit, print_message
+from slurm_ft.cli.spec_options import make_spec
 from slurm_ft.errors import UsageError
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -44,11 +45,11 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
     from slurm_ft.submit import kubernetes_job
 
     for item in click.get_current_context().command.params:
-        if item.name in SLURM_ONLY and was_typed(item.name):
+        if item.name in SLURM_ONLY and is_explicit(item.name):
             raise UsageError(f"{item.opts[0]} is for Slurm", "configure pods with --pod-template")
-    gpus = (options["gpus_per_node"] or 0) if was_typed("gpus_per_node") else 0
+    gpus = (options["gpus_per_node"] or 0) if is_explicit("gpus_per_node") else 0
     spec = make_spec(
-        {**options, "image": "", "spares": options["spares"] if was_typed("spares") else 0},
+        {**options, "image": "", "spares": options["spares"] if is_explicit("spares") else 0},
         "kubernetes",
         1 if options["replicas"] is None else options["replicas"],
         options["ranks_per_node"] or gpus or 1,
@@ -80,15 +81,15 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
     if options["parsable"]:
         click.echo(request.run)
         return
-    say(f"submitted {spec.name} as Job {request.run} in namespace {api.namespace}")
-    say(f"run folder: {request.run_dir}")
+    print_message(f"submitted {spec.name} as Job {request.run} in namespace {api.namespace}")
+    print_message(f"run folder: {request.run_dir}")
     if options["no_wait"]:
         return
     try:
-        code = kubernetes_job.follow(api, request.run, click.echo, lambda message: say(f"warning: {message}"))
+        code = kubernetes_job.follow(api, request.run, click.echo, lambda message: print_message(f"warning: {message}"))
     except KeyboardInterrupt:
         kubectl = f"kubectl -n {api.namespace}"
-        say(f"detached from the run; `{kubectl} logs -f job/{request.run}` shows it")
-        say(f"`{kubectl} delete job {request.run}` cancels it")
+        print_message(f"detached from the run; `{kubectl} logs -f job/{request.run}` shows it")
+        print_message(f"`{kubectl} delete job {request.run}` cancels it")
         code = 128 + signal.SIGINT
     sys.exit(code)

@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import click
-from slurm_ft.cli.option_groups import GroupedCommand
 
 from slurm_ft import config, env
 from slurm_ft.agent.launchers import check_launcher
-from slurm_ft.cli.common import SETTINGS, Configured, check_program, folder_name, make_spec, spec_options, was_typed
+from slurm_ft.cli.common import Configured, is_explicit
+from slurm_ft.cli.option_groups import GroupedCommand
+from slurm_ft.cli.spec_options import SETTINGS, check_program, folder_name, make_spec, spec_options
 from slurm_ft.containers.runtimes import PYTHON
 from slurm_ft.controller.head import HeadLocation
 from slurm_ft.controller.requeue import skip_reason
@@ -57,12 +58,12 @@ def parse_options(argv: Sequence[str], origin: str) -> dict[str, Any]:
         context = run_command.make_context("slurm-ft run", [*argv, "--", "-"])
     except click.UsageError as error:
         raise UsageError(f"{origin}: {error.format_message()}", "see `slurm-ft run -h`") from None
-    return {name: value for name, value in context.params.items() if name != "command" and was_typed(name, context)}
+    return {name: value for name, value in context.params.items() if name != "command" and is_explicit(name, context)}
 
 
 def _merge_script_options(options: dict[str, Any]) -> dict[str, Any]:
     """Merges options by precedence: `slurm-ft submit SCRIPT`, then this command line, then `# SLURM_FT` lines."""
-    explicit = {name: value for name, value in options.items() if was_typed(name)}
+    explicit = {name: value for name, value in options.items() if is_explicit(name)}
     os.environ.update(job_script_environ(os.environ))
     lines = parse_options(job_script_args(os.environ), "# SLURM_FT lines")
     overrides = parse_options(shlex.split(os.environ.get(env.OPTIONS, "")), f"${env.OPTIONS}")
@@ -75,7 +76,13 @@ class RunCommand(Configured, GroupedCommand):
 
 
 @click.command(cls=RunCommand, epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--cluster", type=click.Choice(["slurm", "local"]), default="slurm", show_default=True, help="Run in the current Slurm allocation or on this machine.")
+@click.option(
+    "--cluster",
+    type=click.Choice(["slurm", "local"]),
+    default="slurm",
+    show_default=True,
+    help="Run in the current Slurm allocation or on this machine.",
+)
 @spec_options
 def run_command(**options: Any) -> None:
     """Run COMMAND once per rank in this allocation, restarting replicas that fail.
@@ -150,7 +157,9 @@ def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, tail: str
             click.echo(f"warning: {warning}", err=True)
     click.echo(f"run folder: {paths.root}", err=True)
     with stream_to_job_log(paths, tail, verbose):
-        code = supervise_run(paths, location, *(() if local else time_limit_alarm(spec.policy, location.job_id)), spec=spec)
+        code = supervise_run(
+            paths, location, *(() if local else time_limit_alarm(spec.policy, location.job_id)), spec=spec
+        )
     for line in exit_summary(paths, code):
         click.echo(line, err=True)
     if not local:

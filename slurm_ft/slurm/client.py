@@ -24,13 +24,12 @@ from signal import Signals
 from typing import NamedTuple
 
 from slurm_ft.errors import LaunchError, UsageError
-from slurm_ft.slurm import rows
+from slurm_ft.slurm import json_rows, rows
 from slurm_ft.slurm.commands import TIMEOUT, CommandAnswer, Commands, Run
 from slurm_ft.slurm.hostlist import compress, expand
 from slurm_ft.slurm.reader import CommandReader, SlurmReader, parse_error
 from slurm_ft.slurm.units import NoTime, read_time
 from slurm_ft.slurm.views import AccountRow, Done, JobView, NoAccounting, StepView, Unknown, Unreachable
-from slurm_ft.slurm import json_rows
 
 __all__ = ["AccountRow", "Done", "JobView", "NoAccounting", "StepView", "Unknown", "Unreachable"]  # handed on
 

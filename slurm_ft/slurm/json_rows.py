@@ -4,19 +4,13 @@ from __future__ import annotations
 
 import json
 import math
-import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from collections.abc import Iterator, Mapping
+from typing import Any
 
-from slurm_ft.slurm import hostlist, units
+from slurm_ft.slurm.rows import hosts
 from slurm_ft.slurm.states import ExitCode, StateField, parse_exit_code, parse_state, parse_states
 from slurm_ft.slurm.units import NoTime
-from slurm_ft.slurm.views import AccountRow, JobView, StepView
-from slurm_ft.slurm.rows import hosts
-
-
-
-
+from slurm_ft.slurm.views import AccountRow, JobView
 
 Json = Any
 

@@ -6,10 +6,9 @@ import dataclasses
 import time
 from typing import Protocol
 
-from slurm_ft.slurm import rows
+from slurm_ft.slurm import json_rows, rows
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE, CommandAnswer, Commands
 from slurm_ft.slurm.views import JobView, StepView, Unknown, Unreachable
-from slurm_ft.slurm import json_rows
 
 
 class SlurmReader(Protocol):

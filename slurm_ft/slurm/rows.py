@@ -17,18 +17,13 @@ all of them, so the readers below name no release. What a field does not say is 
 
 from __future__ import annotations
 
-import json
-import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from slurm_ft.slurm import hostlist, units
-from slurm_ft.slurm.states import ExitCode, StateField, parse_exit_code, parse_state, parse_states
-from slurm_ft.slurm.units import NoTime
+from slurm_ft.slurm.states import parse_exit_code, parse_state
 from slurm_ft.slurm.views import AccountRow, JobView, StepView
-from slurm_ft.slurm.json_rows import number
-
 
 SEPARATOR = "\x1f"
 

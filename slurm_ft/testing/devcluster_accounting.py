@@ -2,30 +2,13 @@
 
 from __future__ import annotations
 
-import dataclasses
-import json
 import os
-import pwd
-import random
-import shutil
-import socket
-import stat
 import subprocess
-import sysconfig
-from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 
-from slurm_ft import env
-from slurm_ft.errors import LaunchError, UsageError
-from slurm_ft.testing import devcluster_processes
+from slurm_ft.errors import LaunchError
 from slurm_ft.testing import devcluster_network
-from slurm_ft.testing.devcluster_config import Shape
-from slurm_ft.testing.devcluster_config import find_programs
-from slurm_ft.testing.devcluster_config import plugin_line
-from slurm_ft.testing.devcluster_config import user_name
-
-
+from slurm_ft.testing.devcluster_config import Shape, find_programs, plugin_line, user_name
 
 DATABASE_PROGRAMS = ("slurmdbd", "sacctmgr", "sacct", "mariadbd")
 DATABASE_PACKAGES = "apt-get install slurmdbd mariadb-server-core"

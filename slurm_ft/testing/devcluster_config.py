@@ -15,7 +15,6 @@ import random
 import shutil
 import socket
 import stat
-import subprocess
 import sysconfig
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -23,9 +22,7 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.errors import LaunchError, UsageError
-from slurm_ft.testing import devcluster_processes
 from slurm_ft.testing import devcluster_network
-
 
 PROGRAMS = ("munged", "slurmctld", "slurmd", "srun", "sbatch", "scancel", "scontrol", "sinfo", "setsid")
 OF_SLURM = frozenset(PROGRAMS) - {"munged", "setsid"} | {"slurmstepd", "slurmdbd", "sacct", "sacctmgr"}

@@ -13,17 +13,14 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.errors import LaunchError, SlurmFTError, UsageError
+from slurm_ft.testing import devcluster_accounting
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing import devcluster_quota as quota
 from slurm_ft.testing.devcluster_config import Shape
-from slurm_ft.testing.devcluster_processes import HOST
-from slurm_ft.testing.devcluster_processes import CLUSTER_TAG
-from slurm_ft.testing.devcluster_network import Network
-from slurm_ft.testing.devcluster_processes import Process
-from slurm_ft.testing.devcluster_network import sweep
+from slurm_ft.testing.devcluster_network import Network, sweep
+from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, Process
 from slurm_ft.testing.folder_cluster import INIT, FolderCluster, detach, in_use, outside_slurm, resolve
-from slurm_ft.testing import devcluster_accounting
 
 ANSWER_SECONDS = 3.0  # for one Slurm command; whoever waits for more asks again
 USABLE = frozenset({"idle", "mixed", "allocated", "completing"})

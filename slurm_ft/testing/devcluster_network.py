@@ -7,20 +7,13 @@ import json
 import os
 import re
 import shutil
-import signal
 import socket
 import subprocess
-import time
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from slurm_ft.errors import LaunchError, UsageError
-from slurm_ft.syscalls import ProcessHandle
-
-
 
 PROGRAMS = ("ip", "tc", "nsenter", "unshare", "mount")
 PACKAGES = "apt-get install iproute2 util-linux"

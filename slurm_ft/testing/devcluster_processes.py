@@ -13,24 +13,15 @@ behind. A process belongs to the cluster in folder F when one of these holds:
 
 from __future__ import annotations
 
-import hashlib
-import json
 import os
-import re
-import shutil
 import signal
-import socket
-import subprocess
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.syscalls import ProcessHandle
-
 
 CLUSTER_TAG = "SLURM_FT_DEVCLUSTER_MARK"
 HOST = "SLURM_FT_DEVCLUSTER_HOST"

@@ -27,10 +27,7 @@ from slurm_ft.syscalls import ProcessHandle, start_time
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.devcluster_init import ENDED
-from slurm_ft.testing.devcluster_processes import HOST
-from slurm_ft.testing.devcluster_processes import CLUSTER_TAG
-from slurm_ft.testing.devcluster_processes import WATCHER
-from slurm_ft.testing.devcluster_processes import Process
+from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, WATCHER, Process
 
 ATTEMPTS = 3  # of `up`, when a port was taken between our look and the daemon's
 INIT = Path(__file__).with_name("devcluster_init.py")

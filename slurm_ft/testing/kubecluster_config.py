@@ -19,8 +19,7 @@ from typing import Any
 
 from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.testing import devcluster_config, images
-from slurm_ft.testing.devcluster_network import BLOCK
-from slurm_ft.testing.devcluster_network import cluster_id
+from slurm_ft.testing.devcluster_network import BLOCK, cluster_id
 
 PROGRAMS = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet")
 FROM_DEBIAN = ("etcd", "containerd", "ctr", "runc", "openssl")

@@ -22,18 +22,14 @@ from typing import Any
 from urllib.error import HTTPError
 
 from slurm_ft.errors import LaunchError, UsageError
+from slurm_ft.testing import devcluster_network
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing import kubecluster_config as config
-from slurm_ft.testing.devcluster_config import SYSTEM_FOLDERS
-from slurm_ft.testing.devcluster_config import check_folder
-from slurm_ft.testing.devcluster_processes import HOST
-from slurm_ft.testing.devcluster_processes import CLUSTER_TAG
-from slurm_ft.testing.devcluster_network import Network
-from slurm_ft.testing.devcluster_processes import Process
-from slurm_ft.testing.devcluster_network import sweep
+from slurm_ft.testing.devcluster_config import SYSTEM_FOLDERS, check_folder
+from slurm_ft.testing.devcluster_network import Network, sweep
+from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, Process
 from slurm_ft.testing.folder_cluster import INIT, FolderCluster, detach, in_use, outside_slurm
 from slurm_ft.testing.kubecluster_config import CLAIM, CONTROL, Shape
-from slurm_ft.testing import devcluster_network
 
 ANSWER_SECONDS = 10.0
 CGROUPS = Path("/sys/fs/cgroup")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.cli import COMMANDS
-from slurm_ft.cli.setup import script
+from slurm_ft.cli.completion import script
 from tests.debian import unpacked
 
 BIN = str(Path(sys.executable).parent)

@@ -14,11 +14,10 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import EXIT_USAGE, LaunchError
-from slurm_ft.testing import devcluster_config
+from slurm_ft.testing import devcluster_accounting
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, SLURM_FT, Job
 from tests.waiting import wait_until
-from slurm_ft.testing import devcluster_accounting
 
 
 @pytest.fixture(scope="module")

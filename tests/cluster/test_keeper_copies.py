@@ -22,10 +22,9 @@ from slurm_ft.keeper.memory_format import SnapshotFile
 from slurm_ft.keeper.neighbors import KeeperRegistry
 from slurm_ft.keeper.protocol import close_all
 from slurm_ft.paths import RunPaths
-from slurm_ft.testing import devcluster_processes
+from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, Job
-from slurm_ft.testing import devcluster_network
 
 STEPS = 160
 """Between two synchronisations: 8 s and more, which is longer than a repair."""

@@ -19,11 +19,10 @@ from slurm_ft.core import events
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import UsageError
 from slurm_ft.paths import RunPaths
-from slurm_ft.testing import devcluster_processes
+from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, Job
 from tests.waiting import wait_until
-from slurm_ft.testing import devcluster_network
 
 PATIENCE = "600,600,5"
 """Each replica's own time-out for a collective, in seconds: that of the survivors is longer than this test may take,

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft import event_log
-from slurm_ft.cli.setup import names, text
+from slurm_ft.cli.templates import names, text
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.testing.devcluster import DevCluster
 from tests.waiting import wait_until

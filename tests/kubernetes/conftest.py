@@ -10,10 +10,9 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.testing import devcluster_processes as processes
+from slurm_ft.testing import devcluster_network
 from slurm_ft.testing import kubecluster_config as config
 from slurm_ft.testing.kubecluster import KubeCluster
-from slurm_ft.testing import devcluster_network
 
 
 @pytest.fixture(scope="package")

@@ -4,7 +4,7 @@ import json
 
 from click.testing import CliRunner
 
-from slurm_ft.cli.prepare import check_command
+from slurm_ft.cli.check import check_command
 from slurm_ft.gpus import Gpu
 from slurm_ft.native.report import Platform, Report, faults
 

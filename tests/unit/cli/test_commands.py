@@ -200,14 +200,12 @@ def test_stop_and_cancel_of_an_ended_run_change_nothing(folder: Path) -> None:
     for name in ("stop", "cancel"):
         result = call(folder, name)
         assert result.exit_code == 0
-        assert "has ended already, with exit code 0" in result.stderr
+        assert "has already ended with exit code 0" in result.stderr
     assert not RunPaths(folder / "titan-4711").stop.exists()
 
 
 @pytest.mark.parametrize("name", ["stop", "cancel"])
-def test_stop_and_cancel_work_between_jobs(
-    folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
+def test_stop_and_cancel_work_between_jobs(folder: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     """The head is still alive and may requeue the job or start the next one."""
     monkeypatch.setattr(control, "SETTLE_TIMEOUT", 0.0)
     monkeypatch.setattr(control, "CANCEL_SETTLE_TIMEOUT", 0.0)

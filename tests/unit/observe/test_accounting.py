@@ -150,7 +150,7 @@ def test_no_accounting_no_answer_and_no_job_are_three_errors() -> None:
 
 
 def test_the_command_says_so_in_one_sentence(tmp_path: Path) -> None:
-    from slurm_ft.cli.show import report_command
+    from slurm_ft.cli.report import report_command
 
     (tmp_path / "events.jsonl").write_text("".join(event.to_line() for event in story(0.0, job="L12")))
     (tmp_path / "run.json").write_text("{}")

@@ -134,6 +134,6 @@ def test_a_port_that_is_taken_is_a_usage_error(dashboard: Dashboard) -> None:
         Dashboard(dashboard.paths, dashboard.port)
 
 
-def test_it_listens_on_the_loopback_address_alone(dashboard: Dashboard) -> None:
+def test_it_parse_listen_address_the_loopback_address_alone(dashboard: Dashboard) -> None:
     assert dashboard.server_address[0] == "127.0.0.1"
     assert f"-L {dashboard.port}:127.0.0.1:{dashboard.port} " in dashboard.tunnel

@@ -21,7 +21,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from slurm_ft.agent.network import free_port
 from slurm_ft.cli import cli
-from slurm_ft.cli.show import listens_on
+from slurm_ft.cli.metrics import parse_listen_address
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import UsageError
 from slurm_ft.event_log import EventLog
@@ -188,10 +188,10 @@ def test_what_cannot_be_done_is_one_sentence(
     assert error.value.hint
 
 
-def test_it_listens_on_this_machine_alone_unless_told_otherwise() -> None:
-    assert listens_on("9180") == ("127.0.0.1", 9180)
-    assert listens_on("0.0.0.0:9180") == ("0.0.0.0", 9180)
-    assert listens_on("[::1]:9180") == ("::1", 9180)
+def test_it_parse_listen_address_this_machine_alone_unless_told_otherwise() -> None:
+    assert parse_listen_address("9180") == ("127.0.0.1", 9180)
+    assert parse_listen_address("0.0.0.0:9180") == ("0.0.0.0", 9180)
+    assert parse_listen_address("[::1]:9180") == ("::1", 9180)
 
 
 def test_without_prometheus_client_the_extra_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

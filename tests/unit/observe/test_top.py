@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner, Result
 from textual.pilot import Pilot
 
-from slurm_ft.cli import show as command
+from slurm_ft.cli import top as command
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.observe.stacks import last_stacks
 from slurm_ft.observe.top import Top, figures, plain, sparkline

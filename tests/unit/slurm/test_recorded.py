@@ -13,14 +13,13 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.slurm import rows
+from slurm_ft.slurm import json_rows, rows
 from slurm_ft.slurm.client import JobView, NoAccounting, SlurmClient, Unknown, Unreachable, choose, version
 from slurm_ft.slurm.commands import decode_output
 from slurm_ft.slurm.reader import CommandReader, pick
 from slurm_ft.slurm.states import ExitCode
 from slurm_ft.slurm.units import NoTime
 from slurm_ft.slurm.views import AccountRow
-from slurm_ft.slurm import json_rows
 
 RECORDED = Path(__file__).parents[2] / "recorded"
 RELEASES = sorted(place.name for place in RECORDED.iterdir() if place.name[0].isdigit())

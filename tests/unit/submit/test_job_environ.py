@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from slurm_ft import env
 from slurm_ft.agent.environ import RankContext, rank_environment
-from slurm_ft.cli.setup import env_command
+from slurm_ft.cli.env import env_command
 from slurm_ft.launch.srun import step_environment
 from slurm_ft.submit.job_environ import submission_environment, variables_to_drop
 

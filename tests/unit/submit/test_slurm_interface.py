@@ -281,7 +281,7 @@ def test_env_values_are_hidden_from_the_process_list() -> None:
     line = b"\0".join(argv)
     assert [line[a:b] for a, b in common.secrets(argv)] == [b"one", b"two=3"]
     code = (
-        "import sys; from slurm_ft.cli.common import hide_secrets; hide_secrets(); "
+        "import sys; from slurm_ft.cli.secrets import hide_secrets; hide_secrets(); "
         "print(open('/proc/self/cmdline').read(), sys.argv)"
     )
     out = subprocess.run([sys.executable, "-c", code, "--env", "KEY=secret"], capture_output=True, text=True).stdout

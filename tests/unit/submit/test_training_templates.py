@@ -9,7 +9,7 @@ from pathlib import Path
 from click.testing import CliRunner
 
 from slurm_ft.cli import cli
-from slurm_ft.cli.setup import program, text
+from slurm_ft.cli.templates import program, text
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs" / "training-scripts.md").read_text()

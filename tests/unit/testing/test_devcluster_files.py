@@ -8,9 +8,8 @@ import pytest
 import slurm_releases as releases
 
 from slurm_ft.errors import LaunchError, UsageError
-from slurm_ft.testing import devcluster_config
-from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing import devcluster_accounting
+from slurm_ft.testing import devcluster_config as config
 
 
 @pytest.fixture

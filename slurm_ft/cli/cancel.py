@@ -1,0 +1,29 @@
+"""The `slurm-ft cancel` command."""
+
+from __future__ import annotations
+
+import click
+
+from slurm_ft import control
+from slurm_ft.cli import common
+from slurm_ft.observe import runs
+
+
+@common.command("cancel", examples=("slurm-ft cancel titan-4711", "slurm-ft cancel last --dry-run"))
+@common.run_argument
+@common.dry_run_option
+def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
+    """Cancel a run now: scancel its Slurm job and any chained jobs, or send SIGTERM to a local run.
+
+    To save a checkpoint first, use `slurm-ft stop`.
+    """
+    paths = runs.find(run, runs_folder)
+    snapshot = control.await_settled(paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
+    if snapshot.ended is not None and not control.pending_job(paths, snapshot):
+        common.print_message(f"run {paths.root.name} has already ended with exit code {snapshot.ended}")
+        return
+    plan = control.plan_cancel(paths, snapshot)
+    if dry_run:
+        click.echo(str(plan))
+        return
+    common.print_message(f"run {paths.root.name}: {control.cancel(paths, plan)}")

@@ -1,0 +1,132 @@
+"""The `slurm-ft check` command."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from slurm_ft import config, env
+from slurm_ft.cli import common
+from slurm_ft.cli.units import SIZE
+from slurm_ft.errors import UsageError
+from slurm_ft.health.checks import AREAS, COLLECTIVES
+from slurm_ft.health.node import NodeRequirements
+
+CHECK_TIMEOUT = 4.0
+"""Timeout of one check in seconds."""
+COLLECTIVES_TIMEOUT = 30.0
+"""Timeout with --collectives. NCCL and RCCL take seconds to create a communicator."""
+
+
+@common.command("check", examples=("slurm-ft check --node", "slurm-ft check --all --hosts      (in a job)"))
+@click.option(
+    "--node", is_flag=True, help="Check GPUs, /dev/shm, resource limits and leftover processes. This is the default."
+)
+@click.option("--network", is_flag=True, help="Check network interfaces, InfiniBand ports and the network plugin.")
+@click.option("--storage", is_flag=True, help="Check the run folder and the scratch directory.")
+@click.option("--native", is_flag=True, help="Check slurm-ft's native libraries.")
+@click.option("--collectives", is_flag=True, help="Check the result and speed of an all-reduce across the node's GPUs.")
+@click.option("--all", "all_areas", is_flag=True, help="Same as --node, --network and --storage.")
+@click.option(
+    "--hosts", is_flag=True, help="Check every node of the current Slurm job and the connections between them."
+)
+@click.option("--gpus", type=click.IntRange(0), metavar="N",
+              help="Expected number of GPUs per node.  [default: from Slurm or the site settings]")  # fmt: skip
+@click.option(
+    "--state", **SIZE, help="Check that keeper snapshots of SIZE (weights and optimizer state per node) fit in memory."
+)
+@click.option("--copies", type=click.IntRange(1, 2), default=1, show_default=True, metavar="N",
+              help="With --state: the run's --copies. 2 needs twice the memory.")  # fmt: skip
+@click.option(
+    "--shared", metavar="DIR", help="Directory that all nodes must share.  [default: the run folder, or RUNS]"
+)
+@click.option("--timeout", "seconds", type=click.FloatRange(0.1), default=CHECK_TIMEOUT, show_default=True,
+              metavar="SECONDS", help="Fail a check that takes longer than SECONDS.")  # fmt: skip
+@click.option(
+    "--verbose",
+    "-v",
+    is_flag=True,
+    help="Print what the native libraries detect and, with --hosts, each node's state transport.",
+)
+@common.json_option
+def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) -> None:
+    """Run health checks on this node.
+
+    Prints nothing and exits with code 0 if the node is healthy. Otherwise prints one `ERROR: ...` line per problem and
+    exits with code 1.
+    """
+    areas = frozenset(AREAS if options["all_areas"] else (name for name in AREAS if options[name]))
+    if not areas and not options["native"] and not options[COLLECTIVES]:
+        areas = frozenset({"node"})
+    if options[COLLECTIVES] and env.HURRY not in os.environ:
+        areas |= {COLLECTIVES}
+        seconds = seconds if common.is_explicit("seconds") else COLLECTIVES_TIMEOUT
+    requirements = _requirements(
+        os.environ, config.settings(os.environ, Path.cwd()), options["gpus"], options["shared"]
+    )
+    requirements = dataclasses.replace(requirements, state=options["state"] or 0.0, copies=options["copies"])
+    value: dict[str, Any] = {"schema": 1}
+    if options["hosts"]:
+        faults, transports = _check_all_hosts(requirements, areas, seconds, verbose)
+        value |= {"transport": transports} if transports else {}
+        for host, transport in transports.items() if not as_json else ():
+            click.echo(f"{host} {transport}")
+    else:
+        faults = _check_this_host(requirements, areas, seconds)
+    if options["native"] or verbose:
+        from slurm_ft import native
+
+        report = native.report()
+        value["native"] = dataclasses.asdict(report)
+        faults += [{"host": "", "fault": fault} for fault in native.faults(report) if options["native"]]
+        for line in report.lines() if verbose and not as_json else ():
+            click.echo(line)
+    if as_json:
+        common.print_json(value | {"faults": faults})
+    else:
+        for item in faults:
+            click.echo(f"ERROR: {item['host']}: {item['fault']}" if item["host"] else f"ERROR: {item['fault']}")
+    sys.exit(1 if faults else 0)
+
+
+def _requirements(
+    environ: Mapping[str, str], settings: config.Settings, gpus: int | None, shared: str | None
+) -> NodeRequirements:
+    """Returns the node requirements. Options take precedence over the job's variables, then the site settings."""
+    single = {name: item.value for name, item in settings.single.items()}
+    if gpus is None:
+        slurm_gpus = environ.get("SLURM_GPUS_ON_NODE", "")
+        site = None if "SLURM_JOB_ID" in environ else single.get("gpus_per_node")
+        gpus = int(slurm_gpus) if slurm_gpus.isdigit() else site
+    scratch = config.expand_path(str(single.get("scratch", "")), environ)
+    return NodeRequirements(
+        gpus=gpus,
+        environ=settings.variables() | dict(environ),
+        shared=str(Path(shared or environ.get(env.RUN) or single["runs"]).absolute()),
+        scratch=scratch,
+    )
+
+
+def _check_this_host(requirements: NodeRequirements, areas: frozenset[str], seconds: float) -> list[dict[str, str]]:
+    from slurm_ft.health.checks import select_checks
+    from slurm_ft.health.runner import run_checks
+
+    return [{"host": "", "fault": fault} for fault in run_checks(select_checks(requirements, areas), seconds)]
+
+
+def _check_all_hosts(
+    requirements: NodeRequirements, areas: frozenset[str], seconds: float, transport: bool
+) -> tuple[list[dict[str, str]], dict[str, str]]:
+    from slurm_ft.health.hosts import check_hosts
+    from slurm_ft.slurm.hostlist import expand
+
+    if "SLURM_JOB_ID" not in os.environ or "SLURM_JOB_NODELIST" not in os.environ:
+        raise UsageError("not inside a Slurm job", "use --hosts in an sbatch script or under salloc")
+    faults, transports = check_hosts(expand(os.environ["SLURM_JOB_NODELIST"]), requirements, areas, seconds, transport)
+    return [{"host": host, "fault": fault} for host, fault in faults], transports

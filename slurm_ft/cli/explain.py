@@ -1,0 +1,46 @@
+"""The `slurm-ft explain` command."""
+
+from __future__ import annotations
+
+import time
+
+import click
+
+from slurm_ft.cli import common
+from slurm_ft.observe import explain, liveness, runs, status
+from slurm_ft.observe.explain import unhealthy_node_lines
+from slurm_ft.observe.jobs import describe_job
+from slurm_ft.observe.ledger import ledger_of
+
+
+@common.command("explain", examples=("slurm-ft explain", "slurm-ft explain titan-4711 2 --json"))
+@common.run_argument
+@click.argument("replicas", required=False, metavar="[REPLICA]")
+@common.json_option
+def explain_command(run: str | None, replicas: str | None, runs_folder: str, as_json: bool) -> None:
+    """Explain each replica's state, its first failure and what happens next.
+
+    Also shows the restart budgets and timeouts, and warns if a timeout that you set conflicts with another.
+    """
+    run, replicas = runs.split_arguments(run, replicas, runs_folder)
+    paths = runs.find(run, runs_folder)
+    now = time.time()
+    reading, ledger = runs.read(paths, now), ledger_of(paths)
+    policy, warning = runs.policy_of(paths)
+    common.warn(*reading.warnings, warning)
+    snapshot = status.select(reading.snapshot, replicas)
+    alive = liveness.is_alive(paths, reading.snapshot, now)
+    moment = snapshot.t if alive is False and snapshot.t is not None else now  # a dead run's clock stops
+    explained = explain.explain(snapshot, ledger, moment, policy, alive)
+    if as_json:
+        summary = status.to_json(snapshot, now, alive, str(paths.root))
+        details = {**explain.to_json(explained, policy), **explain.timeouts_json(policy, ledger)}
+        common.print_json({"schema": summary["schema"], "run": summary["run"], **details})
+        return
+    click.echo(status.headline(reading.snapshot, now, alive))
+    queue = "" if snapshot.started is not None else describe_job(paths, snapshot)
+    shown = explain.lines(explained, reading.snapshot, policy, alive, queue) + unhealthy_node_lines(
+        ledger.state.unhealthy
+    )
+    for line in (*shown, *explain.lost_host_lines(ledger.state.lost), *explain.timeout_lines(policy, ledger)):
+        click.echo(line)

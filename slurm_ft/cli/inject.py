@@ -1,0 +1,169 @@
+"""The `slurm-ft inject` command."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import random
+import re
+from typing import Any
+
+import click
+
+from slurm_ft import control
+from slurm_ft.campaign import InjectionResult, request_injector, run_campaign
+from slurm_ft.cli import common
+from slurm_ft.control import Deadline
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import UsageError
+from slurm_ft.faults.kinds import DEFAULT_FAULTS, FAULTS, Target, parse_fault
+from slurm_ft.faults.planning import schedule_faults
+from slurm_ft.files import read_json
+from slurm_ft.observe.watch import RunWatch
+from slurm_ft.paths import RunPaths
+
+WAIT_SECONDS = 60.0
+_UNITS = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
+
+
+def _duration(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
+    """Parses a duration such as 30, 30s, 10m or 1h into seconds."""
+    if value is None:
+        return None
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smh]?)", value)
+    if not match or float(match[1]) == 0:
+        raise click.BadParameter(f"`{value}` is not a duration; write for example 30s, 10m or 1h", ctx, param)
+    return float(match[1]) * _UNITS[match[2]]
+
+
+def _validate_kinds(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    for value in values:
+        try:
+            parse_fault(value)
+        except UsageError as error:
+            raise click.BadParameter(f"{error.message}; {error.hint}", ctx, param) from None
+    return values
+
+
+def _fault_list() -> str:
+    rows = [
+        f"  {'exit:N' if name == 'exit' else name:<13} {fault.target}: {fault.what}"
+        + (f" ({fault.lasts:g} s)" if fault.lasts else "")
+        for name, fault in FAULTS.items()
+    ]
+    return "\b\nFault kinds, with target, effect and default duration:\n" + "\n".join(rows)
+
+
+@common.command(
+    "inject",
+    examples=("slurm-ft inject --replica 2 --kind kill", "slurm-ft inject titan-4711 --every 30s --for 10m --seed 7"),
+)
+@common.run_argument
+@click.option("--replica", type=click.IntRange(min=0), metavar="R", help="Target replica.")
+@click.option("--rank", type=click.IntRange(min=0), default=0, show_default=True, metavar="N",
+              help="Target rank within the replica. Node faults hit this rank's node.")  # fmt: skip
+@click.option("--kind", "kinds", callback=_validate_kinds, multiple=True, metavar="KIND",
+              help="Fault kind from the list above. With --every it is repeatable and defaults to all kinds that "
+              "need no spare node, Slurm or memory limit.")  # fmt: skip
+@click.option(
+    "--at-step", type=click.IntRange(min=0), metavar="N", help="Inject when the replica reaches training step N."
+)
+@click.option(
+    "--wait", type=click.FloatRange(min=0), metavar="S",
+    help=f"Wait up to S seconds for the run to start and reach --at-step.  [default: {WAIT_SECONDS:g} with "
+         "--at-step, else 0]",
+)  # fmt: skip
+@click.option("--seconds", callback=_duration, metavar="T",
+              help="Duration of a temporary fault.  [default: see the list above]")  # fmt: skip
+@click.option(
+    "--every",
+    callback=_duration,
+    metavar="T",
+    help="Inject random faults repeatedly, on average every T (such as 30s).",
+)
+@click.option("--for", "duration", callback=_duration, metavar="T", default="10m", show_default=True,
+              help="With --every, stop injecting after T.")  # fmt: skip
+@click.option("--seed", type=int, metavar="N", help="Random seed for --every.  [default: chosen at random and printed]")
+@common.dry_run_option
+def inject_command(
+    run: str | None,
+    runs_folder: str,
+    replica: int | None,
+    rank: int,
+    kinds: tuple[str, ...],
+    at_step: int | None,
+    wait: float | None,
+    seconds: float | None,
+    every: float | None,
+    duration: float,
+    seed: int | None,
+    dry_run: bool,
+) -> None:
+    """Inject a fault into an active run to test recovery.
+
+    Returns without waiting for the recovery. --every picks replicas at random, but never the last healthy one.
+    """
+    deadline = Deadline(wait if wait is not None else WAIT_SECONDS if at_step is not None else 0.0)
+    if every is None:
+        request = control.injection_request(replica, rank, _single_kind(kinds, replica), seconds)
+        _inject_once(control.await_run(run, runs_folder, deadline), request, at_step, deadline, dry_run)
+        return
+    if replica is not None or at_step is not None or seconds is not None:
+        raise UsageError("--every picks replicas at random", "remove --replica, --rank, --at-step and --seconds")
+    campaign_seed = seed if seed is not None else random.SystemRandom().randrange(1 << 31)
+    schedule = list(schedule_faults(campaign_seed, kinds or DEFAULT_FAULTS, every, duration))
+    common.print_message(f"seed {campaign_seed}: {len(schedule)} faults in {duration:g} s")
+    if dry_run:
+        for fault in schedule:
+            click.echo(f"{fault.at:8.1f} s  {fault.kind}")
+        return
+    paths = control.await_run(run, runs_folder, deadline)
+    watch = RunWatch(paths)
+    control.await_step(watch, None, None, deadline)
+    replica_spec = RunSpec.from_json(read_json(paths.spec)).replica
+    run_campaign(schedule, watch, replica_spec.ranks, replica_spec.hosts, request_injector(paths, watch), _print_result)
+
+
+def _single_kind(kinds: tuple[str, ...], replica: int | None) -> str:
+    if len(kinds) != 1:
+        raise UsageError(
+            f"expected one --kind, got {len(kinds)}", "pass exactly one --kind, or use --every for several"
+        )
+    target = parse_fault(kinds[0])[0].target
+    if target is not Target.RUN and replica is None:
+        raise UsageError(f"the fault `{kinds[0]}` needs a target replica", "select one with --replica")
+    return kinds[0]
+
+
+def _inject_once(
+    paths: RunPaths, request: dict[str, Any], at_step: int | None, deadline: Deadline, dry_run: bool
+) -> None:
+    if dry_run:
+        common.print_message(f"would write {control.request_path(paths, request)}:")
+        click.echo(json.dumps(request))
+        return
+    watch = RunWatch(paths)
+    control.await_step(watch, request["replica"], at_step, deadline)
+    kind = request["kind"]
+    duration = request.get("seconds", parse_fault(kind)[0].lasts or 0.0)
+    control.inject(paths, request, watch, Deadline(control.RESPONSE_TIMEOUT + duration))
+    target = _describe_target(kind, request["replica"], request["rank"])
+    common.print_message(f"{kind}: injected into {target} of run {paths.root.name}")
+
+
+def _describe_target(kind: str, replica: int | None, rank: int) -> str:
+    target = parse_fault(kind)[0].target
+    if target is Target.RUN:
+        return f"the {kind}" if kind in ("controller", "lighthouse") else "the run folder"
+    return f"rank {rank} of replica {replica}" if target is Target.RANK else f"a node of replica {replica}"
+
+
+def _print_result(result: InjectionResult) -> None:
+    target = (
+        _describe_target(result.fault.kind, result.replica, result.rank) if result.replica is not None else "the run"
+    )
+    outcome = f"not injected: {result.error}" if result.error else f"injected into {target}"
+    common.print_message(f"{result.fault.at:8.1f} s  {result.fault.kind}: {outcome}")
+
+
+inject_command.help = f"{inspect.cleandoc(inject_command.help or '')}\n\n{_fault_list()}"

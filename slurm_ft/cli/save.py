@@ -1,0 +1,50 @@
+"""The `slurm-ft save` command."""
+
+from __future__ import annotations
+
+import time
+
+import click
+
+from slurm_ft import control
+from slurm_ft.cli import common
+from slurm_ft.errors import RunFailed
+from slurm_ft.event_log import Follower
+from slurm_ft.observe import liveness, runs
+
+
+@common.command("save", examples=("slurm-ft save", "slurm-ft save titan-4711 --no-wait"))
+@common.run_argument
+@click.option("--no-wait", is_flag=True, help="Return without waiting for the checkpoint.")
+@common.dry_run_option
+def save_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool) -> None:
+    """Request a checkpoint and wait until it is written.
+
+    The program must be `titan`, use slurm_ft.train.on_save or handle the run's --save-signal. Exits with code 1 if no
+    complete checkpoint was saved. Anyone with write access to the run folder can also `touch save` there.
+    """
+    paths = runs.find(run, runs_folder)
+    if dry_run:
+        click.echo(f"touch {paths.save}")
+        return
+    now = time.time()
+    snapshot = runs.read(paths, now).snapshot
+    if snapshot.ended is not None:
+        raise RunFailed(
+            f"run {paths.root.name} has ended, with exit code {snapshot.ended}",
+            "only an active run can save a checkpoint",
+        )
+    if snapshot.started is not None and liveness.is_alive(paths, snapshot, now) is False:
+        raise RunFailed(f"run {paths.root.name} has no live controller", "only an active run can save a checkpoint")
+    follower = Follower.from_now(paths.events)
+    control.request_save(paths)
+    common.print_message(f"requested a checkpoint of run {paths.root.name}")
+    if no_wait:
+        return
+    ended = control.await_save(follower, liveness.AbandonedCheck(paths))
+    if ended is None:
+        raise RunFailed(f"run {paths.root.name} ended before the checkpoint was saved", "see `slurm-ft status`")
+    if not ended.data.get("complete"):
+        raise RunFailed(f"no complete checkpoint was saved: {ended.data.get('why', '')}",
+                        "see slurm_ft.train.on_save in docs/saving.md")  # fmt: skip
+    click.echo(f"step {ended.data['step']}" + (f" {ended.data['path']}" if ended.data.get("path") else ""))

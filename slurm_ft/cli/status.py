@@ -1,0 +1,90 @@
+"""The `slurm-ft status` command."""
+
+from __future__ import annotations
+
+import sys
+import time
+
+import click
+
+from slurm_ft.cli import common
+from slurm_ft.observe import liveness, runs, status, text
+from slurm_ft.observe.jobs import describe_job
+from slurm_ft.observe.live import follow
+from slurm_ft.paths import RunPaths
+
+HISTORY = 10
+
+
+@common.command(
+    "status", examples=("slurm-ft status", "slurm-ft status titan-4711 1,3,5-8 --format REPLICA,STATE,STEP --noheader")
+)
+@common.run_argument
+@click.argument("replicas", required=False, metavar="[REPLICAS]")
+@click.option("-f", "--follow", "following", is_flag=True, help="Print events until the run ends.")
+@click.option("--verbose", "-v", is_flag=True, help="With --follow, also print routine events, such as rank exits.")
+@click.option("--format", "columns", metavar="COL,...",
+              help="Columns to show; +COL,... adds TOKENS, PHASE, QUORUM or TIME to the usual ones.")  # fmt: skip
+@click.option("--noheader", is_flag=True, help="Omit the run summary and the column headers.")
+@common.json_option
+@click.pass_context
+def status_command(
+    ctx: click.Context,
+    run: str | None,
+    replicas: str | None,
+    runs_folder: str,
+    following: bool,
+    verbose: bool,
+    columns: str | None,
+    noheader: bool,
+    as_json: bool,
+) -> None:
+    """Show the replicas of a run, like squeue.
+
+    RUN is a run folder, run name, job ID or `last`. It defaults to $SLURM_FT_RUN, then $SLURM_JOB_ID, then the latest
+    run. REPLICAS is a selector such as 2 or 1,3,5-8. With --follow, the command exits with the run's exit code.
+    """
+    run, replicas = runs.split_arguments(run, replicas, runs_folder)
+    paths = runs.find(run, runs_folder)
+    if following:
+        ctx.exit(_follow(paths, verbose))
+    _print(paths, replicas, columns, noheader, as_json)
+
+
+def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader: bool, as_json: bool) -> None:
+    now = time.time()
+    reading = runs.read(paths, now)
+    alive = liveness.is_alive(paths, reading.snapshot, now)
+    common.warn(*reading.warnings, liveness.stale_warning(paths, reading.snapshot, now, alive))
+    snapshot = status.select(reading.snapshot, replicas)
+    if as_json:
+        common.print_json(status.to_json(snapshot, now, alive, str(paths.root)))
+        return
+    lines = status.table(snapshot.replicas, now, text.pick(status.COLUMNS, columns), not noheader)
+    if not noheader:
+        top = status.headline(reading.snapshot, now, alive)
+        click.echo(text.paint(top, status.color(snapshot.state(alive)), common.use_color()))
+        lines = status.note_lines(reading.snapshot) + lines
+        queue = "" if snapshot.started is not None else describe_job(paths, snapshot)
+        if queue:
+            click.echo(f"the run has not started: {queue}")
+    for line in lines:
+        click.echo(line)
+
+
+def _follow(paths: RunPaths, verbose: bool) -> int:
+    """Follows the run and returns its exit code, or 1 if its controller died."""
+    policy, _ = runs.policy_of(paths)
+    code = follow(
+        paths,
+        sys.stdout,
+        sys.stdout.isatty(),
+        liveness.AbandonedCheck(paths),
+        history=HISTORY,
+        policy=policy,
+        verbose=verbose,
+    )
+    if code is None:
+        common.print_message(f"the run in `{paths.root}` has no live controller and did not end cleanly")
+        return 1
+    return code

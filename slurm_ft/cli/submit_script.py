@@ -1,0 +1,174 @@
+"""Builds the sbatch call for `slurm-ft submit SCRIPT`, without contacting Slurm."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import click
+
+from slurm_ft.agent.launchers import check_launcher
+from slurm_ft.cli import run
+from slurm_ft.cli.common import is_explicit
+from slurm_ft.cli.spec_options import folder_name
+from slurm_ft.controller.resume import check_same_training
+from slurm_ft.controller.spec_changes import program_of
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from slurm_ft.errors import UsageError
+from slurm_ft.paths import RunPaths
+from slurm_ft.submit import launch_line, sbatch_lines
+from slurm_ft.submit import script as scripts
+from slurm_ft.submit.script import Script
+from slurm_ft.submit.script_checks import check_launch, late_signal_warning, limit_and_warning, script_warnings
+from slurm_ft.submit.script_submission import Submission, missing_options
+from slurm_ft.submit.starting_point import warn_if_name_reused
+from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
+from slurm_ft.submit.titan_check import check_titan
+
+SBATCH = {"time_limit": "time", "partition": "partition", "account": "account", "qos": "qos",
+          "gpus_per_node": "gpus-per-node", "cpus_per_node": "cpus-per-task", "mem": "mem"}  # fmt: skip
+"""Maps parameters of `submit` to sbatch options."""
+EQUIVALENT_OPTIONS = {
+    "gpus-per-node": {"gres", "gpus", "gpus-per-task", "gpus-per-socket", "tres-per-task"},
+    "mem": {"mem-per-cpu", "mem-per-gpu"},
+    "cpus-per-task": {"cpus-per-gpu"},
+}
+"""sbatch options that request the same resource. If a script uses one, the matching setting is not applied."""
+SIZE_OPTIONS = {"replicas", "nodes_per_replica", "spares"}
+
+
+def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submission, str, int]:
+    """Returns the sbatch call, the run folder (`%j` is the job ID) and the node count for a user's script.
+
+    Raises UsageError if the script has invalid `slurm-ft run` options or requests too few nodes.
+    """
+    context = click.get_current_context()
+    script = replace(script, options={**script.options, **sbatch_lines.options_from_environ(os.environ)})
+    if options["setup"]:
+        raise UsageError("--setup cannot be used with your own sbatch script", f"put the line into {script.path}")
+    typed = {item.name for item in context.command.params if item.name and is_explicit(item.name)}
+    argv = [
+        arg for item in run.run_command.params if item.name in typed for arg in _to_argv(item, options[item.name or ""])
+    ]
+    lines = run.parse_options(script.run_args, f"{script.path}, # SLURM_FT lines")
+    own, program = _parse_run_line(script)
+    effective = lines | own | {name: options[name] for name in typed}
+    run_dir = _run_dir(script, options, effective)
+    nodes = _nodes(script, effective, bool(typed & SIZE_OPTIONS))
+    requested = {}
+    for name, arg in SBATCH.items():
+        by_script = not script.options.keys().isdisjoint({arg} | EQUIVALENT_OPTIONS.get(arg, set()))
+        if options[name] not in (None, "") and (name in typed or not by_script):
+            requested[arg] = options[name]
+    requested |= {} if "job-name" in script.options else {"job-name": script.path.name}  # sbatch's default
+    if nodes and ("nodes" not in script.options or typed & SIZE_OPTIONS):
+        requested["nodes"] = nodes
+    uneven = sbatch_lines.uneven_gpus({**script.options, **{name: str(value) for name, value in requested.items()}})
+    if uneven:
+        raise UsageError(
+            f"{script.path}: {uneven}, but every node runs the same number of ranks", "write #SBATCH --gpus-per-node=N"
+        )
+    named = [f"--{name}={value}" for name, value in requested.items()]
+    warning = warning_seconds(Policy(save_within=effective.get("save_within") or Policy().save_within))
+    overrides = (*named, *options["sbatch_args"])
+    arguments = (*missing_options(script, warning), *overrides)
+    late = late_signal_warning(script, options["sbatch_args"], warning)
+    short = short_limit_warning(*limit_and_warning(script, arguments, warning))
+    effective_script = replace(script, options=scripts.options_with(script, overrides))
+    launch = check_launch(effective_script)
+    ranks = effective.get("ranks_per_node", sbatch_lines.gpus_per_node(effective_script.options))
+    if program and ranks:
+        check_launcher(ReplicaSpec(program, effective.get("nodes_per_replica") or 1, ranks))
+        _check_titan_in_script(program, options["command"][1:], ranks, effective)
+    for message in filter(None, (*script_warnings(script), launch, late, short)):
+        click.echo(f"warning: {message}", err=True)
+    only_run = len(re.findall(r"^[^#\n]*slurm-ft\s+run\b", script.text, re.MULTILINE)) == 1
+    _check_resume(run_dir, program if only_run else (), bool(effective.get("force_resume")))
+    argv.append(f"--run-dir={run_dir}")
+    request = Submission(script, arguments, tuple(options["command"][1:]), tuple(argv), warning=warning)
+    return request, run_dir, nodes or 2
+
+
+def _check_resume(run_dir: str, program: tuple[str, ...], force: bool) -> None:
+    """Check what is known before the script runs; its `slurm-ft run` checks the rest. Raises RunFolderError."""
+    if run_dir.endswith("-%j"):
+        warn_if_name_reused(Path(run_dir).parent, Path(run_dir).name.removesuffix("-%j"))
+    elif program and _is_literal(program):
+        check_same_training(RunPaths(run_dir), RunSpec("script", ReplicaSpec(program), force_resume=force))
+
+
+def _is_literal(program: tuple[str, ...]) -> bool:
+    """Whether the shell's expansions cannot change which training this command runs."""
+    name = program_of(program)
+    return "-c" not in program and not re.search(r"[$`*\"']", name if name.endswith(".py") else " ".join(program))
+
+
+def _check_titan_in_script(
+    program: Sequence[str], passed: Sequence[str], ranks: int, effective: dict[str, Any]
+) -> None:
+    """Check a script's `titan` command, unless the shell computes a part of it. `passed` are the script's arguments."""
+    argv = tuple(item for arg in program for item in (passed if arg == "$@" else [arg]))
+    nodes = effective.get("nodes_per_replica", 1)
+    if nodes and "image" not in effective and all(shlex.quote(arg) == arg for arg in argv):
+        check_titan(ReplicaSpec(argv, nodes, ranks), effective.get("replicas") or 1)
+
+
+def _parse_run_line(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Returns the options and program of the script's `slurm-ft run` line. Values that the shell expands are None.
+
+    Raises UsageError for invalid options.
+    """
+    run_line = launch_line.own_run(script.text)
+    if run_line is None:
+        return {}, ()
+    number, argv, program = run_line
+    names = {arg: item.name for item in run.run_command.params for arg in item.opts}
+    known: list[str] = []
+    unknown: dict[str, Any] = {}
+    for arg in argv:
+        option = arg if arg.startswith("-") else known.pop() if known and "$" in arg else ""
+        if "$" in arg or "`" in arg:
+            unknown[names.get(option.partition("=")[0]) or ""] = None
+        else:
+            known.append(arg)
+    given = run.parse_options(shlex.split(" ".join(known)), f"{script.path}, line {number}")
+    return given | unknown, tuple(arg.strip("\"'") for arg in program)
+
+
+def _to_argv(item: click.Parameter, value: Any) -> list[str]:
+    """Converts an option back to arguments, or to [] if the job does not need it."""
+    if not isinstance(item, click.Option) or item.name in ("cluster", "dry_run", "run_dir", "runs"):
+        return []
+    if item.is_flag:
+        return [item.opts[0]] if value else list(item.secondary_opts[:1])
+    values = value if item.multiple else [value]
+    return [f"{item.opts[0]}={entry}" for entry in values]
+
+
+def _run_dir(script: Script, options: dict[str, Any], effective: dict[str, Any]) -> str:
+    if effective.get("run_dir"):
+        return str(Path(effective["run_dir"]).absolute())
+    runs = Path(effective.get("runs") or options["runs"]).absolute()
+    return f"{runs}/{effective.get('name') or folder_name(script.name)}-%j"
+
+
+def _nodes(script: Script, effective: dict[str, Any], typed: bool) -> int:
+    """Returns the number of nodes that the run needs, or the script's --nodes if the replica count is unknown."""
+    requested = script.options.get("nodes", "")
+    minimum = re.match(r"\d+(?![\dkm])", requested)  # of `2-4` the job may get 2
+    number = int(minimum[0]) if minimum else 0
+    known = all(effective[name] is not None for name in SIZE_OPTIONS & effective.keys())
+    if not known or not effective.get("replicas") or effective.get("cluster") == "local":
+        return number
+    needed: int = effective["replicas"] * effective.get("nodes_per_replica", 1) + effective.get("spares", 0)
+    if number and needed > number and not typed:
+        raise UsageError(
+            f"{script.path} asks Slurm for {requested} nodes, and its replicas need {needed}",
+            f"nodes = replicas x nodes-per-replica + spares: write #SBATCH --nodes={needed}",
+        )
+    return needed if typed else max(number, needed)

@@ -1,0 +1,123 @@
+"""The `slurm-ft templates` command."""
+
+from __future__ import annotations
+
+import difflib
+from importlib.resources import files
+from pathlib import Path
+
+import click
+
+from slurm_ft.cli import common
+from slurm_ft.errors import UsageError
+
+EPILOG = """\b
+Examples:
+  slurm-ft templates list
+  slurm-ft templates copy any_script
+"""
+
+
+FOLDER = files("slurm_ft").joinpath("sbatch_templates")
+
+
+def names() -> list[str]:
+    """Returns the template names: sbatch scripts without their suffix, SkyPilot task files with it."""
+    templates = (
+        item.name.removesuffix(".sbatch") for item in FOLDER.iterdir() if item.name.endswith((".sbatch", ".yaml"))
+    )
+    return sorted(templates)
+
+
+def file_of(name: str) -> str:
+    return name if name.endswith(".yaml") else f"{name}.sbatch"
+
+
+def text(name: str) -> str:
+    """Returns a template's content. Raises UsageError for an unknown name."""
+    if name not in (known := names()):
+        close = difflib.get_close_matches(name, known, 1)
+        hint = f"did you mean `{close[0]}`?" if close else f"templates: {', '.join(known)}"
+        raise UsageError(f"there is no template `{name}`", hint)
+    return FOLDER.joinpath(file_of(name)).read_text(encoding="utf-8")
+
+
+def program(name: str) -> str:
+    """Returns the template's training script (train_ddp.py for train_ddp.sbatch), or '' if it has none."""
+    file = FOLDER.joinpath(f"{name}.py")
+    return file.read_text(encoding="utf-8") if file.is_file() else ""
+
+
+def summary(name: str) -> str:
+    """Returns the first sentence of a template's header comment."""
+    lines = [line[2:] for line in text(name).splitlines() if line.startswith("# ")]
+    return " ".join(lines).split(". ")[0].rstrip(".")
+
+
+def _complete(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+    return [name for name in names() if name.startswith(incomplete)]
+
+
+@click.group(epilog=EPILOG, context_settings={"help_option_names": ["-h", "--help"]})
+def templates_command() -> None:
+    """Example sbatch scripts, for `sbatch` or `slurm-ft submit`."""
+
+
+@common.command("list", examples=("slurm-ft templates list", "slurm-ft templates list | grep titan"))
+def list_templates() -> None:
+    """List the templates with a one-line summary."""
+    width = max(map(len, names()))
+    for name in names():
+        click.echo(f"{name:<{width}}  {summary(name)}")
+
+
+@common.command("show", examples=("slurm-ft templates show chain", "slurm-ft templates show chain > my_job.sbatch"))
+@click.argument("name", shell_complete=_complete)
+def show(name: str) -> None:
+    """Print a template."""
+    click.echo(text(name), nl=False)
+
+
+@common.command("copy", examples=("slurm-ft templates copy any_script", "slurm-ft templates copy chain my_job.sbatch"))
+@click.argument("name", shell_complete=_complete)
+@click.argument("target", required=False, type=click.Path(path_type=Path), metavar="[FILE]")
+@common.dry_run_option
+def copy(name: str, target: Path | None, dry_run: bool) -> None:
+    """Copy a template and its training script, if any, to FILE or the current directory. Never overwrites files."""
+    content, training = text(name), program(name)
+    target = target or Path(file_of(name))
+    target = target / file_of(name) if target.is_dir() else target
+    script_path = target.with_name(f"{name}.py")
+    if dry_run:
+        click.echo(f"# would write {target}" + (f" and {script_path}" if training else ""))
+        return
+    if not _write(target, content):
+        raise UsageError(f"`{target}` already exists", "choose another file name")
+    if training:
+        common.print_message(
+            f"wrote {script_path}"
+            if _write(script_path, training)
+            else f"{script_path} already exists and was not changed"
+        )
+    hint = (
+        "see its header for how to launch it"
+        if name.endswith(".yaml")
+        else f"submit it with `slurm-ft submit {target}`"
+    )
+    common.print_message(f"wrote {target}; {hint}")
+
+
+def _write(target: Path, content: str) -> bool:
+    """Creates a file. Returns False if it already exists."""
+    try:
+        with target.open("x", encoding="utf-8") as file:
+            file.write(content)
+    except FileExistsError:
+        return False
+    except OSError as error:
+        raise UsageError(f"`{target}` cannot be written: {error.strerror}", "choose another file name") from None
+    return True
+
+
+for subcommand in (list_templates, show, copy):
+    templates_command.add_command(subcommand)

@@ -1,14 +1,13 @@
-"""Settings: what a site, a user and a project have chosen once, so that nobody types it each time.
+"""Loads settings from site, user and project files. The precedence is:
 
-    flag  >  variable  >  ./slurm-ft.toml  >  the user's file  >  the site's file  >  its profile  >  default
+    option  >  environment variable  >  ./slurm-ft.toml  >  user file  >  site file  >  profile  >  default
 
-Each file is TOML with the names in KEYS, a table `network` (variables for RCCL, NCCL and libfabric) and a
-table `sources` (where a value is documented). A single value of a higher layer replaces that of a lower one;
-lists add up, the lowest layer first, since sbatch lets the last of two options win. A name that is unknown is
-an error. `profile` names one of the files in slurm_ft/sites to build on.
+Each file is TOML with the names in KEYS, a `network` table (variables for RCCL, NCCL and libfabric) and a `sources`
+table (where each value is documented). `profile` selects a file in slurm_ft/sites as the base. A scalar overrides lower
+layers. Lists are concatenated, lowest layer first, because sbatch uses the last of repeated options. Unknown names are
+errors.
 
-Flags are click's, to which all that is below them is one thing: its default_map. Everything here
-takes the surroundings as an argument; only `read` opens files.
+click handles the options and receives all other layers as its default_map.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ from slurm_ft.text_files import read_text_file
 PROJECT_FILE = "slurm-ft.toml"
 SITE_FILE = "/etc/slurm-ft/config.toml"
 NO_BREAK = re.compile(r"""("(?:[^"\\\n]|\\.)*"|'[^'\n]*')|[\u00a0\u2007\u202f]""")
-"""A text, or a blank as web pages have it: TOML takes none of these outside texts."""
+"""Matches a quoted string, or a non-breaking space pasted from a web page, which TOML rejects outside strings."""
 
 
 class Key(NamedTuple):
-    """One setting. `kind` is text, count or texts; `variables` are looked at in their order."""
+    """A setting. `kind` is text, count or texts (a list of strings). The first of `variables` that is set wins."""
 
     name: str
     kind: str
@@ -44,29 +43,29 @@ class Key(NamedTuple):
 
 
 KEYS = (
-    Key("partition", "text", "Slurm's partition", (env.PARTITION, "SBATCH_PARTITION")),
-    Key("account", "text", "Slurm's account", (env.ACCOUNT, "SBATCH_ACCOUNT")),
-    Key("qos", "text", "Slurm's quality of service", (env.QOS, "SBATCH_QOS")),
-    Key("time", "text", "the time limit, as sbatch takes it", (env.TIME,)),
-    Key("gpus_per_node", "count", "GPUs of each host that a job asks for", (env.GPUS_PER_NODE,)),
-    Key("cpus_per_node", "count", "CPUs of each host that a job asks for", (env.CPUS_PER_NODE,)),
-    Key("mem", "text", "memory of each host, as sbatch takes it", (env.MEM,)),
-    Key("spares", "count", "hosts that `slurm-ft submit` holds back for repairs", (env.SPARES,), 0),
-    Key("gpu_cpus", "text", "the CPUs next to each GPU, in the GPUs' order, as `49-55 57-63`", (env.GPU_CPUS,)),
-    Key("srun_args", "texts", "more options for every srun that slurm-ft starts, such as GPU binding"),
-    Key("scratch", "text", "a folder of each host's own for caches; $NAME and ~ are replaced", (env.SCRATCH_ROOT,)),
-    Key("stage", "text", "a folder of each host's own disk for a copy of the Python environment", (env.STAGE,)),
-    Key("health_check", "text", "a command that fails on a host unfit to train: see health.md", (env.HEALTH_CHECK,)),
-    Key("spare_check", "count", "seconds between two checks of a waiting spare", (env.SPARE_CHECK,), 300),
+    Key("partition", "text", "Slurm partition", (env.PARTITION, "SBATCH_PARTITION")),
+    Key("account", "text", "Slurm account", (env.ACCOUNT, "SBATCH_ACCOUNT")),
+    Key("qos", "text", "Slurm quality of service", (env.QOS, "SBATCH_QOS")),
+    Key("time", "text", "the time limit, in sbatch's format", (env.TIME,)),
+    Key("gpus_per_node", "count", "GPUs to request per node", (env.GPUS_PER_NODE,)),
+    Key("cpus_per_node", "count", "CPUs to request per node", (env.CPUS_PER_NODE,)),
+    Key("mem", "text", "memory per node, in sbatch's format", (env.MEM,)),
+    Key("spares", "count", "spare nodes that `slurm-ft submit` allocates", (env.SPARES,), 0),
+    Key("gpu_cpus", "text", "one CPU list per GPU for pinning ranks, such as `49-55 57-63`", (env.GPU_CPUS,)),
+    Key("srun_args", "texts", "extra options for every srun that slurm-ft starts, such as GPU binding"),
+    Key("scratch", "text", "node-local directory for caches; $NAME and ~ are expanded", (env.SCRATCH_ROOT,)),
+    Key("stage", "text", "node-local directory to copy the Python environment to", (env.STAGE,)),
+    Key("health_check", "text", "command that fails on an unhealthy node: see health.md", (env.HEALTH_CHECK,)),
+    Key("spare_check", "count", "seconds between health checks of an idle spare node", (env.SPARE_CHECK,), 300),
     Key("image", "text", "the container image that ranks run in: see containers.md", (env.IMAGE,)),
-    Key("binds", "texts", "folders of the hosts that each container has, as SRC[:DEST[:ro]]"),
+    Key("binds", "texts", "bind mounts for every container, as SRC[:DEST[:ro]]"),
     Key("container_runtime", "text", "apptainer, podman, pyxis or oci", (env.CONTAINER_RUNTIME,)),
-    Key("on_event", "text", "a command that is told what matters: see monitoring.md", (env.ON_EVENT,)),
+    Key("on_event", "text", "command to run on important events: see monitoring.md", (env.ON_EVENT,)),
     Key("save_every", "text", "the interval of periodic checkpoints: see saving.md", (env.SAVE_EVERY,)),
-    Key("runs", "text", "the folder that holds run folders; $NAME and ~ are replaced", (env.RUNS,), "runs"),
+    Key("runs", "text", "parent directory of run folders; $NAME and ~ are expanded", (env.RUNS,), "runs"),
     Key("setup", "texts", "shell lines that a job runs first, such as module load"),
-    Key("sbatch_args", "texts", "more options for sbatch"),
-    Key("allowed_sbatch_args", "texts", "the names of options that --sbatch-arg may give; all when there is none"),
+    Key("sbatch_args", "texts", "extra options for sbatch"),
+    Key("allowed_sbatch_args", "texts", "options that --sbatch-arg may pass; empty allows all"),
 )
 BY_NAME = {key.name: key for key in KEYS}
 TABLES = ("network", "sources")
@@ -74,7 +73,7 @@ TABLES = ("network", "sources")
 
 @dataclass(frozen=True)
 class Layer:
-    """What one file says, checked. `origin` is how it is called in messages."""
+    """The validated contents of one settings file. `origin` names the file in messages."""
 
     origin: str
     values: Mapping[str, Any] = field(default_factory=dict)
@@ -85,7 +84,7 @@ class Layer:
 
 @dataclass(frozen=True)
 class Value:
-    """A value, the layer that it comes from, and where it is documented, if the layer says so."""
+    """A value, the layer that set it, and its entry in that layer's `sources` table."""
 
     value: Any
     origin: str
@@ -94,7 +93,7 @@ class Value:
 
 @dataclass(frozen=True)
 class Settings:
-    """All layers in one. Each list holds single Values, since they may come from several layers."""
+    """The merged layers. Each list item is a separate Value, because items may come from different layers."""
 
     single: Mapping[str, Value]
     lists: Mapping[str, tuple[Value, ...]]
@@ -104,60 +103,60 @@ class Settings:
         return tuple(item.value for item in self.lists[name])
 
     def variables(self) -> dict[str, str]:
-        """The network's variables. They are for where the user's environment has no value."""
+        """Returns the `network` variables. They apply only if the user has not set them."""
         return {name: item.value for name, item in self.network.items()}
 
     def defaults(self) -> dict[str, Any]:
-        """The single values, for click's default_map."""
+        """Returns the scalar settings for click's default_map."""
         return {name: item.value for name, item in self.single.items()}
 
 
-def settings(surroundings: Mapping[str, str], folder: Path) -> Settings:
-    """The settings that hold for these variables in this folder."""
-    return combine(list(layers(surroundings, folder)), surroundings)
+def settings(environ: Mapping[str, str], folder: Path) -> Settings:
+    """Returns the effective settings for an environment and a project directory."""
+    return combine(list(layers(environ, folder)), environ)
 
 
-def layers(surroundings: Mapping[str, str], folder: Path) -> Iterator[Layer]:
-    """The layers that there are, the lowest first."""
-    found = [read(path) for path in places(surroundings, folder) if path.is_file()]
-    name = next((layer.profile for layer in reversed(found) if layer.profile), shipped_name(surroundings))
+def layers(environ: Mapping[str, str], folder: Path) -> Iterator[Layer]:
+    """Yields the existing layers, lowest precedence first."""
+    loaded = [read(path) for path in file_paths(environ, folder) if path.is_file()]
+    name = next((layer.profile for layer in reversed(loaded) if layer.profile), _site_profile(environ))
     if name:
         yield profile(name)
-    yield from found
+    yield from loaded
 
 
-def places(surroundings: Mapping[str, str], folder: Path) -> list[Path]:
-    """Where the site's, the user's and the project's file would be. Raises UsageError for a site that is not."""
-    home = surroundings.get("HOME", "/")
-    user = Path(surroundings.get("XDG_CONFIG_HOME") or f"{home}/.config") / "slurm-ft" / "config.toml"
-    return [*_site_place(surroundings), user, folder / PROJECT_FILE]
+def file_paths(environ: Mapping[str, str], folder: Path) -> list[Path]:
+    """Returns the paths of the site, user and project files. Raises UsageError for a missing $SLURM_FT_SITE file."""
+    home = environ.get("HOME", "/")
+    user = Path(environ.get("XDG_CONFIG_HOME") or f"{home}/.config") / "slurm-ft" / "config.toml"
+    return [*_site_paths(environ), user, folder / PROJECT_FILE]
 
 
-def _site_place(surroundings: Mapping[str, str]) -> list[Path]:
-    chosen = surroundings.get(env.SITE)
-    if chosen and not shipped_name(surroundings):
-        if not Path(chosen).is_file():
-            raise UsageError(f"there is no site file `{chosen}`, which {env.SITE} names", _profiles_hint())
-        return [Path(chosen)]
-    root = surroundings.get(env.ROOT)
-    own = [Path(root) / "etc" / "slurm-ft" / "config.toml"] if root else []
-    return [next((place for place in own if place.is_file()), Path(SITE_FILE))]
+def _site_paths(environ: Mapping[str, str]) -> list[Path]:
+    site = environ.get(env.SITE)
+    if site and not _site_profile(environ):
+        if not Path(site).is_file():
+            raise UsageError(f"there is no site file `{site}` (from ${env.SITE})", _profiles_hint())
+        return [Path(site)]
+    root = environ.get(env.ROOT)
+    installed = [Path(root) / "etc" / "slurm-ft" / "config.toml"] if root else []
+    return [next((path for path in installed if path.is_file()), Path(SITE_FILE))]
 
 
-def shipped_name(surroundings: Mapping[str, str]) -> str:
-    """The profile that SLURM_FT_SITE names, when it is a name and not a file."""
-    chosen = surroundings.get(env.SITE, "")
-    return "" if "/" in chosen or chosen.endswith(".toml") else chosen
+def _site_profile(environ: Mapping[str, str]) -> str:
+    """Returns $SLURM_FT_SITE if it is a profile name, or '' if it is a path."""
+    site = environ.get(env.SITE, "")
+    return "" if "/" in site or site.endswith(".toml") else site
 
 
 def profiles() -> list[str]:
-    """The profiles that are shipped."""
+    """Returns the names of the bundled site profiles."""
     return sorted(item.name.removesuffix(".toml") for item in files("slurm_ft").joinpath("sites").iterdir()
                   if item.name.endswith(".toml"))  # fmt: skip
 
 
 def profile_text(name: str) -> str:
-    """A shipped profile's file. Raises UsageError with the ones that there are."""
+    """Returns the TOML of a bundled profile. Raises UsageError for an unknown name."""
     if name not in profiles():
         raise UsageError(f"there is no site profile `{name}`", _profiles_hint())
     return files("slurm_ft").joinpath(f"sites/{name}.toml").read_text(encoding="utf-8")
@@ -168,21 +167,21 @@ def profile(name: str) -> Layer:
 
 
 def _profiles_hint() -> str:
-    return f"give a file, or one of the profiles {', '.join(profiles())}"
+    return f"use a file path or one of the profiles {', '.join(profiles())}"
 
 
 def read(path: Path) -> Layer:
-    """A file's layer. Raises UsageError for one that cannot be read or is wrong."""
+    """Reads a settings file. Raises UsageError if it is unreadable or invalid."""
     try:
         return parse(read_text_file(path), str(path))
     except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error}", "make it readable, or take it away") from None
+        raise UsageError(f"{path} cannot be read: {error}", "fix its permissions or remove it") from None
 
 
 def parse(text: str, origin: str) -> Layer:
-    """A layer from TOML. Raises UsageError for what is wrong with it."""
+    """Parses the TOML of a settings file. Raises UsageError if it is invalid."""
     try:
-        data = tomllib.loads(NO_BREAK.sub(lambda found: found[1] or " ", text))
+        data = tomllib.loads(NO_BREAK.sub(lambda match: match[1] or " ", text))
     except tomllib.TOMLDecodeError as error:
         raise UsageError(f"{origin} is not TOML: {error}", 'values are written as name = "value"') from None
     known = [*BY_NAME, *TABLES, "profile"]
@@ -191,15 +190,15 @@ def parse(text: str, origin: str) -> Layer:
             close = difflib.get_close_matches(name, known, 1)
             hint = f"did you mean `{close[0]}`?" if close else f"settings: {', '.join(known)}"
             raise UsageError(f"{origin}: there is no setting `{name}`", hint)
-    values = {name: _checked(BY_NAME[name], value, origin) for name, value in data.items() if name in BY_NAME}
-    network, sources = (_checked_table(data.get(table, {}), table, origin) for table in TABLES)
-    chosen = data.get("profile", "")
-    if not isinstance(chosen, str):
-        raise UsageError(f"{origin}: profile is {chosen!r}", _profiles_hint())
-    return Layer(origin, values, network, sources, chosen)
+    values = {name: _validate(BY_NAME[name], value, origin) for name, value in data.items() if name in BY_NAME}
+    network, sources = (_validate_table(data.get(table, {}), table, origin) for table in TABLES)
+    profile_name = data.get("profile", "")
+    if not isinstance(profile_name, str):
+        raise UsageError(f"{origin}: invalid profile {profile_name!r}", _profiles_hint())
+    return Layer(origin, values, network, sources, profile_name)
 
 
-def _checked(key: Key, value: Any, origin: str) -> Any:
+def _validate(key: Key, value: Any, origin: str) -> Any:
     match key.kind, value:
         case "text", str():
             return value
@@ -209,25 +208,32 @@ def _checked(key: Key, value: Any, origin: str) -> Any:
             return value
         case "texts", list() if all(isinstance(item, str) for item in value):
             return value
-    wanted = {"text": 'a text, as "value"', "count": "a whole number", "texts": 'a list of texts, as ["a", "b"]'}
-    raise UsageError(f"{origin}: {key.name} is {value!r}", f"give {wanted[key.kind]}")
+    expected = {
+        "text": 'a string such as "value"',
+        "count": "a whole number",
+        "texts": 'a list of strings such as ["a", "b"]',
+    }
+    raise UsageError(f"{origin}: invalid value for {key.name}: {value!r}", f"use {expected[key.kind]}")
 
 
-def _checked_table(value: Any, table: str, origin: str) -> dict[str, str]:
+def _validate_table(value: Any, table: str, origin: str) -> dict[str, str]:
     if not isinstance(value, dict) or not all(isinstance(item, str) for item in value.values()):
-        raise UsageError(f"{origin}: [{table}] holds something other than texts", 'write NAME = "value"')
-    wrong = [name for name in value if not re.fullmatch(r"[A-Za-z_]\w*", name) or name.startswith("SLURM_")]
-    if table == "network" and wrong:
-        raise UsageError(f"{origin}: [network] cannot set `{wrong[0]}`", "give the name of a variable, none of Slurm's")
+        raise UsageError(f"{origin}: [{table}] values must be strings", 'write NAME = "value"')
+    invalid = [name for name in value if not re.fullmatch(r"[A-Za-z_]\w*", name) or name.startswith("SLURM_")]
+    if table == "network" and invalid:
+        raise UsageError(
+            f"{origin}: [network] cannot set `{invalid[0]}`",
+            "use a valid variable name that does not start with SLURM_",
+        )
     return dict(value)
 
 
-def combine(found: list[Layer], surroundings: Mapping[str, str]) -> Settings:
-    """The layers, lowest first, and the variables above them."""
+def combine(loaded: list[Layer], environ: Mapping[str, str]) -> Settings:
+    """Merges the layers, lowest first, and applies environment variables on top."""
     single = {key.name: Value(key.default, "default") for key in KEYS if key.default is not None}
     lists: dict[str, tuple[Value, ...]] = {key.name: () for key in KEYS if key.kind == "texts"}
     network: dict[str, Value] = {}
-    for layer in found:
+    for layer in loaded:
         for name, value in layer.values.items():
             source = layer.sources.get(name, "")
             if name in lists:
@@ -236,42 +242,42 @@ def combine(found: list[Layer], surroundings: Mapping[str, str]) -> Settings:
                 single[name] = Value(value, layer.origin, source)
         for name, text in layer.network.items():
             network[name] = Value(text, layer.origin, layer.sources.get(name, ""))
-    single |= dict(_from_variables(surroundings))
-    single["runs"] = replace(single["runs"], value=expand_path(single["runs"].value, surroundings))
+    single |= dict(_from_variables(environ))
+    single["runs"] = replace(single["runs"], value=expand_path(single["runs"].value, environ))
     return Settings(single, lists, network)
 
 
-def _from_variables(surroundings: Mapping[str, str]) -> Iterator[tuple[str, Value]]:
+def _from_variables(environ: Mapping[str, str]) -> Iterator[tuple[str, Value]]:
     for key in KEYS:
-        variable = next((name for name in key.variables if surroundings.get(name)), None)
+        variable = next((name for name in key.variables if environ.get(name)), None)
         if variable is None:
             continue
-        value = surroundings[variable]
+        value = environ[variable]
         if key.kind == "count" and not (value.isascii() and value.isdigit()):
-            raise UsageError(f"${variable} is `{value}`", "give a whole number")
+            raise UsageError(f"invalid ${variable} `{value}`", "use a whole number")
         yield key.name, Value(int(value) if key.kind == "count" else value, f"${variable}")
 
 
-def expand_path(text: str, surroundings: Mapping[str, str]) -> str:
-    """A path with ~ and $NAME replaced; a name that has no value stays."""
+def expand_path(text: str, environ: Mapping[str, str]) -> str:
+    """Expands ~ and $NAME in a path. Unset variables stay as they are."""
     if text.startswith("~/"):
-        text = surroundings.get("HOME", "~") + text[1:]
-    return string.Template(text).safe_substitute(surroundings)
+        text = environ.get("HOME", "~") + text[1:]
+    return string.Template(text).safe_substitute(environ)
 
 
 def sample() -> str:
-    """A file with every setting, all of it commented out."""
-    shown = {"text": '"..."', "count": "0", "texts": '["..."]'}
+    """Returns a settings file with every setting commented out."""
+    placeholders = {"text": '"..."', "count": "0", "texts": '["..."]'}
     lines = [
-        "# Settings of slurm-ft; see `slurm-ft config --show-origin` for what holds now.",
+        "# Settings of slurm-ft; see `slurm-ft config --show-origin` for the effective values.",
         f'# profile = "..."      # one of {", ".join(profiles())}',
-        *(f"# {key.name} = {shown[key.kind]}      # {key.meaning}" for key in KEYS),
+        *(f"# {key.name} = {placeholders[key.kind]}      # {key.meaning}" for key in KEYS),
         "",
-        "# Variables for RCCL, NCCL and libfabric, set where the user's environment has no value.",
+        "# Variables for RCCL, NCCL and libfabric, applied unless the user has set them.",
         "[network]",
         '# NCCL_SOCKET_IFNAME = "..."',
         "",
-        "# Where a value is documented, by its name.",
+        "# Optional: where each value above is documented.",
         "[sources]",
     ]
     return "\n".join(lines) + "\n"

@@ -1,16 +1,6 @@
-"""Every error a user can meet, with its exit code.
+"""The exceptions of slurm-ft and their exit codes.
 
-    SlurmFTError                1    anything that ended the command
-    ├── UsageError              2    what was asked cannot be done as asked
-    │   ├── SpecError           2    a run's description is wrong; lists all that is wrong
-    │   ├── HostlistError       2    a hostlist that Slurm itself would refuse
-    │   └── RunFolderError      2    no such run, a folder that cannot be used, a damaged file
-    ├── RunFailed               1    the training failed
-    ├── TryAgain                75   it may work later: time limit, preemption, a busy Slurm
-    ├── Permanent               93   it will fail again in the same way: do not requeue
-    └── LaunchError             97   Slurm (or the local launcher) could not start what was asked
-
-A rank or a run that was ended by signal n exits with 128 + n, as shells do.
+A rank or run that is killed by signal n exits with 128 + n, as in a shell.
 """
 
 from __future__ import annotations
@@ -22,13 +12,31 @@ if TYPE_CHECKING:
 else:
     try:
         from click import ClickException
-    except ImportError:  # in the Python of a training program, which has torch and need not have what our commands use
+    except ImportError:  # the training program's environment may not have click
 
         class ClickException(Exception):
             def __init__(self, message):
                 super().__init__(message)
                 self.message = message
 
+
+__all__ = [
+    "EXIT_DONE",
+    "EXIT_FAILED",
+    "EXIT_LAUNCH",
+    "EXIT_PERMANENT",
+    "EXIT_TRY_AGAIN",
+    "EXIT_USAGE",
+    "HostlistError",
+    "LaunchError",
+    "Permanent",
+    "RunFailed",
+    "RunFolderError",
+    "SlurmFTError",
+    "SpecError",
+    "TryAgain",
+    "UsageError",
+]
 
 EXIT_DONE = 0
 EXIT_FAILED = 1
@@ -39,7 +47,13 @@ EXIT_LAUNCH = 97
 
 
 class SlurmFTError(ClickException):
-    """One sentence that says what is wrong and, where there is one, a hint that says what to do."""
+    """Base class of slurm-ft's exceptions.
+
+    Attributes:
+        message: What went wrong.
+        hint: How to fix it. May be empty.
+        exit_code: The exit code of a command that fails with this error.
+    """
 
     exit_code = EXIT_FAILED
 
@@ -48,6 +62,11 @@ class SlurmFTError(ClickException):
         self.hint = hint
 
     def show(self, file: IO[Any] | None = None) -> None:
+        """Prints the message and the hint.
+
+        Args:
+            file: The stream to write to. Defaults to stderr.
+        """
         import click
 
         click.echo(f"error: {self.message}", err=True, file=file)
@@ -56,46 +75,50 @@ class SlurmFTError(ClickException):
 
 
 class UsageError(SlurmFTError):
-    """What was asked cannot be done as it was asked."""
+    """An option, argument or setting is invalid. Exit code 2."""
 
     exit_code = EXIT_USAGE
 
 
 class SpecError(UsageError):
-    """A run's description is wrong. `problems` holds (what is wrong, what to do) pairs, all of them."""
+    """The run specification is invalid. Exit code 2.
+
+    Attributes:
+        problems: A (message, hint) pair for every problem.
+    """
 
     def __init__(self, problems: list[tuple[str, str]]) -> None:
         self.problems = problems
         count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
-        lines = [f"  {what}\n    hint: {hint}" for what, hint in problems]
-        super().__init__("\n".join([f"{count} in what was asked:", *lines]))
+        lines = [f"  {message}\n    hint: {hint}" for message, hint in problems]
+        super().__init__("\n".join([f"{count} in the run specification:", *lines]))
 
 
 class HostlistError(UsageError):
-    """A hostlist that cannot be parsed."""
+    """A Slurm hostlist is malformed. Exit code 2."""
 
 
 class RunFolderError(UsageError):
-    """A run folder that is missing, cannot be used, or holds a damaged file."""
+    """A run folder is missing, unusable or contains a corrupt file. Exit code 2."""
 
 
 class RunFailed(SlurmFTError):
-    """The training failed and was not repaired."""
+    """Training failed and could not be recovered. Exit code 1."""
 
 
 class TryAgain(SlurmFTError):
-    """It may work later."""
+    """A temporary failure, such as the time limit, preemption or a busy Slurm. Exit code 75."""
 
     exit_code = EXIT_TRY_AGAIN
 
 
 class Permanent(SlurmFTError):
-    """It will fail in the same way again."""
+    """A failure that would recur, so the job should not be requeued. Exit code 93."""
 
     exit_code = EXIT_PERMANENT
 
 
 class LaunchError(SlurmFTError):
-    """A step, a job or a local process could not be started."""
+    """A job, job step or local process could not be started. Exit code 97."""
 
     exit_code = EXIT_LAUNCH

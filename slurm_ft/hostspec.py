@@ -1,4 +1,4 @@
-"""The documented place of `HostSpec`."""
+"""The public import path of `HostSpec`."""
 
 from slurm_ft.core.spec import HostSpec
 

@@ -44,7 +44,7 @@ from slurm_ft.errors import UsageError
     "--spares", type=click.IntRange(0), metavar="N", help="Number of spare nodes.  [default: chosen by the planner]"
 )
 @click.option("--min-replicas", type=click.IntRange(1), metavar="N",
-              help="Minimum number of replicas needed to train.  [default: 90 % of the replicas]")  # fmt: skip
+              help="Minimum number of replicas needed to train.  [default: 90 %]")  # fmt: skip
 @click.option("--sync-steps", type=click.IntRange(1), metavar="N",
               help="Training steps between synchronizations of the replicas.  [default: chosen by the planner]")  # fmt: skip
 @click.option("--plot", type=click.Path(path_type=Path), metavar="FILE",

@@ -1,1 +1,1 @@
-"""Everything that knows how Slurm writes things: hostlists, times, memory, states, and one polite client."""
+"""A Slurm client, and parsers for Slurm's hostlists, times, memory sizes, states and command output."""

@@ -1,4 +1,10 @@
-"""Hostlist."""
+"""Expands and compresses Slurm hostlists such as `node[001-003],login`.
+
+`expand` accepts slightly more than Slurm 22.05: text after the last bracket (`r[0-1]-ib`), and three bracket groups in
+left-to-right order (Slurm orders those differently). It rejects what Slurm silently misreads: an unclosed bracket, a
+range without an end, or a space inside brackets. Slurm expands the output of `compress` to the same names in the same
+order.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +15,10 @@ from collections.abc import Iterator, Sequence
 from slurm_ft.errors import HostlistError
 
 MAX_HOSTS = 65_536
-"""A list of more names than this is taken for a typing error. Slurm has the same limit for one range."""
+"""Longer hostlists are treated as typos. Slurm has the same limit for a single range."""
 
 _SEPARATORS = ", \t\r\n"
-_HINT_FORM = "write it as Slurm does, for example node[001-004,007],login1"
+_HINT_FORM = "use Slurm's hostlist syntax, for example node[001-004,007],login1"
 # Slurm counts in 64 bits; 18 digits are always safe.
 _RANGE = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?")
 _NUMBERED = re.compile(r"(.*?)([0-9]{1,18})", re.DOTALL)
@@ -20,41 +26,40 @@ _UNWRITABLE = re.compile(r"[][, \t\r\n]")
 
 
 def expand(text: str) -> list[str]:
-    """Give the names in a hostlist, in the order written; a name written twice comes twice.
+    """Returns the names in a hostlist, keeping order and duplicates; [] for blank text.
 
-    Blank text gives []. Raises HostlistError for text that is not a hostlist or that stands for more than
-    MAX_HOSTS names.
+    Raises HostlistError if the text is malformed or expands to more than MAX_HOSTS names.
     """
     names: list[str] = []
     for start, part in _parts(text):
-        names.extend("".join(pieces) for pieces in itertools.product(*_groups(text, start, part)))
+        names.extend("".join(segments) for segments in itertools.product(*_groups(text, start, part)))
         _check_size(text, start, len(names))
     return names
 
 
 def compress(hosts: Sequence[str]) -> str:
-    """Write names as a hostlist in Slurm's bracket form; the order and repeated names are kept.
+    """Returns the hostlist for these names, keeping order and duplicates.
 
-    Only neighbours are joined: sort first for the shortest text. Raises HostlistError for a name that a
-    hostlist cannot hold: an empty one, or one with a comma, a blank or a bracket in it.
+    Only adjacent names are merged, so sort first for the shortest result. Raises HostlistError for a name that is empty
+    or contains a comma, space or bracket.
     """
     for position, host in enumerate(hosts, 1):
         if not host or _UNWRITABLE.search(host):
             raise HostlistError(
-                f"Name {position} of {len(hosts)}, {host!r}, cannot stand in a hostlist.",
-                "a host name is not empty and has no comma, blank or bracket in it",
+                f"Name {position} of {len(hosts)}, {host!r}, is not valid in a hostlist.",
+                "node names must not be empty or contain commas, spaces or brackets",
             )
     pairs = itertools.groupby(map(_split_number, hosts), key=lambda pair: (pair[0], bool(pair[1])))
-    return ",".join(_written(prefix, [number for _, number in run]) for (prefix, _), run in pairs)
+    return ",".join(_format_group(prefix, [number for _, number in run]) for (prefix, _), run in pairs)
 
 
-def _error(text: str, position: int, what: str, hint: str = _HINT_FORM) -> HostlistError:
+def _error(text: str, position: int, problem: str, hint: str = _HINT_FORM) -> HostlistError:
     shown = text if len(text) <= 120 else text[:117] + "..."
-    return HostlistError(f"Hostlist {shown!r} is wrong at character {position + 1}: {what}.", hint)
+    return HostlistError(f"Hostlist {shown!r} is invalid at character {position + 1}: {problem}.", hint)
 
 
 def _parts(text: str) -> Iterator[tuple[int, str]]:
-    """Give (position, part) for each part between the separators that stand outside brackets."""
+    """Splits at separators outside brackets and yields (position, part)."""
     start, opened = 0, -1
     for position, char in enumerate(text):
         if char == "[":
@@ -76,22 +81,22 @@ def _parts(text: str) -> Iterator[tuple[int, str]]:
 
 
 def _groups(text: str, start: int, part: str) -> Iterator[Sequence[str]]:
-    """Give the choices of each piece of a part: one for plain text, many for a bracket group."""
+    """Yields the alternatives for each segment of `part`: one for plain text, several for a bracket group."""
     position, size = start, 1
-    # Brackets are balanced and flat by now, so the odd pieces are the insides of the groups.
-    for number, piece in enumerate(re.split(r"[][]", part)):
+    # Brackets are balanced and not nested here, so odd-numbered segments are bracket contents.
+    for number, segment in enumerate(re.split(r"[][]", part)):
         if number % 2:
-            numbers = _numbers(text, position, piece)
+            numbers = _numbers(text, position, segment)
             size *= len(numbers)
             _check_size(text, start, size)
             yield numbers
-        elif piece:
-            yield (piece,)
-        position += len(piece) + 1
+        elif segment:
+            yield (segment,)
+        position += len(segment) + 1
 
 
 def _numbers(text: str, position: int, group: str) -> list[str]:
-    """Give the padded numbers of the inside of one bracket group."""
+    """Returns the zero-padded numbers in one bracket group."""
     numbers: list[str] = []
     for item in group.split(","):
         low, high = _bounds(text, position, item)
@@ -104,34 +109,34 @@ def _numbers(text: str, position: int, group: str) -> list[str]:
 def _bounds(text: str, position: int, item: str) -> tuple[str, str]:
     match = _RANGE.fullmatch(item)
     if match is None:
-        what = f"{item!r} is neither a number nor a range" if item else "a number is missing"
-        raise _error(text, position, what)
+        problem = f"{item!r} is neither a number nor a range" if item else "a number is missing"
+        raise _error(text, position, problem)
     low, high = match[1], match[2] or match[1]
     if int(low) > int(high):
-        raise _error(text, position, f"the range {item} runs down", f"write {high}-{low}")
+        raise _error(text, position, f"the range {item} is descending", f"write {high}-{low}")
     return low, high
 
 
 def _check_size(text: str, position: int, size: int) -> None:
     if size > MAX_HOSTS:
-        raise _error(text, position, f"it stands for {size:,} hosts or more and the limit is {MAX_HOSTS:,}")
+        raise _error(text, position, f"it expands to at least {size:,} nodes; the limit is {MAX_HOSTS:,}")
 
 
 def _split_number(host: str) -> tuple[str, str]:
-    """Cut a name before its last digits. The number is empty if the name does not end in digits."""
+    """Splits a name into its prefix and trailing digits, which may be empty."""
     match = _NUMBERED.fullmatch(host)
     return (match[1], match[2]) if match else (host, "")
 
 
-def _written(prefix: str, numbers: Sequence[str]) -> str:
-    """Write neighbours that share a prefix: as they are, or as one bracketed name."""
+def _format_group(prefix: str, numbers: Sequence[str]) -> str:
+    """Formats adjacent names that share a prefix, with brackets if there are several numbers."""
     if len(numbers) == 1 or not numbers[0]:
         return ",".join(prefix + number for number in numbers)
     return f"{prefix}[{','.join(_ranges(numbers))}]"
 
 
 def _ranges(numbers: Sequence[str]) -> Iterator[str]:
-    """Join numbers into ranges; a range must give every number back as it was written."""
+    """Merges consecutive numbers into ranges where that preserves their zero padding."""
     start = 0
     for end in range(1, len(numbers) + 1):
         low = numbers[start]

@@ -1,4 +1,4 @@
-"""Job_signals."""
+"""Parses sbatch's --signal option, with which Slurm warns a job of its time limit."""
 
 from __future__ import annotations
 
@@ -10,48 +10,50 @@ from typing import NamedTuple
 from slurm_ft import env
 
 DEFAULT_SECONDS = 60
-"""How long before the time limit Slurm sends a --signal that does not say when."""
+"""Seconds before the time limit at which Slurm sends a --signal that has no `@time`."""
 EARLY_SECONDS = 60
-"""How much earlier than asked Slurm may send it."""
+"""Slurm may send the signal up to this many seconds earlier than requested."""
 
 STOP_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
-"""These ask a process to end, whoever sends them: nobody who is to end in order can be deaf to them."""
+"""Termination requests. A process must not ignore these, even if --signal uses one as its warning."""
 
 NO_SIGNAL = "0"
-"""In place of a signal: Slurm sends none, and the run's own clock warns it."""
+"""Placeholder signal name: Slurm sends no warning, and the head uses its own timer."""
 
 
 class JobSignal(NamedTuple):
-    """`batch`: it goes to the process of the batch script alone; else to all processes of all steps and not to it. The
-    `number` is 0 where Slurm sends none."""
+    """A parsed --signal. `number` is 0 if Slurm sends no signal.
+
+    With `batch` (`B:`), only the batch script receives it. Otherwise all processes of all job steps do.
+    """
 
     number: int
     seconds: int
     batch: bool
 
 
-def step_warning_signal(surroundings: Mapping[str, str]) -> int:
-    """The signal that warns all processes of all steps of this job, and is no request to end; 0 without one."""
-    asked = parse_signal(surroundings.get(env.SIGNAL, ""))
-    return asked.number if asked is not None and not asked.batch and asked.number not in STOP_SIGNALS else 0
+def step_warning_signal(environ: Mapping[str, str]) -> int:
+    """Returns the time limit warning that Slurm sends to all job steps; 0 if there is none or it is a stop signal."""
+    warning = parse_signal(environ.get(env.SIGNAL, ""))
+    return warning.number if warning is not None and not warning.batch and warning.number not in STOP_SIGNALS else 0
 
 
-def checkpoint_signal(surroundings: Mapping[str, str]) -> str:
-    """The signal by which programs of this job expect to be told to save, since Slurm would send it to them; or ''."""
-    number = step_warning_signal(surroundings)
+def checkpoint_signal(environ: Mapping[str, str]) -> str:
+    """Returns SIGUSR1 or SIGUSR2 if --signal sends it to the program as a request to save, else ''."""
+    number = step_warning_signal(environ)
     return signal.Signals(number).name if number in (signal.SIGUSR1, signal.SIGUSR2) else ""
 
 
 def parse_signal(text: str) -> JobSignal | None:
-    """What a --signal asks for; None for '' and for what Slurm would not take."""
-    found = re.fullmatch(r"(?:([RB]+):)?(?:SIG)?(\w+)(?:@(\d+))?", text.strip(), re.IGNORECASE)
-    if not found:
+    """Parses the value of --signal. Returns None if it is empty or invalid."""
+    match = re.fullmatch(r"(?:([RB]+):)?(?:SIG)?(\w+)(?:@(\d+))?", text.strip(), re.IGNORECASE)
+    if not match:
         return None
-    to, name, seconds = found.groups()
+    flags, name, seconds = match.groups()
     if name == NO_SIGNAL:
         return JobSignal(0, int(seconds or DEFAULT_SECONDS), False)
     try:
         number = signal.Signals(int(name)) if name.isdigit() else signal.Signals[f"SIG{name.upper()}"]
     except (ValueError, KeyError):
         return None
-    return JobSignal(number, int(seconds) if seconds else DEFAULT_SECONDS, "B" in (to or "").upper())
+    return JobSignal(number, int(seconds) if seconds else DEFAULT_SECONDS, "B" in (flags or "").upper())

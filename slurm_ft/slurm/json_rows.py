@@ -1,4 +1,10 @@
-"""Json_rows."""
+"""Parses the --json output of squeue, scontrol and sacct.
+
+The schema changes with each data_parser version from 22.05 to 26.05. A number is plain (22.05) or {"set", "infinite",
+"number"}. A state is a string or a list of base state and flags, possibly under "current". An exit code is a wait
+status or a pair of numbers. A step ID is an object or a string. `number`, `state` and `exit_code` accept all encodings,
+so nothing here checks the release. Missing values are unknown, not zero.
+"""
 
 from __future__ import annotations
 
@@ -16,23 +22,23 @@ Json = Any
 
 
 def document(out: str) -> Mapping[str, Json] | None:
-    """The object with "jobs" in an answer, whatever stands around it; None where there is none."""
-    # Names are passed through as they are, so a control character may stand in a string.
+    """Returns the JSON object with a "jobs" list, ignoring text around it, or None."""
+    # Slurm does not escape job names, so strings may contain control characters.
     decoder = json.JSONDecoder(strict=False)
     start = out.find("{")
     while start >= 0:
         try:
-            found, end = decoder.raw_decode(out, start)
+            parsed, end = decoder.raw_decode(out, start)
         except ValueError:
-            found, end = None, start + 1
-        if isinstance(found, dict) and isinstance(found.get("jobs"), list):
-            return found
+            parsed, end = None, start + 1
+        if isinstance(parsed, dict) and isinstance(parsed.get("jobs"), list):
+            return parsed
         start = out.find("{", end)
     return None
 
 
 def number(value: Json) -> int | NoTime:
-    """A number in any spelling; UNLIMITED for an infinite one, UNKNOWN for one that is not set."""
+    """Parses a number in any of Slurm's encodings. Returns UNLIMITED if infinite and UNKNOWN if unset."""
     if isinstance(value, Mapping):
         if value.get("infinite"):
             return NoTime.UNLIMITED
@@ -44,14 +50,14 @@ def number(value: Json) -> int | NoTime:
     return int(value) if isinstance(value, str) and value.strip().isdigit() else NoTime.UNKNOWN
 
 
-def whole(value: Json, default: int = 0) -> int:
-    """A count: `default` where it is not known."""
-    found = number(value)
-    return default if isinstance(found, NoTime) else found
+def integer(value: Json, default: int = 0) -> int:
+    """Parses an integer. Returns `default` if it is unset or infinite."""
+    parsed = number(value)
+    return default if isinstance(parsed, NoTime) else parsed
 
 
 def state(value: Json) -> StateField:
-    """A state: a word, a list of words, or an object with one of them below "current"."""
+    """Parses a state: a string, a list of strings, or an object with either under "current"."""
     if isinstance(value, Mapping):
         value = value.get("current")
     if isinstance(value, list):
@@ -60,40 +66,40 @@ def state(value: Json) -> StateField:
 
 
 def exit_code(value: Json) -> ExitCode | None:
-    """An exit code: a wait status, "code:signal", or an object with return_code and signal."""
+    """Parses an exit code: a wait status, "code:signal", or an object with return_code and signal."""
     if isinstance(value, Mapping) and "return_code" in value:
         signal = value.get("signal")
-        killed = whole(signal.get("id", signal.get("signal_id", signal)) if isinstance(signal, Mapping) else signal)
+        killed = integer(signal.get("id", signal.get("signal_id", signal)) if isinstance(signal, Mapping) else signal)
         known = killed or not isinstance(number(value["return_code"]), NoTime)
-        return ExitCode(whole(value["return_code"]), killed) if known else None
-    found = number(value)
-    return parse_exit_code(str(value or "") if isinstance(found, NoTime) else str(found))
+        return ExitCode(integer(value["return_code"]), killed) if known else None
+    parsed = number(value)
+    return parse_exit_code(str(value or "") if isinstance(parsed, NoTime) else str(parsed))
 
 
 def jobs_in_json(out: str, now: float) -> list[JobView] | None:
-    """The jobs of `squeue --json` and `scontrol show job --json`; None for what is no such document."""
-    found = document(out)
-    return None if found is None else [_json_job(row, now) for row in found["jobs"] if isinstance(row, Mapping)]
+    """Parses `squeue --json` or `scontrol show job --json`. Returns None for other text."""
+    parsed = document(out)
+    return None if parsed is None else [_json_job(row, now) for row in parsed["jobs"] if isinstance(row, Mapping)]
 
 
 def _json_job(row: Mapping[str, Json], now: float) -> JobView:
     minutes = number(row.get("time_limit"))
     if minutes is NoTime.UNKNOWN:
-        minutes = NoTime.UNLIMITED  # so 22.05 writes it, as null
+        minutes = NoTime.UNLIMITED  # 22.05 encodes "unlimited" as null
     limit = minutes if isinstance(minutes, NoTime) else minutes * 60
     field = state(row.get("job_state"))
     left = limit
     if field.state.running and not isinstance(limit, NoTime):
-        left = max(0, whole(row.get("end_time")) - int(now))
+        left = max(0, integer(row.get("end_time")) - int(now))
     return JobView(
-        job_id=str(whole(row.get("job_id"))),
+        job_id=str(integer(row.get("job_id"))),
         state=field,
         reason=str(row.get("state_reason") or "None"),
-        nodes=whole(row.get("node_count")),
+        nodes=integer(row.get("node_count")),
         nodelist=hosts(str(row.get("nodes") or "")),
         time_limit=limit,
         time_left=left,
-        restarts=whole(row.get("restart_cnt")),
+        restarts=integer(row.get("restart_cnt")),
         requeue=bool(row.get("requeue")),
         exit_code=exit_code(row.get("exit_code")),
         array_id=_array_id(row),
@@ -102,26 +108,26 @@ def _json_job(row: Mapping[str, Json], now: float) -> JobView:
 
 
 def _array_id(row: Mapping[str, Json]) -> str:
-    job = str(whole(row.get("job_id")))
-    if array := whole(row.get("array_job_id")):
+    job = str(integer(row.get("job_id")))
+    if array := integer(row.get("array_job_id")):
         task = number(row.get("array_task_id"))
         tasks = row.get("array_task_string")
-        return f"{array}_[{tasks}]" if isinstance(task, NoTime) and tasks else f"{array}_{whole(task)}"
-    if het := whole(row.get("het_job_id")):
-        return f"{het}+{whole(row.get('het_job_offset'))}"
+        return f"{array}_[{tasks}]" if isinstance(task, NoTime) and tasks else f"{array}_{integer(task)}"
+    if het := integer(row.get("het_job_id")):
+        return f"{het}+{integer(row.get('het_job_offset'))}"
     return job
 
 
 def account_in_json(out: str) -> list[AccountRow] | None:
-    """The jobs and steps of `sacct --json`, each job before its steps; None for what is no such document."""
-    found = document(out)
-    if found is None:
+    """Parses `sacct --json`, listing each job before its job steps. Returns None for other text."""
+    parsed = document(out)
+    if parsed is None:
         return None
-    return [row for job in found["jobs"] if isinstance(job, Mapping) for row in _json_account(job)]
+    return [row for job in parsed["jobs"] if isinstance(job, Mapping) for row in _json_account(job)]
 
 
 def _json_account(job: Mapping[str, Json]) -> Iterator[AccountRow]:
-    name = _array_id(_as_queued(job))
+    name = _array_id(_squeue_ids(job))
     cluster = str(job.get("cluster") or "")
     field = state(job.get("state"))
     yield AccountRow(
@@ -131,21 +137,21 @@ def _json_account(job: Mapping[str, Json]) -> Iterator[AccountRow]:
         state=field,
         exit_code=exit_code(job.get("exit_code")),
         derived=exit_code(job.get("derived_exit_code")),
-        nodes=whole(job.get("allocation_nodes")),
+        nodes=integer(job.get("allocation_nodes")),
         nodelist=hosts(str(job.get("nodes") or "")),
         cluster=cluster,
         **_times(job),
     )
     for row in job.get("steps") or ():
-        about, nodes = row.get("step") or {}, row.get("nodes") or {}
+        step, nodes = row.get("step") or {}, row.get("nodes") or {}
         yield AccountRow(
             job_id=name,
-            step=_step(about.get("id"), str(about.get("name") or "")),
-            name=str(about.get("name") or ""),
+            step=_step(step.get("id"), str(step.get("name") or "")),
+            name=str(step.get("name") or ""),
             state=state(row.get("state")),
             exit_code=exit_code(row.get("exit_code")),
             derived=None,
-            nodes=whole(nodes.get("count")),
+            nodes=integer(nodes.get("count")),
             nodelist=hosts(str(nodes.get("range") or "")),
             memory=_memory(row),
             cluster=cluster,
@@ -157,7 +163,7 @@ _NAMED_STEPS = {"-5": "batch", "-4": "extern", "-6": "interactive"}
 
 
 def _step(value: Json, name: str) -> str:
-    """`1.2` and {"step_id": 2} and 2 are step 2; the batch step is a word, or a number close to 2 to the 32."""
+    """Normalizes a step ID: `1.2`, {"step_id": 2} and 2 all become "2". IDs near 2**32 become names like "batch"."""
     if isinstance(value, Mapping):
         value = value.get("step_id", "")
     step = str(value if value is not None else "").rpartition(".")[2]
@@ -167,14 +173,14 @@ def _step(value: Json, name: str) -> str:
 
 
 def _memory(step: Mapping[str, Json]) -> int | None:
-    """The most resident memory of a task, which is in bytes below "requested": that means measured here."""
-    most = ((step.get("tres") or {}).get("requested") or {}).get("max") or ()
-    found = next((number(item.get("count")) for item in most if item.get("type") == "mem"), NoTime.UNKNOWN)
-    return None if isinstance(found, NoTime) else math.ceil(found / 1024**2)
+    """Returns a job step's MaxRSS in MiB. Despite its name, "requested" holds the measured usage in bytes."""
+    maxima = ((step.get("tres") or {}).get("requested") or {}).get("max") or ()
+    parsed = next((number(item.get("count")) for item in maxima if item.get("type") == "mem"), NoTime.UNKNOWN)
+    return None if isinstance(parsed, NoTime) else math.ceil(parsed / 1024**2)
 
 
-def _as_queued(job: Mapping[str, Json]) -> Mapping[str, Json]:
-    """sacct's ids under the names that squeue has for them."""
+def _squeue_ids(job: Mapping[str, Json]) -> Mapping[str, Json]:
+    """Returns sacct's job IDs under squeue's key names."""
     array, het = job.get("array") or {}, job.get("het") or {}
     return {
         "job_id": job.get("job_id"),
@@ -188,5 +194,5 @@ def _as_queued(job: Mapping[str, Json]) -> Mapping[str, Json]:
 
 def _times(row: Mapping[str, Json]) -> Mapping[str, Any]:
     times = row.get("time") or {}
-    start, end = whole(times.get("start")), whole(times.get("end"))
-    return {"start": float(start) or None, "end": float(end) or None, "elapsed": whole(times.get("elapsed"))}
+    start, end = integer(times.get("start")), integer(times.get("end"))
+    return {"start": float(start) or None, "end": float(end) or None, "elapsed": integer(times.get("elapsed"))}

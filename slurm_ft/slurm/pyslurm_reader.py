@@ -1,10 +1,9 @@
-"""pyslurm as a reader: the same answers as the commands give, without a process for each question.
+"""Queries Slurm through pyslurm, which avoids a subprocess per query.
 
-pyslurm is GPL-2.0, so it is never bundled: users install it themselves, as the extra `slurm-ft[pyslurm]`, for
-the release of Slurm that they have. Its import ends the whole process where Slurm has no configuration; so
-`readers.choose` imports this module only after it has found that `squeue --version` answers and fits.
+pyslurm is GPL-2.0 and never bundled: users install `slurm-ft[pyslurm]` for their Slurm release. Importing it exits the
+process if Slurm is not configured, so `client.choose` first checks `squeue --version`.
 
-Where pyslurm loses something, the field is unknown rather than wrong: it takes 128 off an exit code of 128 and more.
+Nonzero exit codes are reported as unknown, because pyslurm subtracts 128 from codes of 128 and above.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ class PyslurmReader:
         try:
             if job_id.isdigit():
                 return dataclasses.replace(_view(pyslurm.Job.load(int(job_id))), job_id=job_id)
-            found = [_view(job) for job in pyslurm.Jobs.load().values()]
+            views = [_view(job) for job in pyslurm.Jobs.load().values()]
         except pyslurm.PyslurmError as error:
-            return _failed(job_id, error)
-        return pick(job_id, found) or Unknown(job_id)
+            return _error_result(job_id, error)
+        return pick(job_id, views) or Unknown(job_id)
 
     def my_jobs(self) -> list[JobView] | Unreachable:
         try:
@@ -53,22 +52,22 @@ class PyslurmReader:
             number = int(job_id) if job_id.isdigit() else _number(job_id)
             steps = pyslurm.JobSteps.load(number)
         except pyslurm.PyslurmError as error:
-            return _failed(job_id, error)
+            return _error_result(job_id, error)
         named = ((f"{job_id}.{step.id}", step) for step in steps.values())
         return [StepView(name, str(step.name or ""), _hosts(step.allocated_nodes)) for name, step in named]
 
 
 def _hosts(nodes: Any) -> str:
-    """A step's hosts, which pyslurm expands and a job's not."""
+    """Returns a hostlist. pyslurm expands the nodes of a job step, but not those of a job."""
     return hostlist.compress(nodes) if isinstance(nodes, list) else rows.hosts(str(nodes or ""))
 
 
 def _number(job_id: str) -> int:
-    """Slurm's own number of a task or a part."""
+    """Returns the numeric job ID of an array task or heterogeneous component."""
     return next(int(job.id) for job in pyslurm.Jobs.load().values() if _view(job).array_id == job_id)
 
 
-def _failed(job_id: str, error: Exception) -> Unknown | Unreachable:
+def _error_result(job_id: str, error: Exception) -> Unknown | Unreachable:
     return Unknown(job_id) if UNKNOWN_JOB in str(error) else Unreachable(str(error))
 
 
@@ -102,7 +101,7 @@ def _name(job: Any) -> str:
 
 
 def _seconds(minutes: Any) -> int | NoTime:
-    """pyslurm counts limits in minutes, and has None or a word for no limit."""
+    """Converts a pyslurm time limit (minutes; None or a string if unlimited) to seconds."""
     return minutes * 60 if isinstance(minutes, int) else NoTime.UNLIMITED
 
 

@@ -1,4 +1,4 @@
-"""Reader."""
+"""Queries jobs and job steps with squeue, and with scontrol or `squeue --json` if a site wrapper alters its output."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import time
 from typing import Protocol
 
 from slurm_ft.slurm import json_rows, rows
-from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE, CommandAnswer, Commands
+from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE, CommandResult, Commands
 from slurm_ft.slurm.views import JobView, StepView, Unknown, Unreachable
 
 
 class SlurmReader(Protocol):
-    """Asks Slurm, and raises nothing. A job is known by its number, or as `7_1` or `8+0`."""
+    """Queries Slurm without raising. Job IDs may be plain, array (`7_1`) or heterogeneous (`8+0`) IDs."""
 
     @property
     def name(self) -> str: ...
@@ -30,92 +30,94 @@ class CommandReader:
     name: str = "commands"
 
     def job(self, job_id: str) -> JobView | Unknown | Unreachable:
-        answer = self._about(
+        result = self._query_job(
             job_id, "squeue", "--noheader", "--states=all", f"--jobs={job_id}", f"--Format={rows.JOB_FORMAT}"
         )
-        if not isinstance(answer, CommandAnswer):
-            return answer
-        found = rows.jobs(answer.out)
-        if found is not None:
-            if not found:
+        if not isinstance(result, CommandResult):
+            return result
+        views = rows.jobs(result.out)
+        if views is not None:
+            if not views:
                 return Unknown(job_id)
-            return pick(job_id, found) or Unreachable(f"squeue's answer cannot be read: it has no row of job {job_id}")
-        # A site's wrapper speaks in squeue's place: there are two other ways to ask the same.
-        for ask in (self.by_scontrol, self.by_json):
-            view = ask(job_id)
+            return pick(job_id, views) or Unreachable(f"cannot parse the output of squeue: no row for job {job_id}")
+        # A site wrapper has changed squeue's output, so try the two other sources.
+        for query in (self.by_scontrol, self.by_json):
+            view = query(job_id)
             if isinstance(view, JobView):
                 return view
-        return Unreachable(parse_error("squeue", answer))
+        return Unreachable(parse_error("squeue", result))
 
     def by_scontrol(self, job_id: str) -> JobView | Unknown | Unreachable:
-        """The same from `scontrol show job`."""
-        answer = self._about(job_id, "scontrol", "--oneliner", "show", "job", job_id)
-        if not isinstance(answer, CommandAnswer):
-            return answer
-        return _picked("scontrol", job_id, rows.scontrol(answer.out), answer)
+        """Queries a job with `scontrol show job`."""
+        result = self._query_job(job_id, "scontrol", "--oneliner", "show", "job", job_id)
+        if not isinstance(result, CommandResult):
+            return result
+        return _pick_or_error("scontrol", job_id, rows.scontrol(result.out), result)
 
     def by_json(self, job_id: str) -> JobView | Unknown | Unreachable:
-        """The same from `squeue --json`, which before 23.11 lists all jobs whatever was asked for."""
-        answer = self._about(job_id, "squeue", "--json", "--states=all", f"--jobs={job_id}")
-        if not isinstance(answer, CommandAnswer):
-            return answer
-        return _picked("squeue --json", job_id, json_rows.jobs_in_json(answer.out, time.time()), answer)
+        """Queries a job with `squeue --json`, which ignores --jobs before Slurm 23.11."""
+        result = self._query_job(job_id, "squeue", "--json", "--states=all", f"--jobs={job_id}")
+        if not isinstance(result, CommandResult):
+            return result
+        return _pick_or_error("squeue --json", job_id, json_rows.jobs_in_json(result.out, time.time()), result)
 
     def my_jobs(self) -> list[JobView] | Unreachable:
-        answer = self.commands.ask("squeue", "--noheader", "--states=all", "--me", f"--Format={rows.NAMED_FORMAT}")
-        if isinstance(answer, Unreachable):
-            return answer
-        found = None if answer.code else rows.jobs(answer.out, named=True)
-        return Unreachable(answer.said if answer.code else parse_error("squeue", answer)) if found is None else found
+        result = self.commands.execute("squeue", "--noheader", "--states=all", "--me", f"--Format={rows.NAMED_FORMAT}")
+        if isinstance(result, Unreachable):
+            return result
+        views = None if result.code else rows.jobs(result.out, named=True)
+        return (
+            Unreachable(result.error_line if result.code else parse_error("squeue", result)) if views is None else views
+        )
 
     def steps(self, job_id: str) -> list[StepView] | Unknown | Unreachable:
-        answer = self._about(
+        result = self._query_job(
             job_id, "squeue", "--noheader", "--steps", f"--jobs={job_id}", f"--format={rows.STEP_FORMAT}"
         )
-        if not isinstance(answer, CommandAnswer):
-            return answer
-        found = rows.steps(answer.out)
-        if found is None:
-            return Unreachable(parse_error("squeue", answer))
-        if any(step.step_id.rpartition(".")[2].isdigit() for step in found):
-            return found
-        return self._managed_steps(job_id) or found
+        if not isinstance(result, CommandResult):
+            return result
+        views = rows.steps(result.out)
+        if views is None:
+            return Unreachable(parse_error("squeue", result))
+        if any(step.step_id.rpartition(".")[2].isdigit() for step in views):
+            return views
+        return self._managed_steps(job_id) or views
 
     def _managed_steps(self, job_id: str) -> list[StepView] | Unreachable:
-        """The steps of a job that looks after them itself (--stepmgr): squeue lists none, or Slurm's own alone."""
-        answer = self.commands.ask("scontrol", "--oneliner", "show", "step", job_id)
-        if isinstance(answer, Unreachable):
-            return answer
-        if answer.code and SLURMCTLD_UNREACHABLE.search(answer.err):
-            return Unreachable(answer.said)
-        return [] if answer.code else rows.managed_steps(answer.out)
+        """Returns the job steps of a --stepmgr job, for which squeue lists at most Slurm's own steps."""
+        result = self.commands.execute("scontrol", "--oneliner", "show", "step", job_id)
+        if isinstance(result, Unreachable):
+            return result
+        if result.code and SLURMCTLD_UNREACHABLE.search(result.err):
+            return Unreachable(result.error_line)
+        return [] if result.code else rows.managed_steps(result.out)
 
-    def _about(self, job_id: str, program: str, *arguments: str) -> CommandAnswer | Unknown | Unreachable:
-        answer = self.commands.ask(program, *arguments)
-        if isinstance(answer, Unreachable) or not answer.code:
-            return answer
-        return Unknown(job_id) if answer.says_unknown else Unreachable(answer.said)
+    def _query_job(self, job_id: str, program: str, *arguments: str) -> CommandResult | Unknown | Unreachable:
+        result = self.commands.execute(program, *arguments)
+        if isinstance(result, Unreachable) or not result.code:
+            return result
+        return Unknown(job_id) if result.invalid_job_id else Unreachable(result.error_line)
 
 
-def pick(job_id: str, found: list[JobView]) -> JobView | None:
-    """The row of the job that was asked for, by its number or its id in an array or a heterogeneous job.
+def pick(job_id: str, views: list[JobView]) -> JobView | None:
+    """Returns the row that matches a job ID, array task ID or heterogeneous component ID.
 
-    In a federation two clusters may have a row for it: the one that gave it away says REVOKED.
+    In a federation, two clusters may list the job. The one that passed it on reports REVOKED.
     """
-    rows_ = [view for view in found if job_id in (view.job_id, view.array_id)]
-    # 8 is the number of 8+0 and the id of the whole, like 7 of 7_[1-3].
-    rows_.sort(key=lambda view: (view.state.state.name == "REVOKED", view.job_id != job_id))
-    return dataclasses.replace(rows_[0], job_id=job_id) if rows_ else None
+    matches = [view for view in views if job_id in (view.job_id, view.array_id)]
+    # "8" is both the ID of component 8+0 and of the whole job; likewise "7" for the array 7_[1-3].
+    matches.sort(key=lambda view: (view.state.state.name == "REVOKED", view.job_id != job_id))
+    return dataclasses.replace(matches[0], job_id=job_id) if matches else None
 
 
-def _picked(
-    program: str, job_id: str, found: list[JobView] | None, answer: CommandAnswer
+def _pick_or_error(
+    program: str, job_id: str, views: list[JobView] | None, result: CommandResult
 ) -> JobView | Unknown | Unreachable:
-    if found is None:
-        return Unreachable(parse_error(program, answer))
-    return pick(job_id, found) or Unknown(job_id)
+    if views is None:
+        return Unreachable(parse_error(program, result))
+    return pick(job_id, views) or Unknown(job_id)
 
 
-def parse_error(program: str, answer: CommandAnswer) -> str:
-    line = next((line.strip() for line in answer.out.splitlines() if line.strip()), "nothing")
-    return f"{program}'s answer cannot be read: {line[:200]!r}"
+def parse_error(program: str, result: CommandResult) -> str:
+    line = next((line.strip() for line in result.out.splitlines() if line.strip()), "nothing")
+    return f"cannot parse the output of {program}: {line[:200]!r}"

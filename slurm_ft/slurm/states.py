@@ -1,11 +1,7 @@
-"""What Slurm says of a job: its states, reasons and exit codes, in Slurm's words and in plain ones. Nothing raises.
+"""Parses Slurm's job states and exit codes. Nothing here raises.
 
-Every state and flag that Slurm documents stands in `STATES` once, with its phase. PREEMPTED, NODE_FAIL, COMPLETING and
-their like are ENDING: they look final, but Slurm may put the same job id back in the queue. What is not in the table is
-UNKNOWN and keeps its text; it is never taken for running.
-
-The reasons are those of Slurm's page "Job reason codes" and of slurm.h, 22.05 to 26.05. Limits come in families of
-dozens, which are read by their parts.
+`STATES` maps every documented state and flag to a phase. PREEMPTED, NODE_FAIL and COMPLETING are ENDING, not FINAL,
+because Slurm may requeue the same job ID. Unrecognized states are UNKNOWN and never count as running.
 """
 
 from __future__ import annotations
@@ -18,18 +14,18 @@ from collections.abc import Sequence
 
 
 class Phase(enum.Enum):
-    """Where in its life a job is."""
+    """The stage of a job's life cycle."""
 
     PENDING = "waiting for nodes"
     RUNNING = "holds nodes"
-    ENDING = "over for now; the same job id may be queued again"
-    FINAL = "over for good"
-    UNKNOWN = "cannot be told"
+    ENDING = "ended, but may be requeued"
+    FINAL = "ended"
+    UNKNOWN = "unknown"
 
 
 @dataclasses.dataclass(frozen=True)
 class SlurmState:
-    """One job state: the short code of squeue, the long name, the phase, and what it means."""
+    """A job state with its squeue code, name, phase and description."""
 
     code: str
     name: str
@@ -56,10 +52,10 @@ STATES = (
     SlurmState("CF", "CONFIGURING", _P, "its nodes are starting"),
     SlurmState("PO", "POWER_UP_NODE", _P, "its nodes are being powered up"),
     SlurmState("EX", "EXPEDITING", _P, "waiting at the head of the queue"),
-    SlurmState("RQ", "REQUEUED", _P, "going back into the queue"),
-    SlurmState("RF", "REQUEUE_FED", _P, "going back into the federation's queue"),
-    SlurmState("RH", "REQUEUE_HOLD", _P, "back in the queue, held"),
-    SlurmState("SE", "SPECIAL_EXIT", _P, "back in the queue, held after a special exit code"),
+    SlurmState("RQ", "REQUEUED", _P, "being requeued"),
+    SlurmState("RF", "REQUEUE_FED", _P, "being requeued by the federation"),
+    SlurmState("RH", "REQUEUE_HOLD", _P, "requeued and held"),
+    SlurmState("SE", "SPECIAL_EXIT", _P, "requeued and held after a special exit code"),
     SlurmState("RD", "RESV_DEL_HOLD", _P, "held because its reservation was deleted"),
     SlurmState("R", "RUNNING", _R, "running"),
     SlurmState("RS", "RESIZING", _R, "running, changing its size"),
@@ -68,14 +64,14 @@ STATES = (
     SlurmState("ST", "STOPPED", _R, "stopped by a signal, keeps its nodes"),
     SlurmState("CG", "COMPLETING", _E, "ending, its nodes are being cleaned up"),
     SlurmState("SO", "STAGE_OUT", _E, "ending, its data are being copied out"),
-    SlurmState("UD", "UPDATE_DB", _E, "ending, the accounting is being told"),
-    SlurmState("PR", "PREEMPTED", _E, "preempted by a more important job"),
+    SlurmState("UD", "UPDATE_DB", _E, "ending, updating the accounting database"),
+    SlurmState("PR", "PREEMPTED", _E, "preempted by a higher-priority job"),
     SlurmState("NF", "NODE_FAIL", _E, "one of its nodes failed"),
     SlurmState("BF", "BOOT_FAIL", _E, "its nodes did not start"),
     SlurmState("LF", "LAUNCH_FAILED", _E, "it could not be started on its nodes"),
     SlurmState("RC", "RECONFIG_FAIL", _E, "its nodes could not be set up"),
-    SlurmState("CD", "COMPLETED", _F, "ended with exit code 0"),
-    SlurmState("F", "FAILED", _F, "ended with an exit code other than 0"),
+    SlurmState("CD", "COMPLETED", _F, "exited with code 0"),
+    SlurmState("F", "FAILED", _F, "exited with a nonzero code"),
     SlurmState("CA", "CANCELLED", _F, "cancelled"),
     SlurmState("TO", "TIMEOUT", _F, "reached its time limit"),
     SlurmState("OOM", "OUT_OF_MEMORY", _F, "ran out of memory"),
@@ -91,17 +87,18 @@ FLAGS = frozenset(
         "STAGE_OUT", "STOPPED", "UPDATE_DB",
     }
 )  # fmt: skip
-"""The states that Slurm keeps beside another one. As text it prints only one word, the flag; --json lists both."""
+"""States that are flags on a base state. Text output shows only the flag; --json lists both."""
 
-_BY_WORD = {word: state for state in STATES for word in (state.code, state.name)}
+_BY_NAME_OR_CODE = {name: state for state in STATES for name in (state.code, state.name)}
 _BY_UID = re.compile(r"\bby ([0-9]+)")
 
 
 @dataclasses.dataclass(frozen=True)
 class StateField:
-    """A state as Slurm wrote it. `cancelled_by` is the user number after "CANCELLED by", if there was one.
+    """A parsed state field.
 
-    `base` is the state below a flag: a COMPLETING job that was CANCELLED is in the state COMPLETING.
+    `cancelled_by` is the UID in "CANCELLED by UID". `base` is the state under a flag: while a cancelled job cleans up,
+    `state` is COMPLETING and `base` is CANCELLED.
     """
 
     state: SlurmState
@@ -111,12 +108,12 @@ class StateField:
 
     @property
     def cancelled(self) -> bool:
-        """Is it CANCELLED, or COMPLETING after that?"""
+        """Whether the job was cancelled, even if it is still COMPLETING."""
         return "CANCELLED" in (self.state.name, self.base.name if self.base else "")
 
     @property
     def description(self) -> str:
-        """The state in plain words, with who cancelled it."""
+        """The state's description, including who cancelled the job."""
         if self.cancelled_by is None:
             return self.state.description
         who = "root" if self.cancelled_by == 0 else f"user {self.cancelled_by}"
@@ -124,21 +121,21 @@ class StateField:
 
 
 def parse_state(text: str) -> StateField:
-    """Read a state field: a name, a code, a name that a narrow column cut ("OUT_OF_ME+"), words after any of them."""
+    """Parses a state name, short code or truncated name ("OUT_OF_ME+"), optionally followed by more text."""
     raw = text.strip()
-    word = raw.split(maxsplit=1)[0].upper() if raw else ""
-    state = _BY_WORD.get(word.rstrip("+")) or _completed(word)
+    name = raw.split(maxsplit=1)[0].upper() if raw else ""
+    state = _BY_NAME_OR_CODE.get(name.rstrip("+")) or _resolve_truncated(name)
     if state is None:
         return StateField(SlurmState("?", "UNKNOWN", Phase.UNKNOWN, f"unknown: {raw}"), raw)
     by = _BY_UID.search(raw)
     return StateField(state, raw, int(by[1]) if by else None)
 
 
-def parse_states(words: Sequence[str]) -> StateField:
-    """Read the list of --json: a base state and its flags. A flag that can be read decides, as in Slurm's own text."""
-    fields = [parse_state(word) for word in words if word]
+def parse_states(names: Sequence[str]) -> StateField:
+    """Parses the list of base state and flags in --json output. A known flag wins, as in Slurm's text output."""
+    fields = [parse_state(name) for name in names if name]
     known = [field for field in fields if field.state.phase is not Phase.UNKNOWN]
-    raw = ",".join(words)
+    raw = ",".join(names)
     if not known:
         return dataclasses.replace(parse_state(raw), raw=raw)
     flags = [field for field in known if field.state.name in FLAGS]
@@ -147,29 +144,29 @@ def parse_states(words: Sequence[str]) -> StateField:
     return StateField(first.state, raw, first.cancelled_by, base.state if base and flags else None)
 
 
-def _completed(word: str) -> SlurmState | None:
-    """Complete a name that a column cut. COMPLET+ could be two states, and is none."""
-    if not word.endswith("+") or len(word) < 4:
+def _resolve_truncated(name: str) -> SlurmState | None:
+    """Resolves a truncated state name. Returns None if it is ambiguous, such as COMPLET+."""
+    if not name.endswith("+") or len(name) < 4:
         return None
-    fitting = [state for state in STATES if state.name.startswith(word.rstrip("+"))]
-    return fitting[0] if len(fitting) == 1 else None
+    matches = [state for state in STATES if state.name.startswith(name.rstrip("+"))]
+    return matches[0] if len(matches) == 1 else None
 
 
 @dataclasses.dataclass(frozen=True)
 class ExitCode:
-    """How a job or step ended: the exit code of its program, and the signal that ended it (0 for none)."""
+    """The exit code of a job or job step, and the signal that killed it (0 for none)."""
 
     code: int
     signal: int
 
     @property
     def status(self) -> int:
-        """One number, as a shell gives it: 128 + n after signal n, else the exit code."""
+        """The shell-style exit status: 128 + n for signal n, else the exit code."""
         return 128 + self.signal if self.signal else self.code
 
     @property
     def pair(self) -> str:
-        """As Slurm writes it: `0:9`."""
+        """Slurm's `code:signal` notation."""
         return f"{self.code}:{self.signal}"
 
     @property
@@ -187,7 +184,7 @@ def _signal_name(number: int) -> str:
 
 
 def parse_exit_code(text: str) -> ExitCode | None:
-    """Read "1:9" (exit code, signal) or the wait status that `squeue -O exit_code` prints. None for other text."""
+    """Parses `code:signal`, or the wait status that `squeue -O exit_code` prints. Returns None for other text."""
     if match := re.fullmatch(r"([0-9]{1,9}):([0-9]{1,9})", text.strip()):
         return ExitCode(int(match[1]), int(match[2]))
     if match := re.fullmatch(r"[0-9]{1,9}", text.strip()):

@@ -1,4 +1,9 @@
-"""Units."""
+"""Parses Slurm's time and memory formats.
+
+sbatch accepts `minutes`, `minutes:seconds`, `hours:minutes:seconds`, `days-hours`, `days-hours:minutes` and
+`days-hours:minutes:seconds`. So `30:00` is 30 minutes and `2-12:30` is 60.5 hours. User input and Slurm's output need
+separate parsers: a requested 0 means no limit, but a reported 0:00 means that no time is left.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +16,14 @@ from slurm_ft.errors import UsageError
 
 
 class NoTime(enum.Enum):
-    """What Slurm prints where a time would stand."""
+    """Non-numeric values of Slurm's time fields."""
 
     UNLIMITED = "no limit"
     PARTITION_LIMIT = "the partition's limit"
     UNKNOWN = "unknown"
 
 
-_ANSWERS = {
+_KEYWORDS = {
     "UNLIMITED": NoTime.UNLIMITED,
     "INFINITE": NoTime.UNLIMITED,
     "PARTITION_LIMIT": NoTime.PARTITION_LIMIT,
@@ -29,7 +34,7 @@ _ANSWERS = {
 }
 
 _MINUTE, _HOUR, _DAY = 60, 3600, 86400
-# Slurm counts minutes in 32 bits and keeps the topmost numbers as marks.
+# Slurm stores minutes in 32 bits and reserves the highest values as sentinels.
 _MAX_SECONDS = (2**32 - 3) * _MINUTE
 _TIME = re.compile(r"(?:([0-9]{1,10})-)?([0-9]{1,10})(?::([0-9]{1,10}))?(?::([0-9]{1,10}))?")
 _TIME_HINT = "write minutes, h:mm:ss or d-hh:mm:ss, for example 90, 1:30:00 or 2-12:00:00"
@@ -38,39 +43,36 @@ _MEMORY = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,18})?)([KMGTPE]?)[nc]?\??", re.I
 
 
 def parse_time(text: str) -> int | None:
-    """Read a time limit that somebody asks for, in seconds; None stands for no limit.
-
-    Raises UsageError for anything that sbatch would not read as a limit.
-    """
-    asked = text.strip()
-    if _ANSWERS.get(asked.upper()) is NoTime.UNLIMITED:
+    """Returns a requested time limit in seconds, or None for no limit. Raises UsageError if it is invalid."""
+    requested = text.strip()
+    if _KEYWORDS.get(requested.upper()) is NoTime.UNLIMITED:
         return None
-    seconds = _seconds(asked)
+    seconds = _seconds(requested)
     if seconds is None:
         raise UsageError(f"{text!r} is not a time limit.", _TIME_HINT)
     if seconds > _MAX_SECONDS:
-        raise UsageError(f"The time limit {asked} is longer than Slurm can count.", "UNLIMITED means no limit")
+        raise UsageError(f"The time limit {requested} exceeds Slurm's maximum.", "UNLIMITED means no limit")
     return seconds or None
 
 
 def read_time(text: str) -> int | NoTime:
-    """Read a limit, an elapsed or a remaining time out of Slurm's answer, in seconds.
+    """Returns a time limit, elapsed time or remaining time from Slurm's output in seconds.
 
-    Text that is none of Slurm's is UNKNOWN: it is never taken for zero or for no limit.
+    Unrecognized text is UNKNOWN, never zero or unlimited.
     """
-    answer = text.strip()
-    word = _ANSWERS.get(answer.upper())
-    if word is not None:
-        return word
-    seconds = _seconds(answer)
+    value = text.strip()
+    keyword = _KEYWORDS.get(value.upper())
+    if keyword is not None:
+        return keyword
+    seconds = _seconds(value)
     return NoTime.UNKNOWN if seconds is None else seconds
 
 
 def read_memory(text: str) -> int | None:
-    """Read an amount of memory out of Slurm's answer, in MiB, rounded up: `4000M`, `1.50G`, `532K`, `0`.
+    """Returns a memory size from Slurm's output (`4000M`, `1.50G`) in MiB, rounded up; None if unparsable.
 
-    A bare number is bytes in sacct's MaxRSS. `4Gn` and `2Gc` (for each node, for each CPU) are from before 21.08, and a
-    trailing `?` marks what Slurm was not told. None for no amount: nothing is taken for zero but 0.
+    A bare number is bytes, as in sacct's MaxRSS. Slurm before 21.08 appends `n` (per node) or `c` (per CPU). A trailing
+    `?` marks a value that the job did not specify.
     """
     match = _MEMORY.fullmatch(text.strip())
     if match is None:
@@ -80,7 +82,7 @@ def read_memory(text: str) -> int | None:
 
 
 def _seconds(text: str) -> int | None:
-    """Add up one of the six forms; None if it is none of them."""
+    """Converts any of the six time formats to seconds. Returns None for other text."""
     match = _TIME.fullmatch(text)
     if match is None:
         return None

@@ -1,4 +1,4 @@
-"""Views."""
+"""The result types of SlurmClient."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from slurm_ft.slurm.states import ExitCode, StateField
 from slurm_ft.slurm.units import NoTime
 
 NO_OUTPUT = 53
-"""The signal that Slurm names for a job whose output file it could not open. No program can be ended by it."""
+"""The pseudo-signal that Slurm reports when it cannot open a job's output file."""
 
 
 @dataclasses.dataclass(frozen=True)
 class JobView:
-    """What Slurm says of a job. Times are seconds; `nodelist` is empty while the job waits.
+    """A job as Slurm reports it. Times are in seconds; `nodelist` is empty while the job is pending.
 
-    `job_id` is the id asked for, or Slurm's own number. `array_id` is the id by which a task of an array or a part
-    of a heterogeneous job is known (`7_1`, `8+0`), else the same as `job_id`. `restarts` counts how often it was put
-    back into the queue; `requeue` says whether it may be.
+    `job_id` is the ID that was queried, or the numeric ID. `array_id` is the ID of an array task or heterogeneous
+    component (`7_1`, `8+0`), and equals `job_id` for other jobs. `restarts` counts requeues, and `requeue` says whether
+    they are allowed.
     """
 
     job_id: str
@@ -36,17 +36,17 @@ class JobView:
 
     @property
     def end_reason(self) -> str:
-        """Why a job has ended, in plain words; '' where Slurm says nothing of use."""
+        """Why the job ended, or '' if Slurm reports nothing useful."""
         if self.exit_code is not None and self.exit_code.signal == NO_OUTPUT:
-            return "Slurm could not open the file of its --output or --error: is its folder there, on the hosts too?"
-        said = describe_reason(self.reason) if self.reason not in ("", "None") else ""
-        ended = self.exit_code.description if self.exit_code is not None and self.exit_code.status else ""
-        return "; ".join(words for words in (said, ended) if words)
+            return "Slurm could not open the --output or --error file: does its directory exist on the nodes?"
+        reason = describe_reason(self.reason) if self.reason not in ("", "None") else ""
+        exit_status = self.exit_code.description if self.exit_code is not None and self.exit_code.status else ""
+        return "; ".join(part for part in (reason, exit_status) if part)
 
 
 @dataclasses.dataclass(frozen=True)
 class StepView:
-    """A step that Slurm lists: its id (`12.3`, `12.batch`), its name, and its hosts as a hostlist."""
+    """A job step: its ID (`12.3`, `12.batch`), name and hostlist."""
 
     step_id: str
     name: str
@@ -55,11 +55,10 @@ class StepView:
 
 @dataclasses.dataclass(frozen=True)
 class AccountRow:
-    """One row of the accounting: a job (`step` is empty) or one of its steps.
+    """One sacct row: a job (`step` is empty) or a job step. A requeued job has several rows.
 
-    `start` and `end` are seconds since 1970, None where there is none yet. `derived` is the highest exit code of a
-    job's steps, as Slurm computes it; steps have none. `memory` is the most that one task of a step had resident, in
-    MiB; None where it was not measured. A job that was put back into the queue has several rows.
+    `start` and `end` are Unix timestamps, or None if not yet reached. `derived` is the job's DerivedExitCode, the
+    highest of its job steps. `memory` is a job step's MaxRSS in MiB, or None if not measured.
     """
 
     job_id: str
@@ -83,25 +82,25 @@ class AccountRow:
 
 @dataclasses.dataclass(frozen=True)
 class Done:
-    """Slurm took the order."""
+    """Slurm accepted the command."""
 
 
 @dataclasses.dataclass(frozen=True)
 class Unknown:
-    """Slurm does not know this job or step. It may be long over, or never have been there."""
+    """Slurm has no such job or job step. It was purged or never existed."""
 
     id: str
 
 
 @dataclasses.dataclass(frozen=True)
 class Unreachable:
-    """No answer that can be read. `reason` is what the command said."""
+    """Slurm gave no usable response. `reason` is the command's error message."""
 
     reason: str
 
 
 @dataclasses.dataclass(frozen=True)
 class NoAccounting:
-    """This cluster keeps no accounting, or nothing of it can be read. `reason` is what sacct said."""
+    """Accounting is disabled or unsupported on this cluster. `reason` is sacct's error message."""
 
     reason: str

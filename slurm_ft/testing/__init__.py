@@ -1,1 +1,1 @@
-"""What tests and trials need: a real Slurm on one machine, injected faults, a tiny trainer."""
+"""Real single-machine Slurm and Kubernetes clusters, and container images, for tests and trials."""

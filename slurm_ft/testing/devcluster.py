@@ -1,11 +1,11 @@
-"""A real Slurm cluster on this machine, to try slurm-ft on and to test it with.
+"""A real Slurm cluster on this machine, for trying and testing slurm-ft.
 
     python -m slurm_ft.testing.devcluster up --hosts 4 --gpus 4
     eval "$(python -m slurm_ft.testing.devcluster env)"
     srun -N4 hostname
     python -m slurm_ft.testing.devcluster down
 
-Real munged, slurmctld and slurmd, with several slurmds as several hosts, in one folder, on ports that were free,
+It runs munged, slurmctld and one slurmd per node in one folder and on free ports. The daemons are
 reachable from this machine and this user only. Nothing is written outside the folder, and `down` leaves no process.
 """
 
@@ -31,33 +31,35 @@ PROGRAM = "python -m slurm_ft.testing.devcluster"
 
 
 def examples(*lines: str) -> str:
-    """Two lines that can be typed, for the end of a help text."""
+    """Returns a help epilog with these example commands."""
     return "\n".join(["\b", "Examples:", *(f"  {PROGRAM} {line}" for line in lines)])
 
 
 folder_option = click.option(
-    "--folder", type=click.Path(path_type=Path), help="Where it lives. [default: $SLURM_FT_DEVCLUSTER, or your own]"
+    "--folder",
+    type=click.Path(path_type=Path),
+    help="Cluster directory. [default: $SLURM_FT_DEVCLUSTER, or a per-user directory]",
 )
 
 
 def shape_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """--hosts, --gpus and so on: the fields of Shape."""
+    """Adds an option for each field of Shape."""
     texts = {
-        "hosts": "Number of hosts (one slurmd each).",
-        "gpus": "Pretended GPUs of each host.",
-        "cpus": "CPUs of each host, as Slurm counts them.",
-        "memory": "Memory of each host in MB, as Slurm counts it.",
-        "node_timeout": "SlurmdTimeout; a dead host is noticed after about 1.7 times this.",
+        "hosts": "Number of nodes (one slurmd each).",
+        "gpus": "Fake GPUs per node.",
+        "cpus": "CPUs per node to declare to Slurm.",
+        "memory": "Memory per node to declare to Slurm, in MB.",
+        "node_timeout": "SlurmdTimeout in seconds. Slurm detects a dead node after about 1.7 times this.",
         "kill_wait": "Seconds between SIGTERM and SIGKILL at the end of a job.",
     }
     for name, text in reversed(texts.items()):
         default = getattr(config.Shape, name)
         flag = f"--{name.replace('_', '-')}"
         command = click.option(flag, type=int, default=default, show_default=True, help=text)(command)
-    command = click.option("--netns", is_flag=True, help="Each host has a network of its own (root, iproute2).")(
-        command
-    )
-    command = click.option("--accounting", is_flag=True, help="With slurmdbd and MariaDB, for sacct.")(command)
+    command = click.option(
+        "--netns", is_flag=True, help="Give each node a network namespace. Needs root and iproute2."
+    )(command)
+    command = click.option("--accounting", is_flag=True, help="Run slurmdbd and MariaDB, for sacct.")(command)
     return click.option("--slurm-root", default="", metavar="DIR", help="Run the Slurm in DIR/bin, DIR/sbin.")(command)
 
 
@@ -66,44 +68,44 @@ def shape_options(command: Callable[..., Any]) -> Callable[..., Any]:
     epilog=examples("up --hosts 4", "run -- srun -N4 hostname"),
 )
 def main() -> None:
-    """A real Slurm cluster on this machine, in a folder of its own."""
-    # SIGTERM ends us through `finally`, like Ctrl-C does: what was started gets ended.
+    """Run a real Slurm cluster on this machine."""
+    # Unwind on SIGTERM as on Ctrl-C, so that `finally` blocks stop the daemons.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
 
 
 @main.command(epilog=examples("up --hosts 4 --gpus 4", "up --hosts 2 --folder /tmp/mine --die-with $$"))
 @shape_options
 @folder_option
-@click.option("--die-with", type=int, metavar="PID", help="Take the cluster down when this process ends.")
+@click.option("--die-with", type=int, metavar="PID", help="Stop the cluster when this process exits.")
 def up(folder: Path | None, die_with: int | None, **shape: Any) -> None:
-    """Start a cluster. Returns when all hosts are idle."""
+    """Start a cluster. Returns when all nodes are idle."""
     cluster = DevCluster(folder=folder, die_with=die_with or 0, **shape)
     cluster.up()
-    click.echo(f"{len(cluster.hosts)} hosts are idle. To use them: {_eval_line(folder)}", err=True)
+    click.echo(f"{len(cluster.hosts)} nodes are idle. To use them: {_eval_line(folder)}", err=True)
 
 
 @main.command(epilog=examples("down", "down --keep --folder /tmp/mine"))
 @folder_option
-@click.option("--keep", is_flag=True, help="Leave the folder with its logs.")
+@click.option("--keep", is_flag=True, help="Keep the cluster directory and its logs.")
 def down(folder: Path | None, keep: bool) -> None:
-    """End the cluster and all its jobs, and remove its folder. Right after a crash, too."""
+    """Stop the cluster and everything on it, and remove its directory. Also works after a crash."""
     DevCluster(folder=folder).down(keep=keep)
 
 
 @main.command(epilog=examples("status", "status --folder /tmp/mine"))
 @folder_option
 def status(folder: Path | None) -> None:
-    """Show the hosts, as Slurm sees them, and what runs on each."""
-    cluster = running(folder)
+    """Show each node's Slurm state and processes."""
+    cluster = attach_running(folder)
     states = cluster.states()
     click.echo(f"folder {cluster.folder}")
     for role in ("munged", "slurmctld", "watcher"):
         pids = [str(process.pid) for process in cluster.processes(role) if process.role == role]
-        click.echo(f"{role} {pids[0] if pids else 'not running'}")
+        click.echo(f"{role} {pids[0] if pids else 'not attach_running'}")
     for host in cluster.hosts:
-        found = cluster.processes(host)
-        daemon = next((str(process.pid) for process in found if process.role == "slurmd"), "none")
-        jobs = sum(process.role == "job" for process in found)
+        processes = cluster.processes(host)
+        daemon = next((str(process.pid) for process in processes if process.role == "slurmd"), "none")
+        jobs = sum(process.role == "job" for process in processes)
         network = " network=cut" if cluster.is_cut(host) else ""
         click.echo(f"{host} {states.get(host, 'unknown')} slurmd={daemon} job-processes={jobs}{network}")
 
@@ -111,8 +113,8 @@ def status(folder: Path | None) -> None:
 @main.command(epilog=examples("env", "env --folder /tmp/mine"))
 @folder_option
 def env(folder: Path | None) -> None:
-    """Print the export lines that lead Slurm's commands to this cluster; for `eval "$(... env)"`."""
-    for name, value in running(folder).settings.items():
+    """Print the exports that point Slurm commands at this cluster, for `eval "$(... env)"`."""
+    for name, value in attach_running(folder).settings.items():
         click.echo(f"export {name}={shlex.quote(value)}")
 
 
@@ -120,8 +122,8 @@ def env(folder: Path | None) -> None:
 @click.argument("host")
 @folder_option
 def kill_host(host: str, folder: Path | None) -> None:
-    """A host dies: SIGKILL to its slurmd and to everything that runs on it."""
-    killed = running(folder).kill_host(host)
+    """Simulate a node failure: SIGKILL its slurmd and all its processes."""
+    killed = attach_running(folder).kill_host(host)
     click.echo(f"{host}: killed {len(killed)} processes", err=True)
 
 
@@ -129,35 +131,35 @@ def kill_host(host: str, folder: Path | None) -> None:
 @click.argument("host")
 @folder_option
 def revive_host(host: str, folder: Path | None) -> None:
-    """A dead host comes back. Returns when Slurm can use it."""
-    running(folder).revive_host(host)
+    """Restart a killed node and wait until Slurm can use it."""
+    attach_running(folder).revive_host(host)
 
 
 @main.command(epilog=examples("cut node3", "cut node1 --folder /tmp/mine"))
 @click.argument("host")
 @folder_option
 def cut(host: str, folder: Path | None) -> None:
-    """A host loses its network and lives on (needs `up --netns`)."""
-    running(folder).cut(host)
+    """Disconnect a node from the network; its processes keep running. Needs `up --netns`."""
+    attach_running(folder).cut(host)
 
 
 @main.command(epilog=examples("heal node3", "heal node1 --folder /tmp/mine"))
 @click.argument("host")
 @folder_option
 def heal(host: str, folder: Path | None) -> None:
-    """A host that was cut off or slow is as fast as the others again."""
-    running(folder).heal(host)
+    """Undo `cut` and `slow` for a node."""
+    attach_running(folder).heal(host)
 
 
 @main.command(epilog=examples("slow node3 --rate 10mbit", "slow node3 --cpus 0.2"))
 @click.argument("host")
-@click.option("--delay", default="", help="Of each packet, in each direction: 50ms. The kernel must have netem.")
-@click.option("--rate", default="", help="At most so much a second, in each direction: 10mbit.")
-@click.option("--cpus", type=click.FloatRange(0.01), default=None, help="All that runs there has so many processors.")
+@click.option("--delay", default="", help="Packet delay in each direction, such as 50ms. Needs netem.")
+@click.option("--rate", default="", help="Bandwidth limit in each direction, such as 10mbit.")
+@click.option("--cpus", type=click.FloatRange(0.01), default=None, help="CPU quota for the whole node, in cores.")
 @folder_option
 def slow(host: str, delay: str, rate: str, cpus: float | None, folder: Path | None) -> None:
-    """A host becomes slow: its network (needs `up --netns`), or its processors (needs root)."""
-    running(folder).slow(host, delay, rate, cpus or 0.0)
+    """Throttle a node's network (needs `up --netns`) or CPU (needs root)."""
+    attach_running(folder).slow(host, delay, rate, cpus or 0.0)
 
 
 @main.command(
@@ -168,10 +170,10 @@ def slow(host: str, delay: str, rate: str, cpus: float | None, folder: Path | No
 @folder_option
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def run(folder: Path | None, command: tuple[str, ...], **shape: Any) -> None:
-    """Run a command on the cluster; if none is up, on one that lives as long as the command."""
+    """Run COMMAND on the cluster. Starts a temporary cluster if none is running."""
     cluster = DevCluster(folder=folder, **shape)
     if any(process.role == "slurmctld" for process in cluster.processes()):
-        sys.exit(_run(command, running(folder)))
+        sys.exit(_run(command, attach_running(folder)))
     with cluster:
         code = _run(command, cluster)
     sys.exit(code)
@@ -181,16 +183,16 @@ def run(folder: Path | None, command: tuple[str, ...], **shape: Any) -> None:
 @click.option("--folder", type=click.Path(path_type=Path), required=True)
 @click.option("--owner", type=(int, int), metavar="PID START_TIME", required=True)
 def watch_owner(folder: Path, owner: tuple[int, int]) -> None:
-    """Started by `up`: wait for the end of the owner, then take the cluster down."""
+    """Wait for the owner process to exit, then stop the cluster. Started by `up`."""
     DevCluster(folder=folder).watch_process(*owner)
 
 
-def running(folder: Path | None) -> DevCluster:
-    """The cluster in the folder, which must be up."""
-    place = resolve(folder)
-    cluster = DevCluster.attach(place)
+def attach_running(folder: Path | None) -> DevCluster:
+    """Returns the cluster in `folder`. Raises UsageError if it is not running."""
+    path = resolve(folder)
+    cluster = DevCluster.attach(path)
     if not cluster.processes():
-        raise UsageError(f"the devcluster in {place} is not running", hint=f"start it: `{PROGRAM} up`")
+        raise UsageError(f"the devcluster in {path} is not running", hint=f"start it: `{PROGRAM} up`")
     return cluster
 
 
@@ -199,8 +201,8 @@ def _run(command: tuple[str, ...], cluster: DevCluster) -> int:
 
 
 def _eval_line(folder: Path | None) -> str:
-    where = f" --folder {shlex.quote(str(folder))}" if folder else ""
-    return f'eval "$({PROGRAM} env{where})"'
+    option = f" --folder {shlex.quote(str(folder))}" if folder else ""
+    return f'eval "$({PROGRAM} env{option})"'
 
 
 if __name__ == "__main__":

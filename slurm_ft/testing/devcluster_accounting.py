@@ -1,4 +1,4 @@
-"""Devcluster_accounting."""
+"""Sets up slurmdbd and a private MariaDB, which listens only on a Unix socket in the cluster directory."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ StorageLoc=slurm_acct_db
 
 
 def find_database(slurm_root: str = "") -> dict[str, str]:
-    """Full paths of what accounting needs. Raises LaunchError where a program is not installed."""
+    """Returns the paths of the accounting programs. Raises LaunchError if one is missing."""
     try:
         return find_programs(DATABASE_PROGRAMS, slurm_root)
     except LaunchError as error:
@@ -41,7 +41,7 @@ def find_database(slurm_root: str = "") -> dict[str, str]:
 
 
 def write_accounting(folder: Path, shape: Shape, port: int) -> None:
-    """The database's folder and the file that slurmdbd reads, which it takes from none but its own user."""
+    """Creates the database directory and slurmdbd.conf, which slurmdbd requires to have mode 0600."""
     (folder / "db").mkdir(mode=0o700)
     conf = folder / "slurmdbd.conf"
     conf.touch(mode=0o600)
@@ -50,9 +50,9 @@ def write_accounting(folder: Path, shape: Shape, port: int) -> None:
 
 
 def fill_database(folder: Path, programs: dict[str, str]) -> None:
-    """Make the system tables of an empty database: the stored procedures of slurmdbd live in them.
+    """Creates MariaDB's system tables, which hold slurmdbd's stored procedures.
 
-    mariadb-install-db does this too, and four times slower: it adds help texts, time zones and views.
+    mariadb-install-db takes four times as long, because it adds help texts, time zones and views.
     """
     tables = Path(programs["mariadbd"]).resolve().parents[1] / "share/mysql/mysql_system_tables.sql"
     log = folder / "log" / "mariadb-bootstrap.out"
@@ -60,16 +60,18 @@ def fill_database(folder: Path, programs: dict[str, str]) -> None:
         sql = b"create database mysql;\nuse mysql;\n" + tables.read_bytes()
         with open(log, "wb") as out:
             argv = [*_server(folder, programs), "--bootstrap"]
-            done = subprocess.run(argv, input=sql, stdout=out, stderr=out, timeout=INSTALL_SECONDS)
+            result = subprocess.run(argv, input=sql, stdout=out, stderr=out, timeout=INSTALL_SECONDS)
     except OSError as error:
-        raise LaunchError(f"the database could not be made: {error}", hint=f"`{DATABASE_PACKAGES}`") from None
+        raise LaunchError(f"cannot create the accounting database: {error}", hint=f"`{DATABASE_PACKAGES}`") from None
     except subprocess.TimeoutExpired:
-        raise LaunchError(f"the database was not made in {INSTALL_SECONDS:.0f} s", hint="is the disk busy?") from None
-    if done.returncode:
-        raise LaunchError("the database could not be made", hint=f"see {log}")
+        raise LaunchError(
+            f"the database was not created within {INSTALL_SECONDS:.0f} s", hint="is the disk busy?"
+        ) from None
+    if result.returncode:
+        raise LaunchError("cannot create the accounting database", hint=f"see {log}")
 
 
-# Nothing in this database outlives the cluster: it need not be safe, nor large.
+# The database is temporary, so it needs neither durability nor large buffers.
 _SMALL = (
     "--innodb-buffer-pool-size=32M",
     "--innodb-log-file-size=8M",
@@ -95,5 +97,5 @@ def database_socket(folder: Path) -> Path:
 
 
 def environment(folder: Path) -> dict[str, str]:
-    """What slurmdbd needs to find the database, and newer clients (MariaDB 11.4 on) to do without TLS there."""
+    """Returns variables that point slurmdbd at the database socket and let MariaDB 11.4+ clients skip TLS checks."""
     return {"MYSQL_UNIX_PORT": os.fspath(database_socket(folder)), "MARIADB_TLS_DISABLE_PEER_VERIFICATION": "1"}

@@ -1,8 +1,7 @@
-"""What a devcluster is made of, as text: its shape, its folder, its ports and the files that Slurm reads.
+"""The devcluster's directory, ports and Slurm configuration.
 
-The folder holds everything: devcluster.json (the shape and the ports; its presence says that the folder is a
-devcluster's), slurm.conf, munge.key, gpu0..., log/, state/, spool/<host>/. With accounting there are a slurmdbd and a
-MariaDB of its own, which has no network port: its socket lies in the folder, which only this user can enter.
+The directory contains devcluster.json (shape and ports; it also marks the directory as a devcluster), slurm.conf,
+munge.key, gpu0..., log/, state/ and spool/<host>/.
 """
 
 from __future__ import annotations
@@ -25,23 +24,23 @@ from slurm_ft.errors import LaunchError, UsageError
 from slurm_ft.testing import devcluster_network
 
 PROGRAMS = ("munged", "slurmctld", "slurmd", "srun", "sbatch", "scancel", "scontrol", "sinfo", "setsid")
-OF_SLURM = frozenset(PROGRAMS) - {"munged", "setsid"} | {"slurmstepd", "slurmdbd", "sacct", "sacctmgr"}
+SLURM_PROGRAMS = frozenset(PROGRAMS) - {"munged", "setsid"} | {"slurmstepd", "slurmdbd", "sacct", "sacctmgr"}
 PACKAGES = "apt-get install slurmctld slurmd slurm-client munge util-linux"
 SYSTEM_FOLDERS = ("/usr/local/sbin", "/usr/sbin", "/sbin")  # daemons live here; a plain user's PATH lacks them
 _TRIPLET = sysconfig.get_config_var("MULTIARCH") or "x86_64-linux-gnu"
 MARKER = "devcluster.json"
 LOOPBACK = "127.0.0.1"
-SOCKET_LIMIT = 107  # bytes of sun_path, without the closing zero
-PORTS = range(20000, 32000)  # below the range from which Linux takes ports for outgoing connections
+SOCKET_LIMIT = 107  # size of sun_path without the terminating NUL
+PORTS = range(20000, 32000)  # below Linux's ephemeral port range
 
-# Chosen so that a death is noticed within seconds and nothing waits without need.
+# Tuned to detect failures within seconds and to avoid needless waits.
 SLURM_CONF = """\
 ClusterName=devcluster
 SlurmctldHost={machine}({address})
 SlurmctldPort={port}
 SlurmUser={user}
 SlurmdUser={user}
-# Only this machine can reach the daemons, and only who can read munge.key is believed.
+# Only this machine can reach the daemons, and only readers of munge.key can authenticate.
 CommunicationParameters=NoCtldInAddrAny,NoInAddrAny
 AuthType=auth/munge
 CredType=cred/munge
@@ -59,19 +58,19 @@ SlurmdSyslogDebug=quiet
 PlugStackConfig={folder}/plugstack.conf
 {plugins}
 MailProg=/bin/true
-# Without a cgroup of its own a host's steps are followed by their place in the process tree.
+# Nodes have no cgroups, so job steps are tracked through the process tree.
 ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
 MpiDefault=none
 {accounting}
 {stepmgr}
 PropagateResourceLimits=NONE
-# More CPUs and memory than the machine has are taken at their word.
+# Accept nodes that declare more CPUs and memory than the machine has.
 SlurmdParameters=config_overrides
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU_Memory
 {gres_types}
-# A dead host is noticed SlurmdTimeout and two MessageTimeouts later, and is back as soon as its slurmd is.
+# A dead node is detected SlurmdTimeout and two MessageTimeouts later, and is back as soon as its slurmd is.
 SlurmdTimeout={node_timeout}
 MessageTimeout={message_timeout}
 ReturnToService=2
@@ -104,12 +103,7 @@ SlurmctldParameters=enable_stepmgr"""
 
 @dataclass(frozen=True)
 class Shape:
-    """What the cluster looks like. `node_timeout`: seconds until a dead host is noticed (SlurmdTimeout).
-
-    `netns`: each host has a network of its own, with addresses from `subnet`. `slurm_root` is
-    the folder of a Slurm other than the machine's own: it holds bin, sbin and the plugins. `stepmgr`: each job's first
-    host manages its steps (Slurm 24.05 and newer).
-    """
+    """The cluster's size and features; see DevCluster. With `netns`, node addresses are 198.18.`subnet`.x."""
 
     hosts: int = 4
     gpus: int = 0
@@ -124,11 +118,11 @@ class Shape:
     stepmgr: bool = False
 
     def __post_init__(self) -> None:
-        least = {"hosts": 1, "gpus": 0, "cpus": 1, "memory": 1, "node_timeout": 3, "kill_wait": 1}
-        for name, smallest in least.items():
-            if getattr(self, name) < smallest:
+        minimums = {"hosts": 1, "gpus": 0, "cpus": 1, "memory": 1, "node_timeout": 3, "kill_wait": 1}
+        for name, minimum in minimums.items():
+            if getattr(self, name) < minimum:
                 text = f"--{name.replace('_', '-')} {getattr(self, name)} is too small"
-                raise UsageError(text, hint=f"the smallest value is {smallest}")
+                raise UsageError(text, hint=f"the smallest value is {minimum}")
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -136,9 +130,9 @@ class Shape:
 
 
 def default_folder() -> Path:
-    """SLURM_FT_DEVCLUSTER, else a folder of this user alone."""
-    if chosen := os.environ.get(env.DEVCLUSTER):
-        return Path(chosen)
+    """Returns $SLURM_FT_DEVCLUSTER, or a per-user directory."""
+    if configured := os.environ.get(env.DEVCLUSTER):
+        return Path(configured)
     runtime = os.environ.get("XDG_RUNTIME_DIR")
     if runtime and os.access(runtime, os.W_OK):
         return Path(runtime) / "slurm-ft-devcluster"
@@ -146,16 +140,21 @@ def default_folder() -> Path:
 
 
 def find_programs(names: Iterable[str] = PROGRAMS, slurm_root: str = "") -> dict[str, str]:
-    """Full paths of the programs a devcluster needs. Slurm's own come from `slurm_root`, where one is named."""
-    path = os.pathsep.join([os.environ.get("PATH", ""), *SYSTEM_FOLDERS])
-    own = os.pathsep.join(f"{slurm_root}/{folder}" for folder in ("sbin", "bin"))
-    found = {name: shutil.which(name, path=own if slurm_root and name in OF_SLURM else path) for name in names}
-    missing = [name for name, place in found.items() if place is None]
-    if slurm_root and OF_SLURM.intersection(missing):
-        raise UsageError(f"{slurm_root} has no {', '.join(missing)} in its bin and sbin", "name a Slurm's own prefix")
+    """Returns the paths of the named programs. Slurm's come from `slurm_root` if it is set."""
+    search_path = os.pathsep.join([os.environ.get("PATH", ""), *SYSTEM_FOLDERS])
+    slurm_path = os.pathsep.join(f"{slurm_root}/{folder}" for folder in ("sbin", "bin"))
+    programs = {
+        name: shutil.which(name, path=slurm_path if slurm_root and name in SLURM_PROGRAMS else search_path)
+        for name in names
+    }
+    missing = [name for name, path in programs.items() if path is None]
+    if slurm_root and SLURM_PROGRAMS.intersection(missing):
+        raise UsageError(
+            f"{slurm_root} has no {', '.join(missing)} in its bin and sbin", "pass the install prefix of a Slurm build"
+        )
     if missing:
         raise LaunchError(f"not installed on this machine: {', '.join(missing)}", hint=f"`{PACKAGES}`")
-    return {name: place for name, place in found.items() if place is not None}
+    return {name: path for name, path in programs.items() if path is not None}
 
 
 def program(name: str, slurm_root: str = "") -> str:
@@ -163,32 +162,32 @@ def program(name: str, slurm_root: str = "") -> str:
 
 
 def plugin_folder(slurm_root: str) -> Path:
-    places = [Path(slurm_root) / name for name in ("lib/slurm", "lib64/slurm", f"lib/{_TRIPLET}/slurm-wlm")]
-    for place in places:
-        if (place / "auth_munge.so").exists():
-            return place
+    candidates = [Path(slurm_root) / name for name in ("lib/slurm", "lib64/slurm", f"lib/{_TRIPLET}/slurm-wlm")]
+    for path in candidates:
+        if (path / "auth_munge.so").exists():
+            return path
     raise UsageError(
-        f"{slurm_root} has no plugins of Slurm", f"looked for auth_munge.so in {', '.join(map(str, places))}"
+        f"{slurm_root} has no plugins of Slurm", f"looked for auth_munge.so in {', '.join(map(str, candidates))}"
     )
 
 
 def check_folder(folder: Path) -> None:
-    """Refuse a folder that is somebody else's, holds something else, or is too deep for a socket."""
+    """Raises UsageError if the directory belongs to another user, contains other files or is too deep for sockets."""
     deepest = folder / "spool" / "node100" / "node100_9999999.4294967291"
     if (excess := len(os.fsencode(deepest)) - SOCKET_LIMIT) > 0:
         text = f"the folder {folder} is {excess} characters too long: Slurm puts sockets below it"
         raise UsageError(text, hint="choose a shorter one with --folder, for example below /tmp")
     try:
-        about = folder.lstat()
+        info = folder.lstat()
     except FileNotFoundError:
         return
-    other = "choose another one with --folder"
-    if not stat.S_ISDIR(about.st_mode):
-        raise UsageError(f"{folder} is not a folder", hint=other)
-    if about.st_uid != os.geteuid():
-        raise UsageError(f"the folder {folder} belongs to user {about.st_uid}", hint=other)
+    hint = "choose another one with --folder"
+    if not stat.S_ISDIR(info.st_mode):
+        raise UsageError(f"{folder} is not a folder", hint=hint)
+    if info.st_uid != os.geteuid():
+        raise UsageError(f"the folder {folder} belongs to user {info.st_uid}", hint=hint)
     if not is_devcluster(folder) and any(folder.iterdir()):
-        raise UsageError(f"the folder {folder} holds something else than a devcluster", hint=other)
+        raise UsageError(f"the folder {folder} is not empty and is not a devcluster", hint=hint)
 
 
 def is_devcluster(folder: Path) -> bool:
@@ -196,7 +195,7 @@ def is_devcluster(folder: Path) -> bool:
 
 
 def choose_ports(count: int) -> list[int]:
-    """Ports that are free now. Somebody can still take one before the daemon does: `up` tries again then."""
+    """Returns currently free ports. `up` retries if another process binds one before the daemon does."""
     ports: list[int] = []
     for port in random.sample(PORTS, len(PORTS)):
         with socket.socket() as probe:
@@ -212,17 +211,17 @@ def choose_ports(count: int) -> list[int]:
 
 
 def write_files(folder: Path, shape: Shape, ports: list[int]) -> None:
-    """Fill the folder, throwing away what an earlier devcluster left in it."""
+    """Writes the cluster's files, replacing those of an earlier devcluster."""
     clear_folder(folder)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    folder.chmod(0o700)  # the mode above is cut by the umask, and an empty folder may have been there before
+    folder.chmod(0o700)  # mkdir applies the umask, and the directory may already exist
     write_marker(folder, shape, ports)
     for name in ("log", "state", "spool", *(f"spool/{host}" for host in shape.names)):
         (folder / name).mkdir(mode=0o700)
     key = os.open(folder / "munge.key", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(key, "wb") as file:
         file.write(os.urandom(128))
-    # Slurm wants a character device for a GPU and does not open it: a link to one needs no root.
+    # Slurm needs a character device per GPU but never opens it. A symlink works without root.
     for number in range(shape.gpus):
         (folder / f"gpu{number}").symlink_to("/dev/null")
     (folder / "plugstack.conf").touch()
@@ -232,7 +231,7 @@ def write_files(folder: Path, shape: Shape, ports: list[int]) -> None:
 
 def write_marker(folder: Path, shape: Shape, ports: list[int]) -> None:
     text = json.dumps({"shape": dataclasses.asdict(shape), "ports": ports}, indent=1)
-    (folder / MARKER).write_text(text + "\n")  # before anything else: a half-made folder is still known for ours
+    (folder / MARKER).write_text(text + "\n")  # written first, so a partly created directory is recognized
 
 
 def read_marker(folder: Path) -> tuple[Shape, list[int]]:
@@ -246,7 +245,7 @@ def read_marker(folder: Path) -> tuple[Shape, list[int]]:
 
 
 def shape_of(folder: Path) -> Shape | None:
-    """The shape of the devcluster in a folder, for its end; None when none is written there, or it is damaged."""
+    """Returns the shape stored in `folder`, or None if the marker file is missing or corrupt."""
     try:
         return read_marker(folder)[0]
     except UsageError:
@@ -254,7 +253,7 @@ def shape_of(folder: Path) -> Shape | None:
 
 
 def clear_folder(folder: Path) -> None:
-    """Remove what is inside, the marker last: a clear that is cut short can be done again."""
+    """Empties the directory. The marker file goes last, so an interrupted cleanup can be repeated."""
     if not folder.exists():
         return
     for entry in sorted(folder.iterdir(), key=lambda path: path.name == MARKER):
@@ -295,7 +294,7 @@ def plugin_line(shape: Shape) -> str:
 
 
 def port_count(shape: Shape) -> int:
-    """slurmctld's, one for each slurmd, and slurmdbd's, in this order."""
+    """Returns the number of ports needed: for slurmctld, each slurmd and slurmdbd, in that order."""
     return 1 + shape.hosts + shape.accounting
 
 
@@ -313,5 +312,5 @@ def user_name() -> str:
     try:
         return pwd.getpwuid(os.geteuid()).pw_name
     except KeyError:
-        text = f"user {os.geteuid()} has no name on this machine, and Slurm wants one"
+        text = f"user {os.geteuid()} has no name on this machine, but Slurm requires one"
         raise LaunchError(text, hint="add the user to /etc/passwd, or run as another one") from None

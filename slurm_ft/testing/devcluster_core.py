@@ -1,4 +1,4 @@
-"""The devcluster itself: start, stop, lose a host, get it back."""
+"""Starts and stops the devcluster, and injects node failures."""
 
 from __future__ import annotations
 
@@ -22,16 +22,36 @@ from slurm_ft.testing.devcluster_network import Network, sweep
 from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, Process
 from slurm_ft.testing.folder_cluster import INIT, FolderCluster, detach, in_use, outside_slurm, resolve
 
-ANSWER_SECONDS = 3.0  # for one Slurm command; whoever waits for more asks again
+COMMAND_TIMEOUT = 3.0  # seconds per Slurm command; callers retry
 USABLE = frozenset({"idle", "mixed", "allocated", "completing"})
 LOST = ("down", "drain", "fail")
 
 
 class DevCluster(FolderCluster):
-    """A real Slurm on this machine.
+    """A real Slurm cluster on this machine. As a context manager, it calls `up` and `down`.
 
-    with DevCluster(hosts=4) as cluster:
-        subprocess.run(["srun", "-N4", "hostname"], env=cluster.environ)
+    Example:
+        ```python
+        with DevCluster(hosts=4) as cluster:
+            subprocess.run(["srun", "-N4", "hostname"], env=cluster.environ)
+        ```
+
+    Args:
+        hosts: Number of nodes, named node1, node2 and so on.
+        gpus: Fake GPUs per node.
+        cpus: CPUs per node to declare to Slurm.
+        memory: Memory per node to declare to Slurm, in MB.
+        folder: Cluster directory. Defaults to $SLURM_FT_DEVCLUSTER or a per-user directory.
+        node_timeout: SlurmdTimeout in seconds.
+        kill_wait: Seconds between SIGTERM and SIGKILL at the end of a job.
+        die_with: Stop the cluster when this PID exits. Defaults to this process; 0 disables it.
+        netns: Give each node a network namespace. Needs root.
+        slurm_root: Install prefix of the Slurm to run. Defaults to the system's Slurm.
+        accounting: Run slurmdbd and MariaDB.
+        stepmgr: Let each job's first node manage its job steps (Slurm 24.05 and later).
+
+    Raises:
+        UsageError: A size or timeout is too small.
     """
 
     MODULE = "slurm_ft.testing.devcluster"
@@ -58,20 +78,26 @@ class DevCluster(FolderCluster):
 
     @classmethod
     def attach(cls, folder: str | os.PathLike[str] | None = None) -> DevCluster:
-        """The cluster that is up in `folder`, started by whoever."""
-        place = resolve(folder)
-        config.check_folder(place)
-        shape, _ = config.read_marker(place)
-        cluster = cls(folder=place)
+        """Returns the cluster in `folder`, which another process may have started.
+
+        Raises:
+            UsageError: The directory does not contain such a cluster.
+        """
+        path = resolve(folder)
+        config.check_folder(path)
+        shape, _ = config.read_marker(path)
+        cluster = cls(folder=path)
         cluster.shape = shape
         return cluster
 
     @property
     def hosts(self) -> tuple[str, ...]:
+        """The node names."""
         return self.shape.names
 
     @property
     def network(self) -> Network:
+        """The network namespaces of the nodes."""
         return Network(self.folder, self.hosts)
 
     @property
@@ -80,19 +106,19 @@ class DevCluster(FolderCluster):
 
     @property
     def settings(self) -> dict[str, str]:
-        """The variables that lead Slurm's commands, and ours, to this cluster."""
+        """The environment variables that point Slurm and slurm-ft at this cluster."""
         settings = {"SLURM_CONF": str(self._conf), env.DEVCLUSTER: str(self.folder)}
         if self.shape.slurm_root:
             settings["PATH"] = os.pathsep.join([f"{self.shape.slurm_root}/bin", os.environ.get("PATH", os.defpath)])
         return settings
 
     def command(self, command: list[str]) -> list[str]:
-        """A command line that runs a command of Slurm's on this cluster, in `environ`."""
+        """Returns `command`, wrapped so that it can reach the nodes if `netns` is set. Run it with `environ`."""
         return self.network.beside(command) if self.shape.netns else command
 
     @property
     def environ(self) -> dict[str, str]:
-        """The whole environment for a command on this cluster; nothing of a Slurm job around us is left in it."""
+        """The full environment for commands on this cluster, without the variables of an enclosing Slurm job."""
         return {**outside_slurm(), **self.settings}
 
     # -- start and stop
@@ -102,7 +128,7 @@ class DevCluster(FolderCluster):
         if self.shape.accounting:
             devcluster_accounting.find_database(self.shape.slurm_root)
 
-    def _recall(self) -> None:
+    def _load_shape(self) -> None:
         self.shape = config.shape_of(self.folder) or self.shape
 
     def _start(self) -> None:
@@ -126,7 +152,7 @@ class DevCluster(FolderCluster):
         self._await(lambda: self.states() == idle, deadline, "slurmctld", *self.hosts)
 
     def _start_accounting(self, deadline: float, port: int) -> None:
-        """Database, slurmdbd and the cluster's name in it, in this order: slurmctld fetches its ids at its start."""
+        """Starts MariaDB and slurmdbd and registers the cluster. slurmctld needs all of that at startup."""
         programs = devcluster_accounting.find_database(self.shape.slurm_root)
         devcluster_accounting.write_accounting(self.folder, self.shape, port)
         devcluster_accounting.fill_database(self.folder, programs)
@@ -136,18 +162,18 @@ class DevCluster(FolderCluster):
         add = ("sacctmgr", "--immediate", "--quiet", "add", "cluster", "devcluster")
         listed = ("sacctmgr", "--noheader", "--parsable2", "list", "cluster", "format=cluster")
         self._await(
-            lambda: bool(self._ask(*add)) or "devcluster" in self._ask(*listed), deadline, "slurmdbd", "mariadbd"
+            lambda: bool(self._query(*add)) or "devcluster" in self._query(*listed), deadline, "slurmdbd", "mariadbd"
         )
 
     def _munged(self) -> list[str]:
-        """`--force`: munged wants a socket that all users can reach; ours is for one user."""
+        """Returns munged's argv. `--force` allows a socket that only this user can reach."""
         files = {"key-file": "munge.key", "socket": "munge.sock", "pid-file": "munged.pid"}
         files |= {"log-file": "log/munged.log", "seed-file": "munged.seed"}
         options = [f"--{option}={self.folder / name}" for option, name in files.items()]
         return [config.program("munged"), "--foreground", "--force", *options]
 
     def _spawn(self, name: str, command: list[str], extra: Mapping[str, str] | None = None) -> None:
-        """Start a daemon below an init of its own, as nobody's child. `name` is a host, or the daemon's own."""
+        """Starts a detached daemon under its own init process. `name` is the node's or the daemon's name."""
         command = [sys.executable, "-I", "-S", str(INIT), *command]
         if self.shape.netns:
             command = self.network.inside(name, command) if name in self.hosts else self.network.beside(command)
@@ -169,49 +195,60 @@ class DevCluster(FolderCluster):
         return config.program(name, self.shape.slurm_root)
 
     def _stop(self, grace: float) -> None:
-        """Jobs first, by Slurm's own means; then the daemons; then whatever is left."""
+        """Cancels the jobs, terminates the daemons, then kills any remaining processes."""
         if grace and any(process.role in ("slurmstepd", "job") for process in self.processes()):
             self._cancel_jobs(grace)
         daemons = [process for process in self.processes() if process.role in processes.DAEMONS]
         processes.send(daemons, signal.SIGTERM, wait=1.0 if grace else 0.3)
-        if left := processes.end(self.processes, time.monotonic() + 20):
+        if survivors := processes.end(self.processes, time.monotonic() + 20):
             raise LaunchError(
-                f"these processes of the devcluster cannot be killed: {', '.join(map(str, left))}",
+                f"these processes of the devcluster cannot be killed: {', '.join(map(str, survivors))}",
                 hint="they hang in the kernel, or belong to another user",
             )
         for host in self.hosts:
-            quota.let_go(self.network.namespace(host))
+            quota.release(self.network.namespace(host))
         shape = config.shape_of(self.folder)
-        if shape is None or shape.netns:  # None: nobody knows, and only what carries the cluster's id is removed
+        if shape is None or shape.netns:  # safe if the shape is unknown: only this cluster's devices are removed
             self.network.remove()
 
     def _cancel_jobs(self, grace: float) -> None:
-        """A kindness: where no scancel is found, or it does not answer, the jobs are killed like all else."""
+        """Tries to cancel all jobs. If scancel is missing or hangs, `_stop` kills them anyway."""
         deadline = time.monotonic() + grace
         try:
             command = [self._program("scancel"), "--partition=dev"]
             subprocess.run(command, env=self.environ, capture_output=True, timeout=grace, check=False)
         except (SlurmFTError, OSError, subprocess.TimeoutExpired):
             return
-        ours = [process for process in self.processes() if process.role in ("slurmstepd", "job", "client")]
-        processes.send(ours, 0, wait=deadline - time.monotonic())
+        job_processes = [process for process in self.processes() if process.role in ("slurmstepd", "job", "client")]
+        processes.send(job_processes, 0, wait=deadline - time.monotonic())
 
     # -- hosts
 
     def kill_host(self, host: str) -> list[Process]:
-        """The host dies: SIGKILL to its slurmd, its slurmstepds and all that runs on it. Returns what was killed.
+        """Sends SIGKILL to a node's slurmd and all its processes. With `netns`, also disconnects the node.
 
-        With a network of its own it answers nobody from then on."""
+        Returns:
+            The killed processes.
+
+        Raises:
+            UsageError: There is no such node.
+            LaunchError: A process survived for 10 s.
+        """
         self._check_host(host)
         if self.shape.netns and not self.is_cut(host):
             self.cut(host)
         killed = self.processes(host)
-        if left := processes.end(lambda: self.processes(host), time.monotonic() + 10):
-            raise LaunchError(f"still alive on {host}: {', '.join(map(str, left))}")
+        if survivors := processes.end(lambda: self.processes(host), time.monotonic() + 10):
+            raise LaunchError(f"processes survived SIGKILL on {host}: {', '.join(map(str, survivors))}")
         return killed
 
     def revive_host(self, host: str) -> None:
-        """The host boots again; returns when Slurm takes jobs for it."""
+        """Restarts a killed node and waits until it accepts jobs.
+
+        Raises:
+            UsageError: The node does not exist or is still running.
+            LaunchError: The node did not start.
+        """
         self._check_host(host)
         if any(process.role == "slurmd" for process in self.processes(host)):
             raise UsageError(f"{host} is alive", hint=f"`… kill-host {host}` first")
@@ -219,49 +256,58 @@ class DevCluster(FolderCluster):
             self.heal(host)
         deadline = time.monotonic() + self.START_SECONDS
         before = self._slurmd_start(host)
-        # Slurm counts starts in whole seconds; a new one must differ from the old one for us to know it.
+        # SlurmdStartTime has one-second resolution, and the restart is detected by its change.
         self._await(lambda: time.strftime("%Y-%m-%dT%H:%M:%S") != before, deadline, "slurmctld")
         self._spawn_slurmd(host)
         self._await(lambda: self._slurmd_start(host) not in ("", before), deadline, host)
         self._await(lambda: self._usable(host), deadline, host)
         if self.states().get(host) == "completing":
-            # Of a job that ended while the host was dead: Slurm would ask about it again after a minute only.
-            self._ask("scontrol", "update", f"NodeName={host}", "State=DOWN", "Reason=booted")
-            self._ask("scontrol", "update", f"NodeName={host}", "State=RESUME")
+            # A job ended while the node was dead. Slurm would take a minute to clear that state.
+            self._query("scontrol", "update", f"NodeName={host}", "State=DOWN", "Reason=booted")
+            self._query("scontrol", "update", f"NodeName={host}", "State=RESUME")
             self._await(lambda: self._usable(host), deadline, host)
 
     # -- the network of a host
 
     def cut(self, host: str) -> None:
-        self._own_network(host).cut(host)
+        """Disconnects a node from the network. Its processes keep running. Needs `netns`."""
+        self._require_netns(host).cut(host)
 
     def heal(self, host: str) -> None:
-        had_quota = quota.let_go(self.network.namespace(host))
+        """Undoes `cut` and `slow` for a node."""
+        had_quota = quota.release(self.network.namespace(host))
         if self.shape.netns or not had_quota:
-            self._own_network(host).heal(host)
+            self._require_netns(host).heal(host)
 
     def slow(self, host: str, delay: str = "", rate: str = "", cpus: float = 0.0) -> None:
-        """The host is slow until it is healed: its network, with `delay` for each packet or at `rate` as tc writes
-        them; or all that runs there, on so many of the machine's processors."""
+        """Throttles a node until `heal` is called.
+
+        Args:
+            host: The node's name.
+            delay: Packet delay in tc syntax, such as "50ms". Needs `netns`.
+            rate: Bandwidth limit in tc syntax, such as "10mbit". Needs `netns`.
+            cpus: CPU quota for the whole node, in cores. Needs root.
+        """
         self._check_host(host)
         if cpus:
-            quota.hold_back(self.network.namespace(host), cpus, lambda: [item.pid for item in self.processes(host)])
+            quota.throttle(self.network.namespace(host), cpus, lambda: [item.pid for item in self.processes(host)])
         if delay or rate or not cpus:
-            self._own_network(host).slow(host, delay, rate)
+            self._require_netns(host).slow(host, delay, rate)
 
     def is_cut(self, host: str) -> bool:
+        """Returns whether the node is disconnected."""
         return self.shape.netns and self.network.is_cut(host)
 
-    def _own_network(self, host: str) -> Network:
+    def _require_netns(self, host: str) -> Network:
         self._check_host(host)
         if not self.shape.netns:
-            raise UsageError("the hosts of this devcluster share the machine's network", hint="start it with --netns")
+            raise UsageError("the nodes of this devcluster share the machine's network", hint="start it with --netns")
         return self.network
 
     def stop_slurmctld(self) -> None:
-        """Slurm's own controller is taken down in order; jobs and steps go on, and no command is answered.
+        """Stops slurmctld. Jobs and job steps keep running, but Slurm commands fail.
 
-        Killed, it would forget what it has not saved yet: a job of the last seconds is pending again.
+        This uses SIGTERM: after SIGKILL, slurmctld would lose unsaved state and see recent jobs as pending again.
         """
         daemon = [process for process in self.processes() if process.role == "slurmctld"]
         processes.send(daemon, signal.SIGTERM, 10.0)
@@ -269,39 +315,39 @@ class DevCluster(FolderCluster):
             raise LaunchError("slurmctld does not stop", hint=f"see {self.folder / 'log'}")
 
     def start_slurmctld(self) -> None:
-        """It starts again from its saved state; returns when it answers."""
+        """Restarts slurmctld from its saved state and waits until it responds."""
         if any(process.role == "slurmctld" for process in self.processes()):
             raise UsageError("slurmctld is alive", hint="stop it first")
         self._spawn_slurmctld()
         self._await(lambda: bool(self.states()), time.monotonic() + self.START_SECONDS, "slurmctld")
 
     def states(self) -> dict[str, str]:
-        """State of each host as Slurm sees it ("idle", "allocated", "down*", ...); empty when Slurm is silent."""
-        answer = self._ask("sinfo", "--noheader", "--Node", "--format=%N %T", "--partition=dev")
-        return dict(line.split(maxsplit=1) for line in answer.splitlines())
+        """Returns each node's Slurm state ("idle", "allocated", "down*", ...), or {} if Slurm does not respond."""
+        output = self._query("sinfo", "--noheader", "--Node", "--format=%N %T", "--partition=dev")
+        return dict(line.split(maxsplit=1) for line in output.splitlines())
 
     def _check_host(self, host: str) -> None:
         if host not in self.hosts:
-            raise UsageError(f"no host {host!r} here", hint=f"there are {', '.join(self.hosts)}")
+            raise UsageError(f"unknown node {host!r}", hint=f"there are {', '.join(self.hosts)}")
 
     def _usable(self, host: str) -> bool:
         state = self.states().get(host, "")
         if state.startswith(LOST):
-            self._ask("scontrol", "update", f"NodeName={host}", "State=RESUME")
+            self._query("scontrol", "update", f"NodeName={host}", "State=RESUME")
         return state in USABLE
 
     def _slurmd_start(self, host: str) -> str:
-        """When the slurmd that slurmctld knows was started."""
-        words = self._ask("scontrol", "--oneliner", "show", "node", host).split()
-        return next((word.partition("=")[2] for word in words if word.startswith("SlurmdStartTime=")), "")
+        """Returns the node's SlurmdStartTime as known to slurmctld."""
+        fields = self._query("scontrol", "--oneliner", "show", "node", host).split()
+        return next((field.partition("=")[2] for field in fields if field.startswith("SlurmdStartTime=")), "")
 
-    def _ask(self, program: str, *arguments: str) -> str:
-        """What a Slurm command answers; empty when it fails or is silent."""
+    def _query(self, program: str, *arguments: str) -> str:
+        """Returns a Slurm command's stdout, or '' if it fails or times out."""
         command = [self._program(program), *arguments]
         try:
-            done = subprocess.run(
-                command, env=self.environ, capture_output=True, text=True, timeout=ANSWER_SECONDS, check=False
+            result = subprocess.run(
+                command, env=self.environ, capture_output=True, text=True, timeout=COMMAND_TIMEOUT, check=False
             )
         except subprocess.TimeoutExpired:
             return ""
-        return done.stdout if done.returncode == 0 else ""
+        return result.stdout if result.returncode == 0 else ""

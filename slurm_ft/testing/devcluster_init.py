@@ -1,8 +1,8 @@
-"""The init of one pretended host: starts its daemon and adopts every orphan below it.
+"""The init process of a simulated node: starts its daemon and adopts orphans as a child subreaper.
 
-So whatever a job does on a pretended host (fork twice, clear its environment, start a session) stays below the host's
-init, can be found there, and is reaped when it ends. The end of the daemon does not end the host: its jobs live on. It
-is written to the log, where `up` looks for it. Run as a plain script, with nothing imported from slurm_ft.
+Job processes stay its descendants even if they double-fork, clear their environment or call setsid, so they can be
+found and reaped. Jobs keep running if the daemon exits; the exit is logged for `up` to detect. This file runs as a
+plain script and must not import slurm_ft.
 """
 
 import contextlib
@@ -17,8 +17,8 @@ ENDED = "devcluster: the daemon has ended with exit code "
 
 
 def main(command: list[str]) -> None:
-    """Run the command, reap all that ends, and end when nothing is left below."""
-    # Whoever ends the cluster ends us last. A handler, unlike SIG_IGN, is not inherited by what we start.
+    """Runs the command and reaps children until none is left."""
+    # Init must exit last, so it ignores SIGTERM. Unlike SIG_IGN, a handler is not inherited by children.
     signal.signal(signal.SIGTERM, lambda number, frame: None)
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
         sys.exit(f"prctl: {os.strerror(ctypes.get_errno())}")

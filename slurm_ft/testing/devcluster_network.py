@@ -1,4 +1,4 @@
-"""Devcluster_network."""
+"""Network namespaces for the nodes of a test cluster (`--netns`), with partitions and throttling."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ PACKAGES = "apt-get install iproute2 util-linux"
 BRIDGE = re.compile(r"sft[0-9a-f]{6}")
 BLOCK = "198.18"
 FIRST_HOST = 11
-ANSWER_SECONDS = 10.0
+COMMAND_TIMEOUT = 10.0
 
 ENTER = 'hostname "$1" && mount --bind "$2" /etc/hosts && shift 2 && exec "$@"'
-"""What runs in a host's new namespaces: its name, its /etc/hosts, then the command."""
+"""Sets the hostname and /etc/hosts in a node's new namespaces, then runs the command."""
 
 
 def machine() -> str:
-    """The name of this machine, as slurm.conf has it."""
+    """Returns this machine's short hostname, as used in slurm.conf."""
     return socket.gethostname().split(".")[0]
 
 
 def cluster_id(folder: Path) -> str:
-    """Six letters that stand for a folder: names of network devices have room for 15."""
+    """Returns a six-character hash of the directory. Network device names are limited to 15 characters."""
     return hashlib.blake2s(os.fsencode(folder)).hexdigest()[:6]
 
 
 def unavailable_reason() -> str:
-    """Why hosts cannot have a network of their own here, or ''."""
+    """Returns why network namespaces are unavailable, or '' if they work."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     path = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/sbin"])
@@ -48,18 +48,18 @@ def unavailable_reason() -> str:
         _run("ip", "netns", "add", name)
     except LaunchError as error:
         return f"this kernel or container allows no network namespaces: {error.message}"
-    _quietly("ip", "netns", "delete", name)
+    _try_run("ip", "netns", "delete", name)
     return ""
 
 
 class Network:
-    """Each host is a network namespace, joined to the others by a bridge, on which the machine has the first address:
+    """One network namespace per node, connected by a bridge on which this machine has the first address.
 
-        machine  198.18.N.1    bridge sftXXXXXX    (XXXXXX stands for the cluster's folder)
+        machine  198.18.N.1    bridge sftXXXXXX    (XXXXXX is the cluster ID)
         node1    198.18.N.11   sftXXXXXX.1  <->  eth0 in the namespace sft-XXXXXX-node1
 
-    The addresses are from the block that RFC 2544 sets aside for testing networks. A host that is cut off keeps its
-    link, and its packets go nowhere, as when a switch dies. Holds no state: all is asked of the kernel.
+    RFC 2544 reserves these addresses for testing. A disconnected node keeps its link but loses all packets, as after a
+    switch failure. All state lives in the kernel.
     """
 
     def __init__(self, folder: Path, hosts: tuple[str, ...]) -> None:
@@ -73,7 +73,7 @@ class Network:
         return f"sft-{self.id}-{host}"
 
     def link(self, host: str) -> str:
-        """The end of a host's cable that is plugged into the bridge."""
+        """Returns the bridge-side device of a node's veth pair."""
         return f"{self.bridge}.{self._hosts.index(host) + 1}"
 
     def address(self, subnet: int, host: str) -> str:
@@ -86,7 +86,7 @@ class Network:
     # -- making and removing
 
     def choose_subnet(self) -> int:
-        """A third number of the address that nothing on this machine uses. Somebody can still be faster."""
+        """Returns a third address octet that is unused on this machine. It is not reserved."""
         used = set(re.findall(rf"\b{re.escape(BLOCK)}\.(\d+)\.", _run("ip", "-o", "-4", "addr", "show")))
         start = int(self.id, 16)
         for offset in range(256):
@@ -95,9 +95,9 @@ class Network:
         raise LaunchError(f"all of {BLOCK}.0.0/16 is in use on this machine")
 
     def make(self, subnet: int) -> None:
-        """Make bridge, namespaces and links; what an earlier cluster in this folder left is removed first."""
-        if why := unavailable_reason():
-            raise UsageError(f"--netns is not possible: {why}", hint="leave --netns out: hosts then share this network")
+        """Creates the bridge, namespaces and links, replacing those of an earlier cluster in this directory."""
+        if reason := unavailable_reason():
+            raise UsageError(f"--netns is not possible: {reason}", hint="omit --netns to use this machine's network")
         self.remove()
         named = {f"{BLOCK}.{subnet}.1": machine(), **{self.address(subnet, host): host for host in self._hosts}}
         lines = ["127.0.0.1 localhost", *(f"{address} {name}" for address, name in named.items())]
@@ -121,18 +121,17 @@ class Network:
         _run(*inside, "link", "set", "eth0", "up")
 
     def remove(self) -> None:
-        """Remove all that carries this cluster's id. Nothing there is no error."""
+        """Removes this cluster's namespaces and devices, if any."""
         _remove(self.id)
 
     # -- using
 
     def inside(self, host: str, command: list[str]) -> list[str]:
-        """A command line that runs `command` on a host: its network, its name, its /etc/hosts."""
+        """Wraps `command` to run with a node's network namespace, hostname and /etc/hosts."""
         return ["nsenter", f"--net=/run/netns/{self.namespace(host)}", *self._named(host, command)]
 
     def beside(self, command: list[str]) -> list[str]:
-        """A command line that runs `command` on the machine, which goes by its address on the bridge there: Slurm's
-        programs listen on the address that their host's name stands for."""
+        """Wraps `command` so that this machine's hostname resolves to its bridge address, where Slurm then listens."""
         return self._named(machine(), command)
 
     def _named(self, name: str, command: list[str]) -> list[str]:
@@ -140,30 +139,30 @@ class Network:
         return [*private, "sh", "-c", ENTER, "sh", name, str(self.hosts_file), *command]
 
     def cut(self, host: str) -> None:
-        """From now on no packet reaches the host or leaves it, and nobody is told."""
+        """Silently drops all packets to and from the node."""
         _run("ip", "link", "set", self.link(host), "nomaster")
 
     def heal(self, host: str) -> None:
-        """Plug the host in again, at full speed."""
+        """Reconnects the node and removes any throttling."""
         _run("ip", "link", "set", self.link(host), "master", self.bridge)
-        for where, device in self._ends(host):
-            _quietly("tc", *where, "qdisc", "del", "dev", device, "root")
+        for options, device in self._ends(host):
+            _try_run("tc", *options, "qdisc", "del", "dev", device, "root")
 
     def is_cut(self, host: str) -> bool:
-        about: list[dict[str, Any]] = json.loads(_run("ip", "-json", "link", "show", self.link(host)))
-        return "master" not in about[0]
+        links: list[dict[str, Any]] = json.loads(_run("ip", "-json", "link", "show", self.link(host)))
+        return "master" not in links[0]
 
     def slow(self, host: str, delay: str = "", rate: str = "") -> None:
-        """Delay each packet to and from the host, or let through so much a second, in the words of tc."""
+        """Adds packet delay or a bandwidth limit (in tc syntax) in both directions."""
         if not delay and not rate:
-            raise UsageError("how slow?", hint="give --delay 50ms, --rate 10mbit, or both")
+            raise UsageError("no delay or rate was given", hint="give --delay 50ms, --rate 10mbit, or both")
         if delay:
             discipline = ["netem", "delay", delay, *(["rate", rate] if rate else [])]
         else:
             discipline = ["tbf", "rate", rate, "burst", "32kb", "latency", "400ms"]
         try:
-            for where, device in self._ends(host):
-                _run("tc", *where, "qdisc", "replace", "dev", device, "root", *discipline)
+            for options, device in self._ends(host):
+                _run("tc", *options, "qdisc", "replace", "dev", device, "root", *discipline)
         except LaunchError as error:
             if "kind is unknown" not in error.message:
                 raise
@@ -175,7 +174,7 @@ class Network:
 
 
 def sweep(in_use: Callable[[Path], bool]) -> list[str]:
-    """Remove the networks of clusters that are no more; gives their ids. `in_use(folder)` says which are."""
+    """Removes the networks of clusters for which `in_use(folder)` is false, and returns their IDs."""
     removed = []
     for bridge in json.loads(_run("ip", "-json", "-details", "link", "show", "type", "bridge") or "[]"):
         name, folder = bridge.get("ifname", ""), bridge.get("ifalias", "")
@@ -185,38 +184,38 @@ def sweep(in_use: Callable[[Path], bool]) -> list[str]:
     return removed
 
 
-def _remove(number: str) -> None:
-    for line in _quietly("ip", "netns", "list").splitlines():
+def _remove(cluster: str) -> None:
+    for line in _try_run("ip", "netns", "list").splitlines():
         name = line.split()[0] if line.strip() else ""
-        if name.startswith(f"sft-{number}-"):
-            _quietly("ip", "netns", "delete", name)
-    for line in _quietly("ip", "-brief", "link", "show").splitlines():
+        if name.startswith(f"sft-{cluster}-"):
+            _try_run("ip", "netns", "delete", name)
+    for line in _try_run("ip", "-brief", "link", "show").splitlines():
         name = line.split()[0].partition("@")[0]
-        if name == f"sft{number}" or name.startswith(f"sft{number}."):
-            _quietly("ip", "link", "delete", name)
+        if name == f"sft{cluster}" or name.startswith(f"sft{cluster}."):
+            _try_run("ip", "link", "delete", name)
 
 
 def _run(*command: str) -> str:
-    """What a command prints. Raises LaunchError, with its words, when it fails."""
+    """Returns a command's stdout. Raises LaunchError with its stderr if it fails."""
     path = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/sbin"])
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             capture_output=True,
             text=True,
-            timeout=ANSWER_SECONDS,
+            timeout=COMMAND_TIMEOUT,
             check=False,
             env={**os.environ, "PATH": path},
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise LaunchError(f"`{' '.join(command)}` failed: {error}") from None
-    if done.returncode:
-        raise LaunchError(f"`{' '.join(command)}` failed: {done.stderr.strip()}")
-    return done.stdout
+    if result.returncode:
+        raise LaunchError(f"`{' '.join(command)}` failed: {result.stderr.strip()}")
+    return result.stdout
 
 
-def _quietly(*command: str) -> str:
-    """The same, where a failure does not matter."""
+def _try_run(*command: str) -> str:
+    """Returns a command's stdout, or '' if it fails."""
     try:
         return _run(*command)
     except LaunchError:

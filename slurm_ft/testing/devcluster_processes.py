@@ -1,14 +1,12 @@
-"""Which processes belong to a devcluster and how they are ended; and a network for each of its hosts (`--netns`).
+"""Finds and kills the processes of a devcluster.
 
-Nothing is remembered: every question is answered from /proc at the moment it is asked, so a crash leaves nothing stale
-behind. A process belongs to the cluster in folder F when one of these holds:
+Every query reads /proc, so a crash leaves no stale state. A process belongs to the cluster in directory F if:
 
-1. we started it: CLUSTER_TAG=F is in its environment. That is each host's init (devcluster_init) and the daemon below it. A
-   slurmstepd writes its title over its environment; the log file that it holds open tells its host;
-2. Slurm started it: SLURM_CONF=F/slurm.conf and SLURMD_NODENAME are in its environment. A user's own shell has
-   the first (from `env`) and never the second;
-3. one of its ancestors is of kind 1 or 2: a child that cleared its environment. The inits adopt orphans;
-4. it is a Slurm client (srun, salloc, ...) that talks to this cluster, started from outside.
+1. It has CLUSTER_TAG=F in its environment: the init processes and daemons. slurmstepd overwrites its environment
+   with its title, so its open log file identifies its node.
+2. Slurm started it: it has SLURM_CONF=F/slurm.conf and SLURMD_NODENAME. A user's shell has only the former.
+3. It descends from a process of kind 1 or 2. This covers cleared environments, since init adopts orphans.
+4. It is a Slurm client (srun, salloc, ...) for this cluster, started from outside.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from slurm_ft.syscalls import ProcessHandle
 CLUSTER_TAG = "SLURM_FT_DEVCLUSTER_MARK"
 HOST = "SLURM_FT_DEVCLUSTER_HOST"
 DAEMONS = frozenset({"munged", "slurmctld", "slurmscriptd", "slurmd", "slurmdbd", "mariadbd"})
-WATCHER = "watcher"  # stands for a host, in HOST
+WATCHER = "watcher"  # the value of HOST for the watcher process
 CLIENTS = frozenset({"srun", "salloc", "sbatch", "sattach"})
 
 
@@ -53,7 +51,7 @@ class _Row:
 
 
 def find(folder: Path) -> list[Process]:
-    """All living processes of the cluster in `folder`, without the one that asks."""
+    """Returns the live processes of the cluster in `folder`, except the caller."""
     rows = {row.pid: row for pid in os.listdir("/proc") if pid.isdigit() and (row := _read_row(int(pid)))}
     known: dict[int, Process | None] = {}
     for pid in rows:
@@ -62,11 +60,11 @@ def find(folder: Path) -> list[Process]:
 
 
 def end(select_: Callable[[], Iterable[Process]], deadline: float) -> list[Process]:
-    """SIGKILL what `select_` finds until it finds nothing; returns what outlived the deadline.
+    """Kills the processes that `select_` returns until none is left. Returns those that survive the deadline.
 
-    A host that dies does not see itself die. So all are stopped first, and then killed, children before their
-    parents: the kernel wakes up a stopped process whose parent dies, with SIGHUP, and an srun that gets SIGHUP ends
-    its step, on other hosts too. The inits go when all others are gone: they keep the orphans together.
+    Processes on a crashing node must not react to each other's deaths. So all are stopped first, then killed, children
+    before parents: the kernel wakes a stopped orphan with SIGHUP, and srun would then cancel its job step on other
+    nodes too. Init processes go last, because they adopt the orphans.
     """
     while left := list(select_()):
         victims = [process for process in left if process.role != "init"] or left
@@ -79,10 +77,10 @@ def end(select_: Callable[[], Iterable[Process]], deadline: float) -> list[Proce
 
 
 def send(processes: Iterable[Process], number: int, wait: float = 0.0) -> None:
-    """Send a signal to each (0: none), then wait up to `wait` seconds until all of them have ended."""
+    """Signals the processes (0 sends nothing), then waits up to `wait` seconds for them to exit."""
     with ExitStack() as stack:
         handles = [stack.enter_context(handle) for process in processes if (handle := _open(process)) is not None]
-        for handle in handles:  # nothing but signals in this loop: they should all come at once
+        for handle in handles:  # keep this loop tight, so the signals arrive together
             handle.send_signal(number)
         deadline = time.monotonic() + wait
         for handle in handles:
@@ -107,7 +105,7 @@ def _classify(pid: int, rows: dict[int, _Row], known: dict[int, Process | None],
     row = rows.get(pid)
     if row is None:
         return None
-    known[pid] = None  # also ends a circle, which a reused parent pid could make
+    known[pid] = None  # also breaks cycles caused by PID reuse
     parent = _classify(row.parent, rows, known, folder)
     known[pid] = _by_environment(row, _read_environment(pid), folder) or _by_parent(row, parent)
     return known[pid]
@@ -129,7 +127,7 @@ def _by_environment(row: _Row, environment: dict[str, str], folder: Path) -> Pro
 
 
 def _by_parent(row: _Row, parent: Process | None) -> Process | None:
-    # What a client of the user has below it (salloc: a shell) is the user's.
+    # Children of a client, such as salloc's shell, belong to the user.
     if parent is None or parent.role == "client":
         return None
     role = row.name if row.name in DAEMONS or row.name == "slurmstepd" else "job"
@@ -137,7 +135,7 @@ def _by_parent(row: _Row, parent: Process | None) -> Process | None:
 
 
 def _read_row(pid: int) -> _Row | None:
-    """Name, parent and start time; None when it is gone, a zombie, or a kernel thread."""
+    """Returns a process's name, parent and start time, or None if it has exited."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except OSError:
@@ -150,11 +148,11 @@ def _read_row(pid: int) -> _Row | None:
 
 
 def _host_by_log(pid: int, folder: Path) -> str:
-    """The host whose log file this process has open; empty when there is none."""
+    """Returns the node whose log file this process has open, or ''."""
     start, targets = f"{folder}/log/", []
     with suppress(OSError):  # the process has ended
         for descriptor in os.listdir(f"/proc/{pid}/fd"):
-            with suppress(OSError):  # it has closed this one meanwhile
+            with suppress(OSError):  # the descriptor was just closed
                 targets.append(os.readlink(f"/proc/{pid}/fd/{descriptor}"))
     logs = [target.removesuffix(" (deleted)") for target in targets if target.startswith(start)]
     return logs[0].removeprefix(start).removesuffix(".log") if logs else ""

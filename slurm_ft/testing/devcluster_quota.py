@@ -1,4 +1,4 @@
-"""A host of the devcluster that is slow: its processes share a quota of the machine's processors."""
+"""Throttles a devcluster node with a cgroup CPU quota."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from slurm_ft.errors import UsageError
 
 ROOT = Path("/sys/fs/cgroup")
 PERIOD = 100_000
-"""Microseconds in which the quota is given out anew."""
+"""The CFS period in microseconds."""
 ROUNDS = 3
-"""A process that is moved may have started another one just before."""
+"""Passes over the process list, because a process may fork just before it is moved."""
 
 
-def hold_back(name: str, cpus: float, pids: Callable[[], Iterable[int]]) -> None:
-    """Put these processes, and all that they start, into a control group that may use so many processors."""
+def throttle(name: str, cpus: float, pids: Callable[[], Iterable[int]]) -> None:
+    """Moves the processes into a cgroup that limits them and their future children to `cpus` cores."""
     group = _folder(name)
     try:
         if group.parent == ROOT:
@@ -29,19 +29,19 @@ def hold_back(name: str, cpus: float, pids: Callable[[], Iterable[int]]) -> None
             (group / "cpu.cfs_period_us").write_text(str(PERIOD))
             (group / "cpu.cfs_quota_us").write_text(str(quota))
     except OSError as error:
-        hint = "it takes root, and a container that has them writable"
+        hint = "this needs root and a writable /sys/fs/cgroup"
         raise UsageError(f"this machine's control groups cannot be used: {error.strerror}", hint) from None
     for _ in range(ROUNDS):
-        _move(set(pids()) - set(_within(group)), group)
+        _move(set(pids()) - set(_member_pids(group)), group)
 
 
-def let_go(name: str) -> bool:
-    """Take the quota away; says whether there was one."""
+def release(name: str) -> bool:
+    """Removes the quota. Returns whether there was one."""
     group = _folder(name)
     if not group.is_dir():
         return False
     for _ in range(ROUNDS):
-        _move(_within(group), group.parent)
+        _move(_member_pids(group), group.parent)
     with suppress(OSError):  # a zombie is still there
         group.rmdir()
     return True
@@ -54,9 +54,9 @@ def _move(pids: Iterable[int], group: Path) -> None:
 
 
 def _folder(name: str) -> Path:
-    """Where this group is, by the second version of control groups or by the first."""
+    """Returns the cgroup's directory under cgroup v2 or v1."""
     return (ROOT if (ROOT / "cgroup.controllers").exists() else ROOT / "cpu") / name
 
 
-def _within(group: Path) -> list[int]:
+def _member_pids(group: Path) -> list[int]:
     return [int(line) for line in (group / "cgroup.procs").read_text().split()]

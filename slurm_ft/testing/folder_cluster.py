@@ -1,9 +1,8 @@
-"""What lives in a folder of its own and on this machine alone: the daemons of a pretended cluster, whichever it is.
+"""The base class of single-machine clusters whose files live in one directory.
 
-The object holds no state: which processes there are is read from /proc, what was asked for from the folder. So another
-process can take the cluster over, and `down` works after any crash. Two commands never work on one folder at the same
-time: each holds a lock on it. A watcher process waits for the owner, the process that must not be outlived. When
-the owner ends, in whatever way, the watcher takes the cluster down.
+Processes are read from /proc and the configuration from the directory, so another process can attach, and `down` works
+after any crash. A lock on the directory serializes commands. A watcher process stops the cluster when its owner process
+exits for any reason.
 """
 
 from __future__ import annotations
@@ -29,16 +28,16 @@ from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.devcluster_init import ENDED
 from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, WATCHER, Process
 
-ATTEMPTS = 3  # of `up`, when a port was taken between our look and the daemon's
+ATTEMPTS = 3  # `up` retries if another process binds a port before the daemon does
 INIT = Path(__file__).with_name("devcluster_init.py")
 
 
 class PortTaken(LaunchError):
-    """Somebody else took a port first."""
+    """Another process bound a daemon's port first."""
 
 
 def run_command(command: Sequence[str], environ: Mapping[str, str]) -> int:
-    """Run a command to its end; gives its exit code as a shell does. Raises UsageError for one that is not there."""
+    """Runs a command and returns its shell-style exit code. Raises UsageError if it cannot start."""
     try:
         code = subprocess.run(command, env=environ, check=False).returncode
     except OSError as error:
@@ -47,10 +46,10 @@ def run_command(command: Sequence[str], environ: Mapping[str, str]) -> int:
 
 
 class FolderCluster(ABC):
-    """The daemons that belong to a folder. Who inherits from it says how they start and stop."""
+    """A set of daemons tied to a directory. Subclasses implement starting and stopping them."""
 
     MODULE: ClassVar[str]
-    """Its command line. The hidden command `watch` there takes the cluster down."""
+    """The module with the cluster's CLI, whose hidden `watch` command is the watcher process."""
     START_SECONDS: ClassVar[float] = 60.0
 
     def __init__(self, folder: str | os.PathLike[str] | None, die_with: int | None) -> None:
@@ -67,7 +66,12 @@ class FolderCluster(ABC):
         self.down()
 
     def up(self) -> None:
-        """Start everything; returns when all hosts can be used. On an error nothing is left running."""
+        """Starts the cluster and waits until all nodes are usable. Leaves nothing running on failure.
+
+        Raises:
+            UsageError: The directory is unusable or already has a running cluster.
+            LaunchError: A program is missing or a daemon did not start.
+        """
         self._check_machine()
         config.check_folder(self.folder)
         with self._lock(create=True):
@@ -86,26 +90,31 @@ class FolderCluster(ABC):
                     raise
 
     def down(self, keep: bool = False, grace: float = 3.0) -> None:
-        """End everything and remove the folder, unless `keep`. Nothing to end is not an error."""
+        """Stops the cluster, if it is running, and removes its directory.
+
+        Args:
+            keep: Keep the directory and its logs.
+            grace: Seconds that jobs get to exit before they are killed.
+        """
         config.check_folder(self.folder)
         if not self.folder.exists():
             return
         with self._lock():
             if not self.folder.exists():
                 return  # another `down` was faster
-            self._recall()
+            self._load_shape()
             self._stop(grace)
             if not keep:
                 config.clear_folder(self.folder)
                 self.folder.rmdir()
 
     def watch(self, owner: int) -> None:
-        """Take the cluster down when the descriptor `owner`, such as a pidfd, becomes readable."""
+        """Stops the cluster when the descriptor `owner`, such as a pidfd, becomes readable."""
         select.select([owner], [], [])
         self.down(grace=0)
 
     def watch_process(self, owner: int, started: int) -> None:
-        """Take the cluster down when the process with this PID and start time exits."""
+        """Stops the cluster when the process with this PID and start time exits."""
         with suppress(ProcessLookupError), ProcessHandle(owner) as handle:
             if start_time(owner) == started:
                 self.watch(handle.fileno())
@@ -114,33 +123,33 @@ class FolderCluster(ABC):
 
     @abstractmethod
     def _check_machine(self) -> None:
-        """Raise when this machine lacks what the cluster is made of."""
+        """Raises if a required program or privilege is missing."""
 
     @abstractmethod
-    def _recall(self) -> None:
-        """Learn from the folder what was started there, by whomever."""
+    def _load_shape(self) -> None:
+        """Loads the shape of the existing cluster from the directory."""
 
     @abstractmethod
     def _start(self) -> None:
-        """Start all daemons; returns when all hosts can be used."""
+        """Starts the daemons and waits until all nodes are usable."""
 
     @abstractmethod
     def _stop(self, grace: float) -> None:
-        """End all processes, after `grace` seconds at most, and leave nothing outside the folder."""
+        """Stops all processes, killing them after `grace` seconds, and cleans up everything outside the directory."""
 
     def processes(self, host: str | None = None) -> list[Process]:
-        """All processes of the cluster, or of one host."""
-        found = processes.find(self.folder)
-        return found if host is None else [process for process in found if process.host == host]
+        """Returns the processes of the cluster, or only those of the node `host`."""
+        members = processes.find(self.folder)
+        return members if host is None else [process for process in members if process.host == host]
 
     def _start_watcher(self) -> None:
-        """The watcher also gets the owner's start time, because the PID may be reused before it looks."""
+        """Starts the watcher. It gets the owner's start time too, in case the PID is reused."""
         if self.owner == 0:
             return
         try:
             started = start_time(self.owner)
         except OSError as error:
-            raise UsageError(f"no process {self.owner} to live with: {error.strerror}") from None
+            raise UsageError(f"no process {self.owner} for --die-with: {error.strerror}") from None
         command = [sys.executable, "-m", self.MODULE, "watch", "--folder", str(self.folder)]
         with open(self.folder / "log" / "watcher.out", "ab") as out:
             environment = outside_slurm() | {CLUSTER_TAG: str(self.folder), HOST: WATCHER}
@@ -149,28 +158,28 @@ class FolderCluster(ABC):
     # -- waiting and locking
 
     def _await(self, ready: Callable[[], bool], deadline: float, *needed: str) -> None:
-        """Wait for `ready`. `needed` names daemons or hosts whose end, or silence, is the reason if it never is."""
+        """Polls `ready`. Raises LaunchError at the deadline, or if a daemon or node in `needed` exits."""
         while not ready():
-            if gone := [name for name in needed if ENDED in self._log(name)]:
-                self._explain(f"{gone[0]} ended while the devcluster was starting", gone[0])
+            if exited := [name for name in needed if ENDED in self._log(name)]:
+                self._raise_with_log(f"{exited[0]} ended while the devcluster was starting", exited[0])
             if time.monotonic() > deadline:
-                self._explain(f"{needed[0]} was not ready within {self.START_SECONDS:.0f} s", needed[0])
+                self._raise_with_log(f"{needed[0]} was not ready within {self.START_SECONDS:.0f} s", needed[0])
             time.sleep(0.03)
 
     def _log(self, name: str) -> str:
         return (self.folder / "log" / f"{name}.out").read_text(errors="replace")
 
-    def _explain(self, sentence: str, daemon: str) -> None:
-        """Raise, with the last words of the daemon."""
+    def _raise_with_log(self, message: str, daemon: str) -> None:
+        """Raises an error that includes the tail of the daemon's log."""
         lines = self._log(daemon).splitlines()
         tail = "\n".join(f"  {line}" for line in lines[-8:])
         taken = any("Address already in use" in line for line in lines)
         kind = PortTaken if taken else LaunchError
-        raise kind(f"{sentence}; its last lines:\n{tail}", hint=f"all logs are in {self.folder / 'log'}")
+        raise kind(f"{message}; its last lines:\n{tail}", hint=f"all logs are in {self.folder / 'log'}")
 
     @contextmanager
     def _lock(self, create: bool = False) -> Iterator[None]:
-        """One command at a time. The lock is on the folder itself: it needs no file, and ends with its holder."""
+        """Locks the directory itself, which needs no lock file and is released when the holder exits."""
         if create:
             self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
@@ -186,14 +195,14 @@ class FolderCluster(ABC):
 
 
 def resolve(folder: str | os.PathLike[str] | None) -> Path:
-    """An absolute path without links: it is what marks the processes of the cluster."""
-    chosen = Path(folder) if folder is not None else config.default_folder()
-    # A link in the last place is refused later, so only the parents are followed.
-    return chosen.parent.resolve() / chosen.name
+    """Returns the canonical path of the directory, which identifies the cluster's processes."""
+    path = Path(folder) if folder is not None else config.default_folder()
+    # Resolve only the parents: check_folder rejects a symlink as the last component.
+    return path.parent.resolve() / path.name
 
 
 def in_use(folder: Path) -> bool:
-    """Is there a devcluster in the folder, or a command that works on one?"""
+    """Returns whether a cluster is running in the directory or a command has locked it."""
     if not config.is_devcluster(folder):
         return False
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
@@ -207,12 +216,12 @@ def in_use(folder: Path) -> bool:
 
 
 def outside_slurm() -> dict[str, str]:
-    """This process's environment without the traces of a Slurm job or of another devcluster around it."""
-    ours = (CLUSTER_TAG, HOST, "SLURMD_NODENAME", env.DEVCLUSTER)
+    """Returns os.environ without the variables of an enclosing Slurm job or devcluster."""
+    excluded = (CLUSTER_TAG, HOST, "SLURMD_NODENAME", env.DEVCLUSTER)
     return {
         key: value
         for key, value in os.environ.items()
-        if key not in ours and (key.startswith("SLURM_FT_") or not key.startswith("SLURM_"))
+        if key not in excluded and (key.startswith("SLURM_FT_") or not key.startswith("SLURM_"))
     }
 
 
@@ -222,7 +231,7 @@ def detach(
     out: IO[bytes],
     cwd: Path | None = None,
 ) -> None:
-    """Start a process that is nobody's child, so that nobody has to wait for it."""
+    """Starts a daemonized process, which the caller does not have to reap."""
     subprocess.run(
         [config.program("setsid"), "--fork", *command],
         env=environment,

@@ -1,5 +1,7 @@
-"""Images made of this machine's own Python, in a moment and without a network, for tests and measurements: an almost
-empty root, into which each container has /usr and this Python bound."""
+"""Builds minimal container images offline, for tests and benchmarks.
+
+An image is an almost empty root file system. Containers bind-mount this machine's /usr and Python into it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ FOLDERS = ("dev", "etc", "proc", "root", "run", "sys", "tmp", "usr", "var", "var
 PATH = f"{Path(sys.executable).parent}:/usr/bin:/bin"
 FILES = {"etc/passwd": "root:x:0:0::/root:/bin/sh\n", "etc/group": "root:x:0:\n",
          ".singularity.d/env/10-path.sh": f"export PATH={PATH}\n"}  # fmt: skip
-"""The last is how an image for Apptainer sets a variable."""
+"""Files in the image. Apptainer images set environment variables through .singularity.d/env."""
 IMAGE = "localhost/slurm-ft:test"
 CHECKOUT = Path(__file__).resolve().parents[2]
 HYBRID = Path("/sys/fs/cgroup/unified")
@@ -37,31 +39,31 @@ class Image:
 
     @property
     def options(self) -> list[str]:
-        """What `slurm-ft` is to be told."""
+        """The `slurm-ft` options that select this image."""
         return [f"--image={self.name}", f"--container-runtime={self.runtime}", *(f"--bind={bind}" for bind in binds())]
 
 
 def binds() -> list[str]:
-    """What makes the image whole."""
-    pythons = {str(Path(place).resolve()) for place in (sys.prefix, sys.base_prefix)}
-    return ["/usr:/usr:ro", *(f"{place}:{place}:ro" for place in sorted(pythons) if not place.startswith("/usr"))]
+    """Returns the bind mounts that provide /usr and Python."""
+    pythons = {str(Path(path).resolve()) for path in (sys.prefix, sys.base_prefix)}
+    return ["/usr:/usr:ro", *(f"{path}:{path}:ro" for path in sorted(pythons) if not path.startswith("/usr"))]
 
 
 def unavailable_reason(runtime: str) -> str:
-    """Why there can be no container by this runtime here, or ''."""
+    """Returns why this runtime cannot be used on this machine, or ''."""
     program = "runc" if runtime == "oci" else runtime
     if os.getuid() != 0:
-        return "images are made by root here"
+        return "building the test images needs root"
     return "" if shutil.which(program) else f"there is no {program}: scripts/test installs it where it can"
 
 
 def make(runtime: str, folder: Path) -> Image:
-    """An image for `podman`, `apptainer` or `oci`, in this folder."""
+    """Builds an image for `podman`, `apptainer` or `oci` in `folder`."""
     return {"podman": _podman, "apptainer": _apptainer, "oci": _bundle}[runtime](folder)
 
 
 def fill(root: Path) -> None:
-    """The almost empty root, as a folder."""
+    """Creates the minimal root file system in `root`."""
     for name in FOLDERS:
         (root / name).mkdir(parents=True, exist_ok=True)
     for name in ("tmp", "var/tmp"):
@@ -74,18 +76,20 @@ def fill(root: Path) -> None:
 
 
 def _add_sleep(root: Path) -> None:
-    """`sleep` with its libraries: it keeps a pod's namespaces, and nothing is bound into it for that."""
+    """Copies `sleep` and its libraries into the image for the pod sandbox, which has no bind mounts."""
     program = shutil.which("sleep") or "/usr/bin/sleep"
-    needed = subprocess.run(["ldd", program], check=True, capture_output=True, text=True, timeout=60).stdout
-    for place in (program, *re.findall(r"(/\S+) \(0x", needed)):
-        inside = Path(os.path.realpath(root / place[1:]))  # through links such as lib64, which may lead nowhere yet
-        inside.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(place, inside)
+    libraries = subprocess.run(["ldd", program], check=True, capture_output=True, text=True, timeout=60).stdout
+    for path in (program, *re.findall(r"(/\S+) \(0x", libraries)):
+        target = Path(os.path.realpath(root / path[1:]))  # follows symlinks such as lib64, which may still dangle
+        target.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(path, target)
 
 
 def archive(file: Path) -> str:
-    """The almost empty root as an archive for `ctr images import`; returns the image's name. Without a command of its
-    own it sleeps. Who runs it binds what `binds` says, and CHECKOUT."""
+    """Writes the image as an archive for `ctr images import`, and returns its name.
+
+    Its default command sleeps. Containers must mount `binds()` and CHECKOUT.
+    """
     layer = io.BytesIO()
     with tempfile.TemporaryDirectory() as folder, tarfile.open(fileobj=layer, mode="w") as tar:
         fill(Path(folder, "root"))
@@ -101,20 +105,20 @@ def archive(file: Path) -> str:
     members = {"manifest.json": json.dumps(manifest).encode(), "config.json": json.dumps(config).encode()}
     with tarfile.open(file, mode="w") as tar:
         for member, content in (members | {"layer.tar": layer.getvalue()}).items():
-            about = tarfile.TarInfo(member)
-            about.size = len(content)
-            tar.addfile(about, io.BytesIO(content))
+            info = tarfile.TarInfo(member)
+            info.size = len(content)
+            tar.addfile(info, io.BytesIO(content))
     return IMAGE
 
 
 def _apptainer(folder: Path) -> Image:
     fill(folder / "root")
-    # A root without CAP_SYS_RESOURCE cannot give all privileges on.
+    # Without CAP_SYS_RESOURCE, root cannot pass all its capabilities to the container.
     return Image("apptainer", str(folder / "root"), {"APPTAINER_NO_PRIVS": "1"})
 
 
 def _bundle(folder: Path) -> Image:
-    """What `runc spec` writes, with the variables of our image."""
+    """Builds an OCI bundle from `runc spec`, with the image's PATH."""
     subprocess.run(["runc", "spec"], cwd=folder, check=True, timeout=60)
     config = json.loads((folder / "config.json").read_text())
     config["process"]["env"] = [f"PATH={PATH}"]
@@ -124,9 +128,9 @@ def _bundle(folder: Path) -> Image:
 
 
 def oci_conf(folder: Path) -> str:
-    """Slurm's oci.conf for runc, which keeps its state in this folder."""
-    orders = {"Query": "state", "Kill": "kill --all", "Delete": "delete --force", "Run": "run --bundle %b"}
-    lines = (f'RunTime{what}="runc --root={folder} {order} %n.%u.%j.%s.%t"' for what, order in orders.items())
+    """Returns a Slurm oci.conf for runc, with runc's state in `folder`."""
+    commands = {"Query": "state", "Kill": "kill --all", "Delete": "delete --force", "Run": "run --bundle %b"}
+    lines = (f'RunTime{action}="runc --root={folder} {command} %n.%u.%j.%s.%t"' for action, command in commands.items())
     return "\n".join(lines) + "\n"
 
 
@@ -145,13 +149,13 @@ graphroot = "{folder}/storage"
 
 WRAPPER = """\
 #!/bin/sh
-# crun does not run where the second version of cgroups has a part of the controllers: it is not to see that.
+# crun refuses hybrid cgroup setups, so hide the cgroup v2 mount from it.
 exec unshare --mount sh -c 'umount {hybrid}; exec {podman} "$@"' podman "$@"
 """
 
 
 def _podman(folder: Path) -> Image:
-    """The image lies in a storage of its own."""
+    """Imports the image into a private Podman storage in `folder`."""
     program = shutil.which("podman")
     assert program is not None
     files = {"CONTAINERS_CONF": SETTINGS, "CONTAINERS_STORAGE_CONF": STORAGE.format(folder=folder)}

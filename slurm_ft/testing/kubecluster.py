@@ -1,11 +1,11 @@
-"""A real Kubernetes on this machine, to try slurm-ft on and to test it with.
+"""A real Kubernetes on this machine, for trying and testing slurm-ft.
 
     python -m slurm_ft.testing.kubecluster up --nodes 3
     eval "$(python -m slurm_ft.testing.kubecluster env)"
     kubectl get nodes
     python -m slurm_ft.testing.kubecluster down
 
-Each node is a containerd and a kubelet with a network, process numbers and mounts of their own. Pods have addresses on
+Each node is a containerd and a kubelet in their own network, PID and mount namespaces. Pods have addresses on
 one network with the nodes and the machine. Nothing is written outside the folder, and `down` leaves no process.
 """
 
@@ -29,12 +29,14 @@ __all__ = ["KubeCluster", "main"]
 
 PROGRAM = "python -m slurm_ft.testing.kubecluster"
 
-folder_option = click.option("--folder", type=click.Path(path_type=Path), help="Where it lives. [default: your own]")
+folder_option = click.option(
+    "--folder", type=click.Path(path_type=Path), help="Cluster directory. [default: a per-user directory]"
+)
 
 
 def shape_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """--nodes and --gpus: the fields of Shape."""
-    gpus = click.option("--gpus", type=int, default=Shape.gpus, show_default=True, help="Pretended GPUs of each node.")
+    """Adds an option for each field of Shape."""
+    gpus = click.option("--gpus", type=int, default=Shape.gpus, show_default=True, help="Fake GPUs per node.")
     return click.option("--nodes", type=int, default=Shape.nodes, show_default=True, help="Number of nodes.")(
         gpus(command)
     )
@@ -42,28 +44,28 @@ def shape_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def main() -> None:
-    """A real Kubernetes on this machine, in a folder of its own."""
-    # SIGTERM ends us through `finally`, like Ctrl-C does: what was started gets ended.
+    """Run a real Kubernetes cluster on this machine."""
+    # Unwind on SIGTERM as on Ctrl-C, so that `finally` blocks stop the daemons.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
 
 
 @main.command()
 @shape_options
 @folder_option
-@click.option("--die-with", type=int, metavar="PID", help="Take the cluster down when this process ends.")
+@click.option("--die-with", type=int, metavar="PID", help="Stop the cluster when this process exits.")
 def up(folder: Path | None, die_with: int | None, **shape: int) -> None:
     """Start a cluster. Returns when all nodes are ready."""
     cluster = KubeCluster(folder=folder, die_with=die_with or 0, **shape)
     cluster.up()
-    where = f" --folder {shlex.quote(str(folder))}" if folder else ""
-    click.echo(f'ready: {", ".join(cluster.nodes)}. To use them: eval "$({PROGRAM} env{where})"', err=True)
+    option = f" --folder {shlex.quote(str(folder))}" if folder else ""
+    click.echo(f'ready: {", ".join(cluster.nodes)}. To use them: eval "$({PROGRAM} env{option})"', err=True)
 
 
 @main.command()
 @folder_option
-@click.option("--keep", is_flag=True, help="Leave the folder with its logs.")
+@click.option("--keep", is_flag=True, help="Keep the cluster directory and its logs.")
 def down(folder: Path | None, keep: bool) -> None:
-    """End the cluster and all its pods, and remove its folder. Right after a crash, too."""
+    """Stop the cluster and everything on it, and remove its directory. Also works after a crash."""
     KubeCluster(folder=folder).down(keep=keep)
 
 
@@ -71,7 +73,7 @@ def down(folder: Path | None, keep: bool) -> None:
 @folder_option
 def status(folder: Path | None) -> None:
     """Show the nodes, as the API server sees them."""
-    cluster = running(folder)
+    cluster = attach_running(folder)
     states = cluster.states()
     click.echo(f"folder {cluster.folder}")
     for node in cluster.nodes:
@@ -82,8 +84,8 @@ def status(folder: Path | None) -> None:
 @main.command()
 @folder_option
 def env(folder: Path | None) -> None:
-    """Print the export lines that lead kubectl to this cluster; for `eval "$(... env)"`."""
-    for name, value in running(folder).settings.items():
+    """Print the exports that point kubectl at this cluster; for `eval "$(... env)"`."""
+    for name, value in attach_running(folder).settings.items():
         click.echo(f"export {name}={shlex.quote(value)}")
 
 
@@ -91,32 +93,32 @@ def env(folder: Path | None) -> None:
 @click.argument("node")
 @folder_option
 def kill_node(node: str, folder: Path | None) -> None:
-    """A node dies: SIGKILL to all that runs on it, and it answers nobody."""
-    running(folder).kill_node(node)
+    """Simulate a node failure: disconnect it and SIGKILL all its processes."""
+    attach_running(folder).kill_node(node)
 
 
 @main.command("revive-node")
 @click.argument("node")
 @folder_option
 def revive_node(node: str, folder: Path | None) -> None:
-    """A dead node boots again. Returns when it is ready."""
-    running(folder).revive_node(node)
+    """Restart a killed node and wait until it is ready."""
+    attach_running(folder).revive_node(node)
 
 
 @main.command()
 @click.argument("node")
 @folder_option
 def cut(node: str, folder: Path | None) -> None:
-    """A node and its pods lose their network and live on."""
-    running(folder).cut(node)
+    """Disconnect a node and its pods from the network; they keep running."""
+    attach_running(folder).cut(node)
 
 
 @main.command()
 @click.argument("node")
 @folder_option
 def heal(node: str, folder: Path | None) -> None:
-    """A node that was cut off has its network again."""
-    running(folder).heal(node)
+    """Reconnect a node after `cut`."""
+    attach_running(folder).heal(node)
 
 
 @main.command(context_settings={"ignore_unknown_options": True})
@@ -124,7 +126,7 @@ def heal(node: str, folder: Path | None) -> None:
 @folder_option
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def run(folder: Path | None, command: tuple[str, ...], **shape: int) -> None:
-    """Run a command on the cluster; if none is up, on one that lives as long as the command."""
+    """Run COMMAND on the cluster. Starts a temporary cluster if none is running."""
     cluster = KubeCluster(folder=folder, **shape)
     if cluster.processes():
         sys.exit(run_command(command, cluster.environ))
@@ -137,15 +139,15 @@ def run(folder: Path | None, command: tuple[str, ...], **shape: int) -> None:
 @click.option("--folder", type=click.Path(path_type=Path), required=True)
 @click.option("--owner", type=(int, int), metavar="PID START_TIME", required=True)
 def watch_owner(folder: Path, owner: tuple[int, int]) -> None:
-    """Started by `up`: wait for the end of the owner, then take the cluster down."""
+    """Wait for the owner process to exit, then stop the cluster. Started by `up`."""
     KubeCluster(folder=folder).watch_process(*owner)
 
 
-def running(folder: Path | None) -> KubeCluster:
-    """The cluster in the folder, which must be up."""
+def attach_running(folder: Path | None) -> KubeCluster:
+    """Returns the cluster in `folder`. Raises UsageError if it is not running."""
     cluster = KubeCluster.attach(folder)
     if not cluster.processes():
-        raise UsageError(f"the Kubernetes in {cluster.folder} is not running", hint=f"start it: `{PROGRAM} up`")
+        raise UsageError(f"the Kubernetes cluster in {cluster.folder} is not running", hint=f"start it: `{PROGRAM} up`")
     return cluster
 
 

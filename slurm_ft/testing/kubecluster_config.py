@@ -1,8 +1,8 @@
-"""What a pretended Kubernetes is made of, as text: its shape, its addresses, its daemons' command lines and files.
+"""The addresses, daemon command lines and configuration files of the test Kubernetes cluster.
 
-The folder holds everything: devcluster.json (the shape; its presence says that the folder is ours), control/ (keys and
-the certificate of the API server), kubeconfig, image.tar, log/, runs/ (the volume), and for each node a folder that is
-its /var/lib. All files are JSON, which is YAML too.
+The directory contains devcluster.json (the shape; it also marks the directory as a cluster), control/ (keys and the API
+server's certificate), kubeconfig, image.tar, log/, runs/ (the shared volume) and each node's /var/lib. YAML files are
+written as JSON.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ PACKAGES = "apt-get install etcd-server containerd runc containernetworking-plug
 CONTROL = "control"
 CLAIM = "runs"
 SERVICES = "198.19"
-"""The other half of the block for testing networks: there the API server has a second address, for pods."""
-ADDRESSES_A_NODE = 32
-MAX_NODES = 256 // ADDRESSES_A_NODE - 1
+"""The service IP range, the other half of RFC 2544's test block. Pods reach the API server through it."""
+ADDRESSES_PER_NODE = 32
+MAX_NODES = 256 // ADDRESSES_PER_NODE - 1
 GPU = "amd.com/gpu"
 
 SYSCTLS = {
@@ -41,7 +41,7 @@ SYSCTLS = {
     "kernel/keys/root_maxkeys": 1000000,
     "kernel/keys/root_maxbytes": 25000000,
 }
-"""What kubelet sets for the whole machine. Each node finds them set, and the machine keeps its own."""
+"""Sysctls that kubelet would set machine-wide. Nodes see bind-mounted files instead, so the machine is unaffected."""
 
 NODE = """\
 set -e
@@ -65,7 +65,7 @@ containerd --config "$folder/containerd.toml" &
 ctr --connect-timeout 60s --namespace k8s.io images import "$folder/image.tar"
 exec kubelet --config="$folder/kubelet.json" --kubeconfig="$folder/kubeconfig" --node-ip="$address"
 """
-"""A node boots: its own process numbers, mounts and /var/lib; its pods join the network that it is on itself."""
+"""A node's boot script: mounts a private /proc and /var/lib, and bridges its pods onto the node network."""
 
 CONTAINERD = """\
 version = 2
@@ -85,7 +85,7 @@ version = 2
 
 @dataclass(frozen=True)
 class Shape:
-    """What the cluster looks like. `gpus`: pretended ones of each node, as amd.com/gpu."""
+    """The cluster's size. `gpus` is the number of fake amd.com/gpu devices per node."""
 
     nodes: int = 2
     gpus: int = 0
@@ -93,9 +93,9 @@ class Shape:
 
     def __post_init__(self) -> None:
         if not 1 <= self.nodes <= MAX_NODES:
-            raise UsageError(f"--nodes {self.nodes}", hint=f"there can be 1 to {MAX_NODES}")
+            raise UsageError(f"invalid --nodes {self.nodes}", hint=f"there can be 1 to {MAX_NODES}")
         if self.gpus < 0:
-            raise UsageError(f"--gpus {self.gpus}", hint="0 or more")
+            raise UsageError(f"invalid --gpus {self.gpus}", hint="0 or more")
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -103,7 +103,7 @@ class Shape:
 
 
 def check_machine() -> None:
-    """Raise when a program is missing."""
+    """Raises LaunchError if a required program is missing."""
     try:
         devcluster_config.find_programs(FROM_DEBIAN)
         missing = "" if (CNI / "bridge").exists() else f"{CNI}/bridge"
@@ -119,23 +119,23 @@ def check_machine() -> None:
 
 
 def pod_range(subnet: int, node: int) -> tuple[str, str]:
-    """First and last address of the pods on the node of this number, which begins at 1."""
-    first = node * ADDRESSES_A_NODE
-    return f"{BLOCK}.{subnet}.{first}", f"{BLOCK}.{subnet}.{min(first + ADDRESSES_A_NODE - 1, 254)}"
+    """Returns the first and last pod address of a node. Nodes count from 1."""
+    first = node * ADDRESSES_PER_NODE
+    return f"{BLOCK}.{subnet}.{first}", f"{BLOCK}.{subnet}.{min(first + ADDRESSES_PER_NODE - 1, 254)}"
 
 
 def service_address(subnet: int) -> str:
-    """Where pods find the API server: the first address of the range of services, as in each Kubernetes."""
+    """Returns the API server's address for pods: by convention, the first of the service range."""
     return f"{SERVICES}.{subnet}.1"
 
 
 def cgroup(folder: Path) -> str:
-    """Below this group are those of all pods."""
+    """Returns the parent cgroup of all pods."""
     return f"sft-{cluster_id(folder)}"
 
 
 def write_files(folder: Path, shape: Shape, address: str) -> None:
-    """Fill the folder, throwing away what an earlier cluster left in it. `address`: the API server's."""
+    """Writes the cluster's files, replacing those of an earlier cluster. `address` is the API server's address."""
     devcluster_config.clear_folder(folder)
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     folder.chmod(0o700)
@@ -168,9 +168,10 @@ def read_shape(folder: Path) -> Shape:
 
 
 def _write_keys(folder: Path, address: str) -> None:
-    """The administrator's token, the key that signs those of service accounts, and the file that leads kubectl here.
+    """Writes the admin token, the service account signing key and the kubeconfig.
 
-    The API server makes its own certificate when it starts, which is its own authority."""
+    The API server creates a self-signed certificate at startup.
+    """
     token = secrets.token_hex(16)
     (folder / CONTROL / "tokens.csv").write_text(f'{token},admin,admin,"system:masters"\n')
     key = folder / CONTROL / "accounts.key"
@@ -241,7 +242,7 @@ def kubelet(folder: Path) -> dict[str, Any]:
         "oomScoreAdj": 0,
         "resolvConf": str(folder / "resolv.conf"),
         "nodeLeaseDurationSeconds": 8,
-        # The machine's disk is its owner's business.
+        # Never evict pods or images because this machine's disk is full.
         "imageGCHighThresholdPercent": 100,
         "evictionHard": {"nodefs.available": "0%", "nodefs.inodesFree": "0%", "imagefs.available": "0%"},
     }
@@ -255,16 +256,16 @@ def pod_network(subnet: int, node: int, gateway: str) -> dict[str, Any]:
 
 
 def container() -> dict[str, Any]:
-    """What each container begins with: containerd's own settings, and this machine's Python, which the image lacks."""
-    done = subprocess.run(["ctr", "oci", "spec"], check=True, capture_output=True, timeout=60)
-    spec: dict[str, Any] = json.loads(done.stdout)
+    """Returns the base OCI spec: containerd's defaults plus mounts for this machine's Python."""
+    result = subprocess.run(["ctr", "oci", "spec"], check=True, capture_output=True, timeout=60)
+    spec: dict[str, Any] = json.loads(result.stdout)
     spec["mounts"] += [
-        {"destination": place, "source": place, "type": "bind", "options": ["rbind", "ro"]} for place in _bound()
+        {"destination": path, "source": path, "type": "bind", "options": ["rbind", "ro"]} for path in _bind_paths()
     ]
     return spec
 
 
-def _bound() -> Iterator[str]:
+def _bind_paths() -> Iterator[str]:
     yield from (bind.split(":")[0] for bind in images.binds())
     if not images.CHECKOUT.is_relative_to(sys.prefix):
         yield os.fspath(images.CHECKOUT)

@@ -1,7 +1,7 @@
-"""The pretended Kubernetes itself: start, stop, lose a node, get it back.
+"""Starts and stops the test Kubernetes cluster, and injects node failures.
 
-etcd, the API server, the controller manager and the scheduler share one network namespace. Each node has its own, and
-its own process numbers and mounts too: whatever runs on it ends with its first process, and takes its mounts along.
+The control plane shares one network namespace. Each node has its own network, PID and mount namespaces, so killing its
+init removes all its processes and mounts.
 """
 
 from __future__ import annotations
@@ -31,15 +31,27 @@ from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, Process
 from slurm_ft.testing.folder_cluster import INIT, FolderCluster, detach, in_use, outside_slurm
 from slurm_ft.testing.kubecluster_config import CLAIM, CONTROL, Shape
 
-ANSWER_SECONDS = 10.0
+COMMAND_TIMEOUT = 10.0
 CGROUPS = Path("/sys/fs/cgroup")
 
 
 class KubeCluster(FolderCluster):
-    """A real Kubernetes on this machine.
+    """A real Kubernetes cluster on this machine. Needs root. As a context manager, it calls `up` and `down`.
 
-    with KubeCluster(nodes=2) as cluster:
-        subprocess.run(["kubectl", "get", "nodes"], env=cluster.environ)
+    Example:
+        ```python
+        with KubeCluster(nodes=2) as cluster:
+            subprocess.run(["kubectl", "get", "nodes"], env=cluster.environ)
+        ```
+
+    Args:
+        nodes: Number of nodes, from 1 to 7.
+        gpus: Fake amd.com/gpu devices per node.
+        folder: Cluster directory. Defaults to a per-user directory.
+        die_with: Stop the cluster when this PID exits. Defaults to this process; 0 disables it.
+
+    Raises:
+        UsageError: `nodes` or `gpus` is out of range.
     """
 
     MODULE = "slurm_ft.testing.kubecluster"
@@ -57,7 +69,11 @@ class KubeCluster(FolderCluster):
 
     @classmethod
     def attach(cls, folder: str | os.PathLike[str] | None = None) -> KubeCluster:
-        """The cluster that is up in `folder`, started by whoever."""
+        """Returns the cluster in `folder`, which another process may have started.
+
+        Raises:
+            UsageError: The directory does not contain such a cluster.
+        """
         cluster = cls(folder=folder)
         check_folder(cluster.folder)
         cluster.shape = config.read_shape(cluster.folder)
@@ -65,34 +81,37 @@ class KubeCluster(FolderCluster):
 
     @property
     def nodes(self) -> tuple[str, ...]:
+        """The node names."""
         return self.shape.names
 
     @property
     def network(self) -> Network:
+        """The network namespaces of the nodes."""
         return Network(self.folder, (CONTROL, *self.nodes))
 
     @property
     def runs(self) -> Path:
-        """The folder behind the claim `runs`, which all nodes and this machine see."""
+        """The directory behind the PersistentVolumeClaim `runs`, shared by all nodes and this machine."""
         return self.folder / CLAIM
 
     @property
     def settings(self) -> dict[str, str]:
+        """The environment variables that point kubectl at this cluster."""
         return {"KUBECONFIG": str(self.folder / "kubeconfig")}
 
     @property
     def environ(self) -> dict[str, str]:
-        """The whole environment for a command that talks to this cluster."""
+        """The full environment for commands on this cluster, without the variables of an enclosing Slurm job."""
         return {**outside_slurm(), **self.settings}
 
     # -- start and stop
 
     def _check_machine(self) -> None:
-        if why := devcluster_network.unavailable_reason():
-            raise UsageError(f"no Kubernetes is possible here: {why}")
+        if reason := devcluster_network.unavailable_reason():
+            raise UsageError(f"cannot run Kubernetes on this machine: {reason}")
         config.check_machine()
 
-    def _recall(self) -> None:
+    def _load_shape(self) -> None:
         with suppress(UsageError):
             self.shape = config.read_shape(self.folder)
 
@@ -110,7 +129,7 @@ class KubeCluster(FolderCluster):
         daemons = config.daemons(self.folder, self.shape, address)
         for name in ("etcd", "kube-apiserver"):
             self._spawn(CONTROL, name, daemons[name])
-        self._await(lambda: self._answers("/readyz"), deadline, "kube-apiserver", "etcd")
+        self._await(lambda: self._responds("/readyz"), deadline, "kube-apiserver", "etcd")
         for name in ("kube-controller-manager", "kube-scheduler"):
             self._spawn(CONTROL, name, daemons[name])
         for node in self.nodes:
@@ -118,19 +137,19 @@ class KubeCluster(FolderCluster):
         ready = dict.fromkeys(self.nodes, "Ready")
         self._await(lambda: self.states() == ready, deadline, *self.nodes)
         for node in self.nodes:
-            self._pretend_gpus(node)
+            self._advertise_gpus(node)
         account = "/api/v1/namespaces/default/serviceaccounts/default"
-        self._await(lambda: self._answers(account), deadline, "kube-controller-manager")
+        self._await(lambda: self._responds(account), deadline, "kube-controller-manager")
         self.claim(CLAIM, self.runs)
 
     def _take_service_address(self) -> None:
-        """No kube-proxy is needed for the one service that every pod uses: the API server."""
+        """Assigns the API server its service IP directly, which makes kube-proxy unnecessary."""
         address = f"{config.service_address(self.shape.subnet)}/32"
         inside = self.network.inside(CONTROL, ["ip", "addr", "add", address, "dev", "lo"])
-        subprocess.run(inside, check=True, capture_output=True, timeout=ANSWER_SECONDS)
+        subprocess.run(inside, check=True, capture_output=True, timeout=COMMAND_TIMEOUT)
 
     def _spawn(self, host: str, name: str, command: list[str]) -> None:
-        """Start a daemon on a host, as nobody's child. `name` is that of its log."""
+        """Starts a detached daemon on `host`, logging to `name`.out."""
         path = os.pathsep.join([os.environ.get("PATH", os.defpath), *SYSTEM_FOLDERS])
         environment = outside_slurm() | {CLUSTER_TAG: str(self.folder), HOST: host, "PATH": path}
         command = [sys.executable, "-I", "-S", str(INIT), *command]
@@ -142,18 +161,18 @@ class KubeCluster(FolderCluster):
     def _boot(self, node: str) -> None:
         address = self._address(node)
         mac = ":".join(["02", "00", *(f"{int(number):02x}" for number in address.split("."))])
-        about = (str(self.folder), node, address, mac, self._address(CONTROL))
-        self._spawn(node, node, ["sh", "-c", config.NODE, "sh", *about])
+        arguments = (str(self.folder), node, address, mac, self._address(CONTROL))
+        self._spawn(node, node, ["sh", "-c", config.NODE, "sh", *arguments])
 
     def _address(self, host: str) -> str:
         return self.network.address(self.shape.subnet, host)
 
     def _stop(self, grace: float) -> None:
-        """Pods go with their nodes, as in a power cut: nothing in them outlives the folder."""
-        own = [process for process in self.processes() if process.role != "watcher"]
-        processes.send([process for process in own if process.role == "init"], signal.SIGKILL, wait=20.0)
-        if left := processes.end(self.processes, time.monotonic() + 20):
-            raise LaunchError(f"these processes cannot be killed: {', '.join(map(str, left))}")
+        """Kills all nodes and their pods at once. They have no state worth a graceful shutdown."""
+        members = [process for process in self.processes() if process.role != "watcher"]
+        processes.send([process for process in members if process.role == "init"], signal.SIGKILL, wait=20.0)
+        if survivors := processes.end(self.processes, time.monotonic() + 20):
+            raise LaunchError(f"these processes cannot be killed: {', '.join(map(str, survivors))}")
         self.network.remove()
         for group in _groups(self.folder):
             for inner, _, _ in os.walk(group, topdown=False):
@@ -163,13 +182,17 @@ class KubeCluster(FolderCluster):
     # -- nodes
 
     def kill_node(self, node: str) -> None:
-        """The node dies with all its pods, and answers nobody."""
+        """Disconnects a node and kills it with all its pods."""
         self._check_node(node)
         self.network.cut(node)
         processes.send(self.processes(node), signal.SIGKILL, wait=20.0)
 
     def revive_node(self, node: str) -> None:
-        """The node boots again; returns when it is ready."""
+        """Restarts a killed node and waits until it is ready.
+
+        Raises:
+            UsageError: The node does not exist or is still running.
+        """
         self._check_node(node)
         if self.processes(node):
             raise UsageError(f"{node} is alive", hint=f"`… kill-node {node}` first")
@@ -177,51 +200,54 @@ class KubeCluster(FolderCluster):
         began = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         self._boot(node)
         self._await(lambda: self._ready_since(node) >= began, time.monotonic() + self.START_SECONDS, node)
-        self._pretend_gpus(node)
+        self._advertise_gpus(node)
 
     def cut(self, node: str) -> None:
-        """The node and its pods lose their network, and live on."""
+        """Disconnects a node and its pods from the network. They keep running."""
         self._check_node(node)
         self.network.cut(node)
 
     def heal(self, node: str) -> None:
+        """Reconnects a node after `cut`."""
         self._check_node(node)
         self.network.heal(node)
 
     def processes_of(self, pod: str, namespace: str = "default") -> list[Process]:
-        """What runs in the containers of a pod, the first process first."""
+        """Returns the processes in a pod's containers, starting with the main process."""
         status = self.api(f"/api/v1/namespaces/{namespace}/pods/{pod}")["status"]
-        ids = [one["containerID"].rpartition("/")[2] for one in status["containerStatuses"] if "containerID" in one]
+        ids = [item["containerID"].rpartition("/")[2] for item in status["containerStatuses"] if "containerID" in item]
         return [process for process in self.processes() if any(name in _group_of(process.pid) for name in ids)]
 
     def restart_api_server(self) -> None:
-        """It dies, and with it all watches; what it has stored is there again. Returns when it answers."""
+        """Kills and restarts the API server, and waits until it is ready. Watches break; stored objects survive."""
         server = [process for process in self.processes(CONTROL) if process.name == "kube-apiserver"]
         processes.send(server, signal.SIGKILL, wait=20.0)
         command = config.daemons(self.folder, self.shape, self._address(CONTROL))["kube-apiserver"]
         self._spawn(CONTROL, "kube-apiserver", command)
-        self._await(lambda: self._answers("/readyz"), time.monotonic() + self.START_SECONDS, "kube-apiserver")
+        self._await(lambda: self._responds("/readyz"), time.monotonic() + self.START_SECONDS, "kube-apiserver")
 
     def states(self) -> dict[str, str]:
-        """Ready, NotReady or Unknown for each node that has joined; empty when the API server is silent."""
+        """Returns Ready, NotReady or Unknown for each registered node, or {} if the API server does not respond."""
         try:
-            found = self.api("/api/v1/nodes")["items"]
+            nodes = self.api("/api/v1/nodes")["items"]
         except OSError:
             return {}
-        return {node["metadata"]["name"]: _state(node) for node in found}
+        return {node["metadata"]["name"]: _state(node) for node in nodes}
 
     def _ready_since(self, node: str) -> str:
-        """When the node last said that it is ready; empty when that was something else."""
+        """Returns the time of the node's last Ready heartbeat, or '' if it is not ready."""
         conditions = self.api(f"/api/v1/nodes/{node}")["status"]["conditions"]
-        said = [item["lastHeartbeatTime"] for item in conditions if (item["type"], item["status"]) == ("Ready", "True")]
-        return said[0] if said else ""
+        heartbeats = [
+            item["lastHeartbeatTime"] for item in conditions if (item["type"], item["status"]) == ("Ready", "True")
+        ]
+        return heartbeats[0] if heartbeats else ""
 
     def _check_node(self, node: str) -> None:
         if node not in self.nodes:
-            raise UsageError(f"no node {node!r} here", hint=f"there are {', '.join(self.nodes)}")
+            raise UsageError(f"unknown node {node!r}", hint=f"there are {', '.join(self.nodes)}")
 
-    def _pretend_gpus(self, node: str) -> None:
-        """A node forgets them whenever it boots."""
+    def _advertise_gpus(self, node: str) -> None:
+        """Adds the fake GPUs to a node's capacity, which kubelet resets at every boot."""
         if not self.shape.gpus:
             return
         count = {config.GPU: str(self.shape.gpus)}
@@ -231,18 +257,30 @@ class KubeCluster(FolderCluster):
     # -- the API
 
     def api(self, path: str, body: dict[str, Any] | None = None, method: str = "") -> dict[str, Any]:
-        """An answer of the API server, asked as its administrator. Raises urllib's HTTPError, an OSError."""
+        """Sends a request to the API server as the administrator.
+
+        Args:
+            path: The URL path, such as "/api/v1/nodes".
+            body: The JSON body.
+            method: The HTTP method. Defaults to POST with a body and GET without.
+
+        Returns:
+            The JSON response, or {} if it is not a JSON object.
+
+        Raises:
+            OSError: The request failed. HTTP errors are `urllib.error.HTTPError`.
+        """
         try:
-            with self.ask(path, body, method) as answer:
-                text = answer.read()
+            with self.request(path, body, method) as response:
+                text = response.read()
         except HTTPError as error:
             error.add_note(error.read().decode(errors="replace"))
             raise
-        found: dict[str, Any] = json.loads(text) if text.startswith(b"{") else {}
-        return found
+        document: dict[str, Any] = json.loads(text) if text.startswith(b"{") else {}
+        return document
 
-    def ask(self, path: str, body: dict[str, Any] | None = None, method: str = "", user: str = "") -> HTTPResponse:
-        """The same as a response that is still to be read, such as that of a watch. `user`: in whose name."""
+    def request(self, path: str, body: dict[str, Any] | None = None, method: str = "", user: str = "") -> HTTPResponse:
+        """Like `api`, but returns the unread response, for example to stream a watch. Impersonates `user` if given."""
         kubeconfig = json.loads((self.folder / "kubeconfig").read_text())
         headers = {
             "Authorization": f"Bearer {kubeconfig['users'][0]['user']['token']}",
@@ -253,10 +291,12 @@ class KubeCluster(FolderCluster):
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(url, data, headers, method=method or None)
         context = ssl.create_default_context(cafile=config.certificate(self.folder))
-        answer: HTTPResponse = urllib.request.urlopen(request, timeout=ANSWER_SECONDS, context=context)
-        return answer
+        response: HTTPResponse = urllib.request.urlopen(request, timeout=COMMAND_TIMEOUT, context=context)
+        return response
 
-    def _answers(self, path: str) -> bool:
+    ask = request  # released name
+
+    def _responds(self, path: str) -> bool:
         try:
             self.api(path)
         except OSError:
@@ -264,7 +304,7 @@ class KubeCluster(FolderCluster):
         return True
 
     def claim(self, name: str, folder: Path, namespace: str = "default") -> None:
-        """A ReadWriteMany claim of this name, bound to a folder of this machine."""
+        """Creates a ReadWriteMany PersistentVolumeClaim that is backed by a directory on this machine."""
         size, volume = {"storage": "1Gi"}, f"{namespace}-{name}"
         common = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}
         target = {"hostPath": {"path": str(folder)}, "claimRef": {"name": name, "namespace": namespace}}
@@ -279,8 +319,8 @@ class KubeCluster(FolderCluster):
 
 
 def _state(node: dict[str, Any]) -> str:
-    found = {item["type"]: item["status"] for item in node["status"].get("conditions", [])}
-    return {"True": "Ready", "False": "NotReady"}.get(found.get("Ready", ""), "Unknown")
+    conditions = {item["type"]: item["status"] for item in node["status"].get("conditions", [])}
+    return {"True": "Ready", "False": "NotReady"}.get(conditions.get("Ready", ""), "Unknown")
 
 
 def _group_of(pid: int) -> str:
@@ -291,6 +331,6 @@ def _group_of(pid: int) -> str:
 
 
 def _groups(folder: Path) -> list[Path]:
-    """The control group of the pods, in each hierarchy that there is."""
-    tops = [CGROUPS] if (CGROUPS / "cgroup.controllers").exists() else CGROUPS.iterdir()
-    return [top / config.cgroup(folder) for top in tops if not top.is_symlink()]
+    """Returns the pods' parent cgroup in every cgroup hierarchy."""
+    roots = [CGROUPS] if (CGROUPS / "cgroup.controllers").exists() else CGROUPS.iterdir()
+    return [root / config.cgroup(folder) for root in roots if not root.is_symlink()]

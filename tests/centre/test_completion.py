@@ -68,7 +68,7 @@ def test_zsh_completes_commands_with_their_lines(folder: Path) -> None:
     stand_ins = "compdef() { :; }; _describe() { print -rl -- $completions_with_descriptions; }; compadd() { :; }\n"
     code = f"module_path=({modules} $module_path)\n{stand_ins}{script('zsh')}\nwords=(slurm-ft sta); CURRENT=2; "
     out = shell(program, "-f", "-c", code + "_slurm_ft_completion", folder=folder)
-    assert out.strip() == f"status:{COMMANDS['status'][1]}"
+    assert out.strip() == f"status:{COMMANDS['status']}"
 
 
 def test_fish_completes_commands_and_runs(folder: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from slurm_ft import event_log
 from slurm_ft.api import Run
-from slurm_ft.cli import submit
+from slurm_ft.cli import submit, submit_follow
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError
 from slurm_ft.event_log import log_size
@@ -95,8 +95,8 @@ def test_submit_shows_the_session_that_it_has_submitted(tmp_path: Path, capsys: 
     again = [Event(event.t + 100, event.kind, event.replica, event.data) for event in healed_run()]
     since = log_size(write_run(tmp_path / "r", failed_run()).events)
     paths = write_run(tmp_path / "r", failed_run() + again)
-    assert submit._written(str(paths.root)) > since
-    assert submit._wait(paths, "L1", "local", since=since) == 0
+    assert submit._existing_log_size(str(paths.root)) > since
+    assert submit_follow.follow_run(paths, "L1", "local", since=since) == 0
     assert "exit code 1" not in capsys.readouterr().out
 
 
@@ -116,7 +116,7 @@ def dies_without_a_word(
                     file.writelines(event.to_line() for event in next_session)
             return True
 
-    monkeypatch.setattr(submit, "JobWatch", Watch)
+    monkeypatch.setattr(submit_follow, "JobWatch", Watch)
     monkeypatch.setenv("PATH", "")  # no Slurm to ask
     return watched
 
@@ -128,7 +128,7 @@ def test_submit_follows_a_chain_whose_link_died_without_a_last_word_into_the_nex
     paths = write_run(tmp_path / "r", failed_run()[:8])
     write_json(paths.chain, {"links": ["4711", "4712"]})
     watched = dies_without_a_word(paths, monkeypatch, again)
-    assert submit._wait(paths, "4711", "slurm", "b") == 0
+    assert submit_follow.follow_run(paths, "4711", "slurm", "b") == 0
     assert watched == [("4711", "b"), ("4712", "b")]
     printed = capsys.readouterr().err
     assert "job 4711 ended before its run finished" in printed and "the run continues in job 4712" in printed
@@ -139,7 +139,7 @@ def test_submit_ends_with_the_last_link_of_a_chain_that_dies(tmp_path: Path, mon
     write_json(paths.chain, {"links": ["4710", "4711"]})
     dies_without_a_word(paths, monkeypatch, [])
     with pytest.raises(SlurmFTError, match="ended before its run finished"):
-        submit._wait(paths, "4711", "slurm")
+        submit_follow.follow_run(paths, "4711", "slurm")
 
 
 def test_submit_can_be_left_while_the_job_that_was_put_back_waits_in_the_queue(
@@ -153,9 +153,9 @@ def test_submit_can_be_left_while_the_job_that_was_put_back_waits_in_the_queue(
     def interrupted(*_: object) -> bool:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(submit, "wait_for_resume", interrupted)
+    monkeypatch.setattr(submit_follow, "wait_for_resume", interrupted)
     try:
-        code = submit._wait(paths, "4711", "slurm")
+        code = submit_follow.follow_run(paths, "4711", "slurm")
     except KeyboardInterrupt:  # it would end pytest
         pytest.fail("nobody was asked")
     assert code == 130

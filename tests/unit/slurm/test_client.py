@@ -1,4 +1,4 @@
-"""The client keeps "it is so", "no such job" and "no answer" apart. Texts are of a real Slurm 22.05.8."""
+"""The client distinguishes results, unknown jobs and an unreachable Slurm. Outputs are from Slurm 22.05.8."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ NO_CONFIG = (
 
 @dataclasses.dataclass
 class FakeSlurm:
-    """Stands where subprocess.run stands: gives one answer to every command and remembers what it was asked."""
+    """Replaces subprocess.run: returns one result for every command and records the calls."""
 
     out: bytes = b""
     err: bytes = b""
@@ -63,21 +63,21 @@ def view_of(job_id: str, out: bytes) -> JobView:
     return view
 
 
-def test_a_running_job_is_described_with_hosts_times_and_restarts() -> None:
+def test_running_job() -> None:
     view = view_of("1", RUNNING)
     assert view.state.state.running
     assert view.nodelist == "node[1-3]"
     assert (view.time_limit, view.time_left, view.restarts, view.requeue) == (1800, 1799, 0, True)
 
 
-def test_rw47_an_unlimited_job_has_no_number_of_seconds_left() -> None:
+def test_rw47_unlimited_job() -> None:
     view = view_of("2", WAITING)
     assert view.state.state.pending
     assert view.time_left is NoTime.UNLIMITED
     assert (view.nodelist, view.nodes, view.reason) == ("", 4, "Resources")
 
 
-def test_a_reason_keeps_the_details_that_slurm_gives() -> None:
+def test_reason_keeps_details() -> None:
     assert view_of("40", NO_NODE).reason == "ReqNodeNotAvail, UnavailableNodes:node4"
 
 
@@ -102,10 +102,10 @@ def test_rw42_a_requeued_job_is_pending_and_counts_its_restart() -> None:
             FakeSlurm(err=NO_CONFIG, code=1),
             Unreachable("squeue: fatal: Could not establish a configuration source"),
         ),
-        (FakeSlurm(code=3), Unreachable("exit code 3 and no words")),
+        (FakeSlurm(code=3), Unreachable("exited with code 3 and no output")),
         (
             FakeSlurm(error=subprocess.TimeoutExpired("squeue", 30)),
-            Unreachable("squeue gave no answer in 30 s"),
+            Unreachable("squeue timed out after 30 s"),
         ),
         (
             FakeSlurm(error=FileNotFoundError(2, "No such file or directory")),
@@ -113,7 +113,7 @@ def test_rw42_a_requeued_job_is_pending_and_counts_its_restart() -> None:
         ),
     ],
 )
-def test_rw52_no_such_job_and_no_answer_are_told_apart(fake: FakeSlurm, outcome: Unknown | Unreachable) -> None:
+def test_rw52_unknown_job_and_unreachable_slurm(fake: FakeSlurm, outcome: Unknown | Unreachable) -> None:
     assert SlurmClient(fake).job(7) == outcome
 
 
@@ -121,13 +121,13 @@ def test_rw52_no_such_job_and_no_answer_are_told_apart(fake: FakeSlurm, outcome:
     "out",
     [b"7|7|RUNNING|None\n", b"slurm: maintenance tonight\n", b"7|7|RUNNING|None|x|n1|1:00|1:00|0|1|0|\n", RUNNING],
 )
-def test_rw52_an_answer_that_cannot_be_read_is_no_answer(out: bytes) -> None:
+def test_rw52_unparsable_output_is_unreachable(out: bytes) -> None:
     outcome = SlurmClient(FakeSlurm(out)).job(7)
     assert isinstance(outcome, Unreachable)
-    assert "cannot be read" in outcome.reason
+    assert "cannot parse" in outcome.reason
 
 
-def test_a_question_is_one_squeue_of_one_job_for_fields_that_are_not_free_text() -> None:
+def test_query_is_one_squeue_without_free_text() -> None:
     fake = FakeSlurm(RUNNING)
     SlurmClient(fake).job(1)
     [(argv, options)] = fake.calls
@@ -139,7 +139,7 @@ def test_a_question_is_one_squeue_of_one_job_for_fields_that_are_not_free_text()
     assert options["timeout"] == 30
 
 
-def test_rw54_bytes_that_are_not_utf8_do_not_stop_an_answer_from_being_read() -> None:
+def test_rw54_invalid_utf8_is_tolerated() -> None:
     view = view_of("1", RUNNING.replace(b"None", b"d\xe9j\xe0"))
     assert view.state.state.running
     assert view.reason == "d\ufffdj\ufffd"
@@ -166,7 +166,7 @@ def test_rw54_commands_run_in_a_known_locale_and_without_variables_that_change_t
     assert fake.calls[0][1]["env"] == command_environment(environ)
 
 
-def test_squeue_writes_round_numbers_of_nodes_with_a_k_and_waiting_jobs_as_a_range() -> None:
+def test_node_count_suffix_and_range() -> None:
     assert view_of("2", WAITING.replace(b"|4|", b"|2K|")).nodes == 2048
     assert view_of("2", WAITING.replace(b"|4|", b"|2-4|")).nodes == 2
 
@@ -210,12 +210,12 @@ def test_rw09_the_cluster_goes_to_every_command_and_its_heading_is_not_a_row() -
         ("Welcome! You have 12 hours left\n812345\n\n", SubmittedJob("812345")),
     ],
 )
-def test_rw09_a_submission_gives_the_id_and_the_cluster(text: str, submitted: SubmittedJob) -> None:
+def test_rw09_sbatch_output_is_parsed(text: str, submitted: SubmittedJob) -> None:
     assert read_submission(text) == submitted
 
 
 @pytest.mark.parametrize("text", ["", "nordlys", "812345 nordlys", "Submitted batch job on cluster nordlys"])
-def test_rw09_an_answer_without_an_id_is_an_error_that_shows_it(text: str) -> None:
+def test_rw09_sbatch_output_without_id_is_an_error(text: str) -> None:
     with pytest.raises(LaunchError) as caught:
         read_submission(text)
     assert repr(text) in caught.value.message
@@ -242,9 +242,7 @@ def test_rw09_an_answer_without_an_id_is_an_error_that_shows_it(text: str) -> No
         ),
     ],
 )
-def test_rw52_cancelling_tells_done_unknown_and_no_answer_apart(
-    err: bytes, code: int, outcome: Done | Unknown | Unreachable
-) -> None:
+def test_rw52_cancel_results(err: bytes, code: int, outcome: Done | Unknown | Unreachable) -> None:
     fake = FakeSlurm(err=err, code=code)
     assert SlurmClient(fake).cancel(9) == outcome
     # Without --verbose scancel says nothing of a job it does not know.
@@ -261,15 +259,13 @@ def test_rw52_cancelling_tells_done_unknown_and_no_answer_apart(
         (NO_CONTACT, 1, Unreachable(NO_CONTACT.decode().strip())),
     ],
 )
-def test_rw52_signalling_a_step_tells_delivered_from_unknown_and_no_answer(
-    err: bytes, code: int, outcome: Done | Unknown | Unreachable
-) -> None:
+def test_rw52_signal_step_results(err: bytes, code: int, outcome: Done | Unknown | Unreachable) -> None:
     fake = FakeSlurm(err=err, code=code)
     assert SlurmClient(fake).signal_step(47, 0, signal.SIGUSR2) == outcome
     assert fake.calls[0][0] == ["scancel", "--signal=USR2", "47.0"]
 
 
-def test_what_slurm_forbids_is_an_error_of_the_person_who_asked() -> None:
+def test_permission_denied_is_a_usage_error() -> None:
     fake = FakeSlurm(err=b"scancel: error: Kill job error on job id 36: Access/permission denied\n", code=210)
     with pytest.raises(UsageError, match="does not allow you to cancel job 36") as caught:
         SlurmClient(fake).cancel(36)
@@ -280,14 +276,14 @@ def test_what_slurm_forbids_is_an_error_of_the_person_who_asked() -> None:
     ("out", "version"),
     [(b"slurm-wlm 22.05.8\n", (22, 5)), (b"slurm 24.11.0-0rc1\n", (24, 11)), (b"slurm 26.11\n", (26, 11))],
 )
-def test_the_version_is_two_numbers_also_with_a_distributions_name(out: bytes, version: tuple[int, int]) -> None:
+def test_version_is_parsed(out: bytes, version: tuple[int, int]) -> None:
     assert SlurmClient(FakeSlurm(out), cluster="nordlys").version() == version
 
 
 @pytest.mark.parametrize(
     "fake", [FakeSlurm(error=FileNotFoundError(2, "No such file")), FakeSlurm(err=NO_CONFIG, code=1)]
 )
-def test_a_version_that_cannot_be_found_out_is_an_error_with_a_hint(fake: FakeSlurm) -> None:
+def test_unknown_version_has_a_hint(fake: FakeSlurm) -> None:
     with pytest.raises(LaunchError) as caught:
         SlurmClient(fake).version()
     assert caught.value.hint
@@ -306,7 +302,5 @@ def test_a_version_that_cannot_be_found_out_is_an_error_with_a_hint(fake: FakeSl
         ([], {}, ""),
     ],
 )
-def test_rw09_the_cluster_that_was_asked_for_is_asked_again(
-    options: list[str], environ: dict[str, str], cluster: str
-) -> None:
+def test_rw09_selected_cluster_is_detected(options: list[str], environ: dict[str, str], cluster: str) -> None:
     assert cluster_of(environ, options) == cluster

@@ -18,29 +18,29 @@ from slurm_ft.slurm.hostlist import MAX_HOSTS, compress, expand
 SCONTROL = shutil.which("scontrol")
 needs_scontrol = pytest.mark.skipif(SCONTROL is None, reason="scontrol is not installed here")
 
-Ask = Callable[[Sequence[str]], list[list[str]]]
+Expander = Callable[[Sequence[str]], list[list[str]]]
 
 
 @pytest.fixture(scope="module")
-def slurm_names(tmp_path_factory: pytest.TempPathFactory) -> Ask:
+def slurm_names(tmp_path_factory: pytest.TempPathFactory) -> Expander:
     """What `scontrol show hostnames` says of many lists, with one process: a marker host follows each list."""
     conf: Path = tmp_path_factory.mktemp("slurm") / "slurm.conf"
     conf.write_text("ClusterName=unit\nSlurmctldHost=localhost\nNodeName=localhost\nPartitionName=all Nodes=ALL\n")
     environ = {**os.environ, "SLURM_CONF": str(conf), "LC_ALL": "C"}
 
-    def ask(lists: Sequence[str]) -> list[list[str]]:
+    def expand_all(lists: Sequence[str]) -> list[list[str]]:
         text = ",".join(f"{each},END" for each in lists)
         argv = [str(SCONTROL), "show", "hostnames", text]
-        said = subprocess.run(argv, env=environ, capture_output=True, text=True, check=True).stdout.split()
+        output = subprocess.run(argv, env=environ, capture_output=True, text=True, check=True).stdout.split()
         groups: list[list[str]] = [[]]
-        for name in said:
+        for name in output:
             groups[-1].append(name)
             if name == "END":
                 groups[-1].pop()
                 groups.append([])
         return groups[:-1]
 
-    return ask
+    return expand_all
 
 
 # Names as sites give them: text, then often a number, sometimes padded, sometimes with text after it.
@@ -112,7 +112,7 @@ def hostlists(draw: st.DrawFn) -> str:
         (" , ", ""),
     ],
 )
-def test_rw27_rw33_a_list_is_cut_at_top_level_commas_and_each_part_expanded(text: str, expected: str) -> None:
+def test_rw27_rw33_expand(text: str, expected: str) -> None:
     assert expand(text) == expected.split()
 
 
@@ -122,7 +122,7 @@ def test_rw27_rw33_a_list_is_cut_at_top_level_commas_and_each_part_expanded(text
         ("a[1-2", 2, "never closed"),
         ("a,b1-2]", 7, "never opened"),
         ("a[1-[2]]", 5, "inside brackets"),
-        ("ok,a[7-3]", 6, "runs down"),
+        ("ok,a[7-3]", 6, "is descending"),
         ("a[]", 3, "missing"),
         ("a[1,,2]", 5, "missing"),
         ("a[1-]", 3, "'1-'"),
@@ -133,13 +133,11 @@ def test_rw27_rw33_a_list_is_cut_at_top_level_commas_and_each_part_expanded(text
         ("a[1234567890123456789]", 3, "neither a number"),
     ],
 )
-def test_rw33_a_list_that_is_wrong_is_refused_with_its_text_the_place_and_a_hint(
-    text: str, place: int, what: str
-) -> None:
+def test_rw33_invalid_hostlist_error_has_position_and_hint(text: str, position: int, what: str) -> None:
     with pytest.raises(HostlistError) as caught:
         expand(text)
     assert repr(text) in caught.value.message
-    assert f"at character {place}:" in caught.value.message
+    assert f"at character {position}:" in caught.value.message
     assert what in caught.value.message
     assert caught.value.hint
 
@@ -147,7 +145,7 @@ def test_rw33_a_list_that_is_wrong_is_refused_with_its_text_the_place_and_a_hint
 @pytest.mark.parametrize(
     "text", ["a[1-65537]", "a[0-999999999999]", "a[1-300]b[1-300]", "a[1-9999]" * 9, "a[1-40000],b[1-40000]"]
 )
-def test_a_typing_error_that_means_a_million_hosts_is_refused_before_it_eats_memory(text: str) -> None:
+def test_huge_hostlist_is_rejected(text: str) -> None:
     with pytest.raises(HostlistError, match="the limit is 65,536"):
         expand(text)
 
@@ -173,7 +171,7 @@ def test_as_many_hosts_as_the_limit_allows_make_the_round_trip() -> None:
         ("", ""),
     ],
 )
-def test_neighbours_are_joined_and_order_and_repeats_are_kept(hosts: str, expected: str) -> None:
+def test_compress_keeps_order_and_duplicates(hosts: str, expected: str) -> None:
     assert compress(hosts.split()) == expected
 
 
@@ -195,7 +193,7 @@ def test_any_text_without_blanks_commas_and_brackets_makes_the_round_trip(hosts:
 
 
 @given(st.text("a0129-,[] ", max_size=20))
-def test_any_text_is_read_or_refused_and_nothing_else(text: str) -> None:
+def test_any_text_parses_or_raises_hostlist_error(text: str) -> None:
     try:
         hosts = expand(text)
     except HostlistError:
@@ -206,12 +204,14 @@ def test_any_text_is_read_or_refused_and_nothing_else(text: str) -> None:
 @needs_scontrol
 @settings(max_examples=12, deadline=None)
 @given(texts=st.lists(hostlists(), min_size=10, max_size=60))
-def test_rw33_slurm_reads_a_hostlist_as_the_same_names(slurm_names: Ask, texts: list[str]) -> None:
+def test_rw33_slurm_reads_a_hostlist_as_the_same_names(slurm_names: Expander, texts: list[str]) -> None:
     assert [expand(text) for text in texts] == slurm_names(texts)
 
 
 @needs_scontrol
 @settings(max_examples=12, deadline=None)
 @given(lists=st.lists(name_lists, min_size=10, max_size=60))
-def test_slurm_reads_what_compress_writes_as_the_same_names_in_order(slurm_names: Ask, lists: list[list[str]]) -> None:
+def test_slurm_reads_what_compress_writes_as_the_same_names_in_order(
+    slurm_names: Expander, lists: list[list[str]]
+) -> None:
     assert slurm_names([compress(hosts) for hosts in lists]) == lists

@@ -1,7 +1,4 @@
-"""What five releases of Slurm really printed is read the same way (tests/recorded, made by scripts/record_slurm).
-
-The same history was played on each release: its jobs have the same numbers, states and names on all of them.
-"""
+"""Parses the output of five Slurm releases, which scripts/record_slurm recorded for the same sequence of jobs."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ from slurm_ft.slurm.units import NoTime
 from slurm_ft.slurm.views import AccountRow
 
 RECORDED = Path(__file__).parents[2] / "recorded"
-RELEASES = sorted(place.name for place in RECORDED.iterdir() if place.name[0].isdigit())
+RELEASES = sorted(path.name for path in RECORDED.iterdir() if path.name[0].isdigit())
 UGLY = 'd\ufffdj\ufffd|vu, "a"\nb'
 NOW = 0.0
 
@@ -37,25 +34,25 @@ def release(request: pytest.FixtureRequest) -> str:
 
 
 def jobs_of(release: str, form: str) -> dict[str, JobView]:
-    found = {
+    parsed = {
         "text": lambda: rows.jobs(recorded(release, "squeue-names"), named=True),
         "json": lambda: json_rows.jobs_in_json(recorded(release, "squeue-json"), NOW),
         "scontrol": lambda: rows.scontrol(recorded(release, "scontrol")),
     }[form]()
-    assert found is not None
-    return {view.job_id: view for view in found}
+    assert parsed is not None
+    return {view.job_id: view for view in parsed}
 
 
-def test_every_release_in_use_is_there() -> None:
+def test_all_releases_are_recorded() -> None:
     assert RELEASES == ["22.05", "23.11", "24.11", "25.11", "26.05"]
 
 
 @pytest.mark.parametrize("form", ["text", "json", "scontrol"])
-def test_a_release_is_read_the_same_in_each_form(release: str, form: str) -> None:
+def test_all_formats_agree(release: str, form: str) -> None:
     jobs = jobs_of(release, form)
     assert set(jobs) == {str(number) for number in range(1, 10)}
-    said = {number: view.state.state.name for number, view in jobs.items()}
-    assert said == {"1": "COMPLETED", "2": "FAILED", "3": "CANCELLED", "5": "RUNNING"} | dict.fromkeys(
+    states = {number: view.state.state.name for number, view in jobs.items()}
+    assert states == {"1": "COMPLETED", "2": "FAILED", "3": "CANCELLED", "5": "RUNNING"} | dict.fromkeys(
         "46789", "PENDING"
     )
     assert (jobs["5"].nodelist, jobs["5"].nodes, jobs["5"].time_limit) == ("node[1-2]", 2, 86400 + 1800)
@@ -67,9 +64,7 @@ def test_a_release_is_read_the_same_in_each_form(release: str, form: str) -> Non
 
 
 @pytest.mark.parametrize("form", ["text", "json", "scontrol"])
-def test_rw54_a_name_with_bars_quotes_line_breaks_and_bytes_that_are_no_utf8_is_one_name(
-    release: str, form: str
-) -> None:
+def test_rw54_job_name_with_special_characters(release: str, form: str) -> None:
     assert jobs_of(release, form)["6"].name == UGLY
 
 
@@ -78,78 +73,84 @@ def test_tasks_of_arrays_and_parts_of_heterogeneous_jobs_have_their_ids(release:
     jobs = jobs_of(release, form)
     assert re.fullmatch(r"7_\[1-3(%1)?\]", jobs["7"].array_id)
     assert (jobs["8"].array_id, jobs["9"].array_id, jobs["1"].array_id) == ("8+0", "8+1", "1")
-    found = list(jobs.values())
-    assert pick("8+1", found) == JobView(**{**vars(jobs["9"]), "job_id": "8+1"})
-    assert pick("8", found) == jobs["8"]
-    assert pick("4711", found) is None
+    parsed = list(jobs.values())
+    assert pick("8+1", parsed) == JobView(**{**vars(jobs["9"]), "job_id": "8+1"})
+    assert pick("8", parsed) == jobs["8"]
+    assert pick("4711", parsed) is None
 
 
-def test_the_time_left_of_a_running_job_is_below_its_limit_in_text_and_counted_from_now_in_json(release: str) -> None:
+def test_time_left(release: str) -> None:
     left = jobs_of(release, "text")["5"].time_left
     assert isinstance(left, int) and 80000 < left <= 88200
     start = next(row.start for row in account_of(release, "text") if row.id == "5")
     assert start is not None
-    found = json_rows.jobs_in_json(recorded(release, "squeue-json"), start + 200)
-    assert found is not None
-    assert next(view.time_left for view in found if view.job_id == "5") == 88200 - 200
+    parsed = json_rows.jobs_in_json(recorded(release, "squeue-json"), start + 200)
+    assert parsed is not None
+    assert next(view.time_left for view in parsed if view.job_id == "5") == 88200 - 200
 
 
-def test_scontrol_speaks_json_from_23_11_on(release: str) -> None:
-    found = json_rows.jobs_in_json(recorded(release, "scontrol-json"), NOW)
+def test_scontrol_json_needs_23_11(release: str) -> None:
+    parsed = json_rows.jobs_in_json(recorded(release, "scontrol-json"), NOW)
     if release == "22.05":
-        assert found is None
+        assert parsed is None
         return
-    assert found is not None
-    assert [view.job_id for view in found] == ["5"]
-    assert found[0] == jobs_of(release, "json")["5"]
+    assert parsed is not None
+    assert [view.job_id for view in parsed] == ["5"]
+    assert parsed[0] == jobs_of(release, "json")["5"]
 
 
 @pytest.mark.parametrize("form", ["text", "json"])
-def test_the_accounting_has_jobs_and_steps_with_their_ends(release: str, form: str) -> None:
-    found = account_of(release, form)
-    said = {row.id: (row.state.state.name, row.exit_code, row.nodelist) for row in found if row.job_id == "1"}
-    killed = next(row for row in found if row.name == "sft-r1-s1")
-    assert set(said) == {"1", "1.batch", "1.0", "1.1", "1.2"}
-    assert said["1"] == ("COMPLETED", ExitCode(0, 0), "node[1-2]")
-    assert said[killed.id] == ("CANCELLED", ExitCode(0, 9), "node2")
-    job = next(row for row in found if row.id == "1")
+def test_accounting_rows(release: str, form: str) -> None:
+    parsed = account_of(release, form)
+    states = {row.id: (row.state.state.name, row.exit_code, row.nodelist) for row in parsed if row.job_id == "1"}
+    killed = next(row for row in parsed if row.name == "sft-r1-s1")
+    assert set(states) == {"1", "1.batch", "1.0", "1.1", "1.2"}
+    assert states["1"] == ("COMPLETED", ExitCode(0, 0), "node[1-2]")
+    assert states[killed.id] == ("CANCELLED", ExitCode(0, 9), "node2")
+    job = next(row for row in parsed if row.id == "1")
     assert job.derived == ExitCode(0, 9)
     assert job.start and job.end and job.end - job.start == job.elapsed
-    assert {row.name for row in found if row.job_id == "1"} == {"titan", "batch", "sft-r0-s1", "sft-r1-s1", "sft-r1-s2"}
-    assert {row.cluster for row in found} == {"devcluster"}
+    assert {row.name for row in parsed if row.job_id == "1"} == {
+        "titan",
+        "batch",
+        "sft-r0-s1",
+        "sft-r1-s1",
+        "sft-r1-s2",
+    }
+    assert {row.cluster for row in parsed} == {"devcluster"}
     other = {row.id: row.memory for row in account_of(release, "json" if form == "text" else "text")}
-    measured = {row.id: row.memory for row in found if row.memory}
+    measured = {row.id: row.memory for row in parsed if row.memory}
     assert measured == {name: memory for name, memory in other.items() if memory}
     # 25.11.2 measured nothing in its recording, in both forms.
     assert measured or release == "25.11"
-    assert next(row for row in found if row.id == "4").state.state.name in ("REQUEUED", "PENDING")
+    assert next(row for row in parsed if row.id == "4").state.state.name in ("REQUEUED", "PENDING")
 
 
 def account_of(release: str, form: str) -> list[AccountRow]:
     answer = recorded(release, "sacct" if form == "text" else "sacct-json")
-    found = rows.account(answer) if form == "text" else json_rows.account_in_json(answer)
-    assert found is not None
-    return found
+    parsed = rows.account(answer) if form == "text" else json_rows.account_in_json(answer)
+    assert parsed is not None
+    return parsed
 
 
-def test_rw01_a_cancelled_jobs_row_says_by_whom(release: str) -> None:
-    found = [row for row in account_of(release, "text") if row.id == "3"]
-    assert [row.state.cancelled_by for row in found] == [0]
+def test_rw01_cancelling_user_is_parsed(release: str) -> None:
+    parsed = [row for row in account_of(release, "text") if row.id == "3"]
+    assert [row.state.cancelled_by for row in parsed] == [0]
 
 
 def test_a_step_is_listed_with_its_name_and_host(release: str) -> None:
-    found = rows.steps(recorded(release, "squeue-steps"))
-    assert found is not None
-    assert [(step.step_id, step.name, step.nodelist) for step in found] == [("5.batch", "batch", "node1")]
+    parsed = rows.steps(recorded(release, "squeue-steps"))
+    assert parsed is not None
+    assert [(step.step_id, step.name, step.nodelist) for step in parsed] == [("5.batch", "batch", "node1")]
 
 
-def test_the_release_is_read_out_of_its_own_words(release: str) -> None:
-    client = SlurmClient(Answers({("squeue",): recorded(release, "squeue-version").encode()}))
+def test_version(release: str) -> None:
+    client = SlurmClient(FakeCommands({("squeue",): recorded(release, "squeue-version").encode()}))
     assert client.version() == tuple(map(int, release.split(".")))
 
 
-class Answers:
-    """Stands where subprocess.run stands: an answer for each beginning of a command line, the longest that fits."""
+class FakeCommands:
+    """Replaces subprocess.run: returns the output registered for the longest matching argv prefix."""
 
     def __init__(self, answers: dict[tuple[str, ...], bytes], err: bytes = b"", code: int = 0) -> None:
         self.answers, self.err, self.code = answers, err, code
@@ -157,7 +158,7 @@ class Answers:
 
     def __call__(self, argv: Sequence[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
         self.calls.append(argv)
-        fitting = [words for words in self.answers if tuple(argv[: len(words)]) == words]
+        fitting = [prefix for prefix in self.answers if tuple(argv[: len(prefix)]) == prefix]
         out = self.answers[max(fitting, key=len)] if fitting else b""
         return subprocess.CompletedProcess(argv, self.code, out, self.err)
 
@@ -168,7 +169,7 @@ BANNER = b"*** Maintenance on Tuesday (see https://example.org/news) {really} **
 
 
 @pytest.mark.parametrize("around", [(b"", b"\nbye\n"), (BANNER, b""), (BANNER, BANNER)])
-def test_words_of_a_sites_wrapper_around_the_output_are_passed_over(release: str, around: tuple[bytes, bytes]) -> None:
+def test_wrapper_banners_are_skipped(release: str, around: tuple[bytes, bytes]) -> None:
     def wrapped(name: str) -> bytes:
         return around[0] + (RECORDED / release / f"{name}.out").read_bytes() + around[1]
 
@@ -182,29 +183,29 @@ def test_words_of_a_sites_wrapper_around_the_output_are_passed_over(release: str
     assert account == account_of(release, "text")
 
 
-def test_rw09_headings_of_clusters_are_no_rows(release: str) -> None:
+def test_rw09_cluster_headings_are_skipped(release: str) -> None:
     out = recorded(release, "squeue-cluster")
     assert rows.jobs("CLUSTER: nordlys\n" + out) == rows.jobs(out)
     assert rows.jobs("CLUSTER: nordlys\n") == []
 
 
-def test_a_wrapper_that_makes_squeues_rows_unreadable_is_gone_around(release: str) -> None:
+def test_unparsable_squeue_falls_back(release: str) -> None:
     pretty = b"JOBID NAME STATE\n5     running RUNNING\n"
-    by_scontrol = Answers({("squeue",): pretty, ("scontrol",): (RECORDED / release / "scontrol.out").read_bytes()})
+    by_scontrol = FakeCommands({("squeue",): pretty, ("scontrol",): (RECORDED / release / "scontrol.out").read_bytes()})
     view = SlurmClient(by_scontrol).job(5)
     assert isinstance(view, JobView) and view.nodelist == "node[1-2]"
     json_answer = (RECORDED / release / "squeue-json.out").read_bytes()
-    by_json = Answers({("squeue",): pretty, ("squeue", "--json"): BANNER + json_answer, ("scontrol",): pretty})
+    by_json = FakeCommands({("squeue",): pretty, ("squeue", "--json"): BANNER + json_answer, ("scontrol",): pretty})
     view = SlurmClient(by_json).job(5)
     assert isinstance(view, JobView) and view.nodelist == "node[1-2]"
-    assert isinstance(SlurmClient(Answers({("squeue",): pretty, ("scontrol",): pretty})).job(5), Unreachable)
+    assert isinstance(SlurmClient(FakeCommands({("squeue",): pretty, ("scontrol",): pretty})).job(5), Unreachable)
 
 
 def test_a_job_that_a_federation_moved_is_found_where_it_runs() -> None:
     moved = "7|7|REVOKED|None|1||30:00|30:00|0|1|0:0|\n"
     here = "7|7|RUNNING|None|1|node9|30:00|29:00|0|1|0:0|\n"
     for out in (moved + here, here + moved):
-        view = SlurmClient(Answers({("squeue",): out.encode()})).job(7)
+        view = SlurmClient(FakeCommands({("squeue",): out.encode()})).job(7)
         assert isinstance(view, JobView) and view.nodelist == "node9"
 
 
@@ -225,7 +226,7 @@ def test_a_job_that_a_federation_moved_is_found_where_it_runs() -> None:
         ("Partition_Limit", NoTime.UNKNOWN),
     ],
 )
-def test_a_number_in_json_is_never_zero_by_mistake(value: Any, expected: Any) -> None:
+def test_json_numbers(value: Any, expected: Any) -> None:
     assert json_rows.number(value) == expected
 
 
@@ -249,7 +250,7 @@ UNSET = {"set": False, "infinite": False, "number": 0}
         (None, None),
     ],
 )
-def test_an_exit_code_is_a_pair_in_every_spelling(value: Any, expected: ExitCode | None) -> None:
+def test_json_exit_codes(value: Any, expected: ExitCode | None) -> None:
     assert json_rows.exit_code(value) == expected
 
 
@@ -269,7 +270,7 @@ def test_an_exit_code_is_a_pair_in_every_spelling(value: Any, expected: ExitCode
         (None, "UNKNOWN", None),
     ],
 )
-def test_a_state_in_json_is_a_word_or_a_base_with_flags(value: Any, name: str, base: str | None) -> None:
+def test_json_states(value: Any, name: str, base: str | None) -> None:
     field = json_rows.state(value)
     assert (field.state.name, field.base and field.base.name) == (name, base)
 
@@ -277,32 +278,32 @@ def test_a_state_in_json_is_a_word_or_a_base_with_flags(value: Any, name: str, b
 # --- accounting that is not there --------------------------------------------------------------------------------
 
 
-def test_a_cluster_without_accounting_and_one_whose_accounting_is_silent_are_told_apart() -> None:
-    disabled = Answers({}, b"Slurm accounting storage is disabled\n", 1)
+def test_disabled_and_unreachable_accounting() -> None:
+    disabled = FakeCommands({}, b"Slurm accounting storage is disabled\n", 1)
     assert SlurmClient(disabled).account(1) == NoAccounting("Slurm accounting storage is disabled")
     refused = b"sacct: error: slurm_persist_conn_open_without_init: failed to open persistent connection to host"
-    assert isinstance(SlurmClient(Answers({}, refused, 1)).account(1), Unreachable)
-    assert SlurmClient(Answers({})).account(1) == []
+    assert isinstance(SlurmClient(FakeCommands({}, refused, 1)).account(1), Unreachable)
+    assert SlurmClient(FakeCommands({})).account(1) == []
 
 
-def test_an_unreadable_answer_of_sacct_is_asked_for_as_json(release: str) -> None:
+def test_unparsable_sacct_falls_back_to_json(release: str) -> None:
     json_answer = (RECORDED / release / "sacct-json.out").read_bytes()
 
-    class Wrapped(Answers):
+    class Wrapped(FakeCommands):
         def __call__(self, argv: Sequence[str], **options: Any) -> subprocess.CompletedProcess[bytes]:
             out = json_answer if "--json" in argv else b"our own nice table\n"
             return subprocess.CompletedProcess(argv, 0, out, b"")
 
-    found = SlurmClient(Wrapped({})).account(1)
-    assert found == json_rows.account_in_json(decode_output(json_answer))
+    parsed = SlurmClient(Wrapped({})).account(1)
+    assert parsed == json_rows.account_in_json(decode_output(json_answer))
     # A time format of our own would make --json fail, and is not set there.
-    assert not isinstance(found, NoAccounting | Unreachable)
+    assert not isinstance(parsed, NoAccounting | Unreachable)
 
 
-# --- who asks ----------------------------------------------------------------------------------------------------
+# --- backends ----------------------------------------------------------------------------------------------------
 
 
-def test_the_commands_ask_where_pyslurm_is_not_or_does_not_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_are_used_without_matching_pyslurm(monkeypatch: pytest.MonkeyPatch) -> None:
     from slurm_ft.slurm import client
 
     def chosen(installed: str | None, slurm: bytes) -> tuple[str, str]:
@@ -312,23 +313,23 @@ def test_the_commands_ask_where_pyslurm_is_not_or_does_not_fit(monkeypatch: pyte
             return installed
 
         monkeypatch.setattr(client.importlib.metadata, "version", find)
-        choice = choose(client.Commands(Answers({("squeue",): slurm})))
+        choice = choose(client.Commands(FakeCommands({("squeue",): slurm})))
         return choice.reader.name, choice.why
 
     assert chosen(None, b"slurm 25.11.2\n") == ("commands", "pyslurm is not installed")
-    assert chosen("25.11.2", b"slurm-wlm 22.05.8\n") == ("commands", "pyslurm 25.11.2 does not fit Slurm 22.05")
+    assert chosen("25.11.2", b"slurm-wlm 22.05.8\n") == ("commands", "pyslurm 25.11.2 does not match Slurm 22.05")
     # Importing pyslurm ends the process where Slurm is not configured, so it is not tried.
-    assert chosen("25.11.2", b"")[1].endswith("version cannot be found out")
-    assert choose(client.Commands(cluster="nordlys")).why == "pyslurm asks only the cluster it is on"
+    assert chosen("25.11.2", b"")[1].endswith("version is unknown")
+    assert choose(client.Commands(cluster="nordlys")).why == "pyslurm can only query the local cluster"
 
 
-def test_no_release_is_read_out_of_words_without_one() -> None:
+def test_missing_version() -> None:
     assert version(Unreachable("no")) is None
 
 
-def test_unknown_jobs_are_unknown_in_the_words_of_each_release(release: str) -> None:
+def test_unknown_job_in_each_release(release: str) -> None:
     err = (RECORDED / release / "squeue-unknown.err").read_bytes()
-    assert SlurmClient(Answers({}, err, 1)).job(4711) == Unknown("4711")
+    assert SlurmClient(FakeCommands({}, err, 1)).job(4711) == Unknown("4711")
     assert CommandReader().name == "commands"
     err = (RECORDED / release / "scancel-unknown.err").read_bytes()
-    assert SlurmClient(Answers({}, err, 0)).cancel(4711) == Unknown("4711")
+    assert SlurmClient(FakeCommands({}, err, 0)).cancel(4711) == Unknown("4711")

@@ -1,4 +1,4 @@
-"""Slurm's words: one table, no word of a state is ever taken for running by mistake."""
+"""Slurm's job states, reason codes and exit codes."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ def test_every_state_is_read_by_its_code_and_its_name_in_any_case(state: SlurmSt
     assert [state.pending, state.running, state.final].count(True) == (state.phase is not Phase.ENDING)
 
 
-def test_no_word_stands_for_two_states() -> None:
-    words = [word for state in STATES for word in (state.code, state.name)]
-    assert len(words) == len(set(words))
+def test_state_names_are_unique() -> None:
+    description = [name for state in STATES for name in (state.code, state.name)]
+    assert len(description) == len(set(description))
 
 
 @pytest.mark.parametrize(
@@ -40,14 +40,12 @@ def test_no_word_stands_for_two_states() -> None:
         ("CG", "COMPLETING", None),
     ],
 )
-def test_rw01_a_state_field_is_read_by_its_first_word_and_the_user_is_kept(
-    text: str, name: str, uid: int | None
-) -> None:
+def test_rw01_state_and_cancelling_user(text: str, name: str, uid: int | None) -> None:
     field = parse_state(text)
     assert (field.state.name, field.cancelled_by, field.raw) == (name, uid, text)
 
 
-def test_rw01_who_cancelled_a_job_is_said() -> None:
+def test_rw01_description_names_the_cancelling_user() -> None:
     assert parse_state("CANCELLED by 0").description == "cancelled by root"
     assert parse_state("CANCELLED by 1000").description == "cancelled by user 1000"
     assert parse_state("CANCELLED").description == "cancelled"
@@ -62,24 +60,24 @@ def test_rw01_a_state_that_is_not_in_the_table_is_unknown_and_shown_raw(text: st
 
 
 @given(st.text())
-def test_no_text_makes_reading_a_state_a_reason_or_an_exit_code_fail(text: str) -> None:
+def test_parsers_never_raise(text: str) -> None:
     parse_state(text)
     describe_reason(text)
     parse_exit_code(text)
 
 
 @pytest.mark.parametrize("name", ["PREEMPTED", "COMPLETING", "NODE_FAIL", "BOOT_FAIL", "LAUNCH_FAILED"])
-def test_rw42_a_state_after_which_the_same_job_may_be_queued_again_is_not_the_end(name: str) -> None:
+def test_rw42_requeueable_states_are_not_final(name: str) -> None:
     assert parse_state(name).state.phase is Phase.ENDING
 
 
-def test_rw42_a_preempted_job_that_comes_back_is_never_final_on_its_way() -> None:
+def test_rw42_preempted_job_is_never_final() -> None:
     seen = [parse_state(text).state for text in ("RUNNING", "COMPLETING", "PREEMPTED", "PENDING", "RUNNING")]
     assert not any(state.final for state in seen)
 
 
 @pytest.mark.parametrize(
-    ("text", "expected", "status", "words"),
+    ("text", "expected", "status", "description"),
     [
         ("0:0", ExitCode(0, 0), 0, "exit code 0"),
         ("1:0", ExitCode(1, 0), 1, "exit code 1"),
@@ -91,10 +89,10 @@ def test_rw42_a_preempted_job_that_comes_back_is_never_final_on_its_way() -> Non
         ("9", ExitCode(0, 9), 137, "killed by signal 9 (SIGKILL)"),
     ],
 )
-def test_an_exit_code_pair_says_code_and_signal(text: str, expected: ExitCode, status: int, words: str) -> None:
+def test_an_exit_code_pair_says_code_and_signal(text: str, expected: ExitCode, status: int, description: str) -> None:
     code = parse_exit_code(text)
     assert code == expected
-    assert (code.status, code.description) == (status, words)
+    assert (code.status, code.description) == (status, description)
 
 
 @pytest.mark.parametrize("text", ["", "N/A", "1:", ":9", "-1", "1:2:3", "one"])
@@ -103,7 +101,7 @@ def test_text_that_is_not_an_exit_code_is_none(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "description"),
     [
         ("Priority", "jobs with a higher priority go first"),
         ("(Resources)", "waiting for enough free nodes"),
@@ -111,40 +109,43 @@ def test_text_that_is_not_an_exit_code_is_none(text: str) -> None:
         ("AssocGrpCPUMinutesLimit", "all jobs of your account together have reached its limit"),
         (
             "ReqNodeNotAvail, UnavailableNodes:node4",
-            "a node that it needs is down, drained or reserved (UnavailableNodes:node4)",
+            "a required node is down, drained or reserved (UnavailableNodes:node4)",
         ),
         (
             "(ReqNodeNotAvail(Unavailable:node[1-2]))",
-            "a node that it needs is down, drained or reserved (Unavailable:node[1-2])",
+            "a required node is down, drained or reserved (Unavailable:node[1-2])",
         ),
-        ("launch failed requeued held", "it could not be started, went back into the queue and is held"),
+        ("launch failed requeued held", "the launch failed, so the job was requeued and held"),
     ],
 )
-def test_a_pending_reason_is_said_in_plain_words_with_its_details(text: str, words: str) -> None:
-    assert describe_reason(text) == words
+def test_reason_description_keeps_details(text: str, description: str) -> None:
+    assert describe_reason(text) == description
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "description"),
     [
-        ("JobHeldUser", "held by its owner; `scontrol release 12` lets it go"),
-        ("PartitionTimeLimit", "it asks for more time than its partition allows; see what there is with `sinfo"),
+        ("JobHeldUser", "held by its owner; `scontrol release 12` releases it"),
+        (
+            "PartitionTimeLimit",
+            "the job requests more time than its partition allows; check the partition limits with `sinfo",
+        ),
         ("DependencyNeverSatisfied", "it will never start; cancel it with scancel"),
         ("job_requeued_in_held_state", "job_requeued_in_held_state"),
         ("launch_failed_requeued_held", "then `scontrol release 12`"),
-        ("BeginTime", "its earliest start is still to come"),
+        ("BeginTime", "the job's begin time has not been reached"),
         ("MoonPhase", "MoonPhase"),
     ],
 )
-def test_a_reason_says_what_the_jobs_owner_can_do(text: str, words: str) -> None:
-    assert words in explain_pending(text, "12")
+def test_reason_includes_advice(text: str, description: str) -> None:
+    assert description in explain_pending(text, "12")
 
 
 def test_every_reason_and_its_advice_are_one_short_phrase() -> None:
-    for word, reason in REASONS.items():
-        assert reason.description and not reason.description.endswith("."), word
-        assert len(explain_pending(word, "12")) < 160, word
+    for name, reason in REASONS.items():
+        assert reason.description and not reason.description.endswith("."), name
+        assert len(explain_pending(name, "12")) < 160, name
 
 
-def test_a_reason_nobody_has_heard_of_comes_back_as_slurm_wrote_it() -> None:
+def test_unknown_reason_is_unchanged() -> None:
     assert describe_reason("MoonPhase (waxing), day 3") == "MoonPhase (waxing), day 3"

@@ -28,7 +28,7 @@ from slurm_ft.slurm.units import NoTime, parse_time, read_memory, read_time
         ("INFINITE", None),
     ],
 )
-def test_rw47_a_time_limit_is_read_in_every_spelling_of_sbatch(text: str, seconds: int | None) -> None:
+def test_rw47_all_sbatch_time_formats(text: str, seconds: int | None) -> None:
     assert parse_time(text) == seconds
 
 
@@ -61,7 +61,7 @@ def test_rw47_garbage_is_an_error_and_never_zero_or_no_limit(text: str) -> None:
         ("a word of a later Slurm", NoTime.UNKNOWN),
     ],
 )
-def test_rw47_an_answer_of_slurm_keeps_no_limit_no_time_and_unknown_apart(text: str, meaning: int | NoTime) -> None:
+def test_rw47_reported_times(text: str, meaning: int | NoTime) -> None:
     assert read_time(text) == meaning
 
 
@@ -83,5 +83,5 @@ def test_rw47_an_answer_of_slurm_keeps_no_limit_no_time_and_unknown_apart(text: 
         ("4GB", None),
     ],
 )
-def test_memory_as_slurm_prints_it_is_mib_and_nothing_is_taken_for_zero(text: str, mib: int | None) -> None:
+def test_memory_is_parsed_as_mib(text: str, mib: int | None) -> None:
     assert read_memory(text) == mib

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from slurm_ft import __version__, env
-from slurm_ft.cli import cli, setup
+from slurm_ft.cli import cli, templates
 from slurm_ft.config import KEYS
 from slurm_ft.errors import TryAgain, UsageError
 from slurm_ft.submit import script
@@ -45,7 +45,7 @@ def golden(name: str, got: str) -> None:
     assert got == path.read_text(), f"see {path}; UPDATE_GOLDEN=1 writes it"
 
 
-SCRIPTS = [name for name in setup.names() if not name.endswith(".yaml")]
+SCRIPTS = [name for name in templates.names() if not name.endswith(".yaml")]
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
@@ -68,12 +68,12 @@ def test_all_templates_have_the_required_options(folder: Path) -> None:
     required = dict(option[2:].partition("=")[::2] for option in required_options(120))
     assert required.items() <= rendered.items()
     for name in SCRIPTS:
-        assert required.items() <= script.parse(setup.text(name), Path(name)).options.items()
+        assert required.items() <= script.parse(templates.text(name), Path(name)).options.items()
 
 
 def test_list_show_and_copy(folder: Path) -> None:
     listed = call("templates", "list").stdout
-    assert [line.split()[0] for line in listed.splitlines()] == setup.names()
+    assert [line.split()[0] for line in listed.splitlines()] == templates.names()
     assert call("templates", "show", "chain").stdout == (ROOT / "sbatch_templates" / "chain.sbatch").read_text()
     assert call("templates", "copy", "chain", "mine.sbatch", "--dry-run").exit_code == 0
     assert not list(folder.iterdir())

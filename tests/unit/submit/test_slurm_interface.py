@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from slurm_ft import config, control, env
-from slurm_ft.cli import common
+from slurm_ft.cli.secrets import secret_spans
 from slurm_ft.control import Deadline
 from slurm_ft.controller.head import HeadLocation
 from slurm_ft.controller.spares import probe_argv
@@ -279,7 +279,7 @@ def test_unwritable_folder_hint_matches_errno(tmp_path: Path, number: int, expec
 def test_env_values_are_hidden_from_the_process_list() -> None:
     argv = [b"slurm-ft", b"run", b"--env=A=one", b"--env", b"B=two=3", b"--", b"--env=C=kept"]
     line = b"\0".join(argv)
-    assert [line[a:b] for a, b in common.secrets(argv)] == [b"one", b"two=3"]
+    assert [line[a:b] for a, b in secret_spans(argv)] == [b"one", b"two=3"]
     code = (
         "import sys; from slurm_ft.cli.secrets import hide_secrets; hide_secrets(); "
         "print(open('/proc/self/cmdline').read(), sys.argv)"

@@ -133,7 +133,7 @@ def test_cli_watches_the_jobs_cluster(
         watched.append(where)
         return 0
 
-    monkeypatch.setattr(command, "_wait", wait)
+    monkeypatch.setattr(command, "follow_run", wait)
     result = CliRunner().invoke(cli, ["submit", "--local-run-dir", f"--chain={links}", *args])
     assert result.exit_code == 0, result.output
     assert watched == ["b"]

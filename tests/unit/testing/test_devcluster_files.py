@@ -1,4 +1,4 @@
-"""What the devcluster writes for a Slurm of its own folder and for accounting; no process is started."""
+"""The devcluster's configuration for a custom Slurm prefix and for accounting."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from slurm_ft.testing import devcluster_config as config
 
 @pytest.fixture
 def root(tmp_path: Path) -> Path:
-    """A Slurm's prefix, as far as it is looked at."""
-    place = tmp_path / "slurm"
+    """A minimal Slurm install prefix."""
+    prefix = tmp_path / "slurm"
     for folder, names in (
         ("sbin", ("slurmctld", "slurmd")),
         ("bin", ("srun", "sbatch", "scancel", "scontrol", "sinfo")),
     ):
-        (place / folder).mkdir(parents=True)
+        (prefix / folder).mkdir(parents=True)
         for name in names:
-            (place / folder / name).write_text("#!/bin/sh\n")
-            (place / folder / name).chmod(0o755)
-    (place / "lib64" / "slurm").mkdir(parents=True)
-    (place / "lib64" / "slurm" / "auth_munge.so").touch()
-    return place
+            (prefix / folder / name).write_text("#!/bin/sh\n")
+            (prefix / folder / name).chmod(0o755)
+    (prefix / "lib64" / "slurm").mkdir(parents=True)
+    (prefix / "lib64" / "slurm" / "auth_munge.so").touch()
+    return prefix
 
 
 def test_slurms_programs_come_from_the_root_and_from_nowhere_else(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,12 +87,12 @@ def test_a_release_without_a_mirror_says_how_to_name_one(tmp_path: Path) -> None
 
 def test_a_cached_release_is_used_where_it_was_made_and_nowhere_else(tmp_path: Path) -> None:
     release = releases.Release("99.05", "Nowhere", "never")
-    place = tmp_path / "99.05"
-    place.mkdir()
+    prefix = tmp_path / "99.05"
+    prefix.mkdir()
     record = '{"place": "%s", "version": "99.05.1", "package": "99.05.1-1"}'
-    (place / releases.RECORD).write_text(record % place)
-    assert releases.prefix(release, tmp_path, {}) == place
-    assert releases.version_of(place) == "99.05.1-1"
-    (place / releases.RECORD).write_text(record % "/moved/from/here")
+    (prefix / releases.RECORD).write_text(record % prefix)
+    assert releases.prefix(release, tmp_path, {}) == prefix
+    assert releases.version_of(prefix) == "99.05.1-1"
+    (prefix / releases.RECORD).write_text(record % "/moved/from/here")
     with pytest.raises(UsageError):
         releases.prefix(release, tmp_path, {})

@@ -1,4 +1,4 @@
-"""How the devcluster knows its processes, and ends them."""
+"""How the devcluster finds and kills its processes."""
 
 from __future__ import annotations
 
@@ -17,9 +17,7 @@ from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.devcluster import DevCluster
 
 
-def test_a_process_that_closes_a_file_while_it_is_looked_at_is_known_by_its_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_host_lookup_tolerates_closed_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "log").mkdir()
     readlink, gone = os.readlink, []
 
@@ -42,7 +40,7 @@ def test_a_process_that_has_ended_has_no_host(tmp_path: Path) -> None:
 
 @pytest.fixture
 def cluster() -> Iterator[tuple[Path, subprocess.Popen[bytes]]]:
-    """The folder of a devcluster, in a place that is short enough, and the process of a job on it."""
+    """A devcluster directory with a short path, and a job process that belongs to it."""
     parent = Path(tempfile.mkdtemp(prefix="sft-", dir="/tmp"))
     folder = parent / "c"
     folder.mkdir()
@@ -53,7 +51,7 @@ def cluster() -> Iterator[tuple[Path, subprocess.Popen[bytes]]]:
     shutil.rmtree(parent)
 
 
-def test_the_jobs_of_another_slurms_cluster_are_cancelled_by_its_own_scancel(
+def test_down_uses_scancel_from_slurm_root(
     cluster: tuple[Path, subprocess.Popen[bytes]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder, job = cluster
@@ -70,7 +68,7 @@ def test_the_jobs_of_another_slurms_cluster_are_cancelled_by_its_own_scancel(
 
 
 @pytest.mark.parametrize("marker", ["{", '{"shape": {"hosts": 1, "slurm_root": "/gone"}, "ports": [1, 2]}'])
-def test_a_cluster_whose_file_is_damaged_or_whose_slurm_is_gone_is_ended_all_the_same(
+def test_down_works_with_corrupt_marker_or_missing_slurm(
     cluster: tuple[Path, subprocess.Popen[bytes]], marker: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder, job = cluster

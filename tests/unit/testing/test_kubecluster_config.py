@@ -1,4 +1,4 @@
-"""What the pretended Kubernetes writes for its daemons; no process is started."""
+"""The configuration of the test Kubernetes cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from slurm_ft.testing import kubecluster_config as config
 from slurm_ft.testing.devcluster_network import Network
 
 
-def test_no_address_is_a_nodes_and_a_pods_or_that_of_pods_on_two_nodes(tmp_path: Path) -> None:
+def test_node_and_pod_addresses_do_not_overlap(tmp_path: Path) -> None:
     shape = config.Shape(nodes=config.MAX_NODES)
     hosts = (config.CONTROL, *shape.names)
     taken = [int(ip_address(Network(tmp_path, hosts).address(7, host))) for host in hosts]
@@ -24,12 +24,12 @@ def test_no_address_is_a_nodes_and_a_pods_or_that_of_pods_on_two_nodes(tmp_path:
 
 
 @pytest.mark.parametrize("counts", [{"nodes": 0}, {"nodes": 8}, {"gpus": -1}])
-def test_what_cannot_be_had_is_refused(counts: dict[str, int]) -> None:
+def test_invalid_shape_is_rejected(counts: dict[str, int]) -> None:
     with pytest.raises(UsageError):
         config.Shape(**counts)
 
 
-def test_a_folder_with_a_slurm_is_no_kubernetes(tmp_path: Path) -> None:
+def test_slurm_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "devcluster.json").write_text('{"shape": {}, "ports": []}')
     with pytest.raises(UsageError, match="no Kubernetes in"):
         config.read_shape(tmp_path)

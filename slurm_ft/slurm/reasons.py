@@ -80,7 +80,7 @@ REASONS = {
     "FedJobLock": Reason("the clusters of the federation are agreeing on who starts it"),
     "ResourcesReserved": Reason("the nodes it needs are kept for a reservation"),
     "NodeNotAvail": Reason("a required node is not available"),
-    "MaxMemPerLimit": Reason("the job requests more memory for each CPU or node than is allowed", "ask for less with --mem"),
+    "MaxMemPerLimit": Reason("the job exceeds the memory limit per CPU or node", "ask for less with --mem"),
     "MaxSubmitLimit": Reason("you have reached your limit of submitted jobs"),
     "MaxRequeue": Reason("the job was requeued too often"),
     "MaxBBLimit": Reason("the job requests more of the burst buffer than is allowed"),

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 import slurm_ft
 from slurm_ft.cli import cli
-from slurm_ft.cli.common import check_image
+from slurm_ft.cli.spec_options import check_image
 from slurm_ft.containers import runtimes
 from slurm_ft.containers.binds import Bind, collect_binds
 from slurm_ft.containers.oci_bundle import adapt_config

@@ -46,7 +46,7 @@ from slurm_ft.errors import UsageError
 @click.option("--min-replicas", type=click.IntRange(1), metavar="N",
               help="Minimum number of replicas needed to train.  [default: 90 %]")  # fmt: skip
 @click.option("--sync-steps", type=click.IntRange(1), metavar="N",
-              help="Training steps between synchronizations of the replicas.  [default: chosen by the planner]")  # fmt: skip  # fmt: skip
+              help="Training steps between replica synchronizations.  [default: chosen by the planner]")  # fmt: skip
 @click.option("--plot", type=click.Path(path_type=Path), metavar="FILE",
               help="Plot goodput against the number of spare nodes, as .png, .svg or .pdf.")  # fmt: skip
 @common.json_option

@@ -94,7 +94,7 @@ def test_help_and_whatis_are_there(centre: Path, module_system: ModuleSystem, tm
     lines = "module help slurm-ft 2>&1; module whatis slurm-ft 2>&1"
     out = module_system.shell(lines, centre / "share" / "modulefiles", tmp_path)
     assert "exec slurm-ft run -- python train.py" in out
-    assert "Description: keeps a distributed PyTorch training alive" in out
+    assert "Description: fault-tolerant PyTorch training" in out
 
 
 @pytest.mark.skipif(not shutil.which("man"), reason="there is no man program here")

@@ -104,7 +104,7 @@ def test_a_host_has_a_name_and_an_address_of_its_own_and_can_be_cut_healed_and_s
     except UsageError as error:
         assert "netem" in error.message, "it says so where the kernel cannot"
     cluster.heal("node3")
-    with pytest.raises(UsageError, match="how slow"):
+    with pytest.raises(UsageError, match="no delay or rate"):
         cluster.slow("node3")
     with pytest.raises(UsageError, match="no host 'node9' here"):
         cluster.cut("node9")

@@ -63,7 +63,7 @@ def test_what_cannot_be_struck_is_refused_with_a_reason(run: Run) -> None:
     refused = {
         ("--replica=0", "--kind=srun"): "a local run has no srun",
         ("--replica=0", "--kind=kill", "--rank=7"): "is not running",
-        ("--kind=kill",): "say which with --replica",
+        ("--kind=kill",): "select one with --replica",
         ("--replica=9", "--kind=hang"): "there is no replica 9",
     }
     for options, words in refused.items():

@@ -64,7 +64,7 @@ def test_in_a_script_an_interrupt_leaves_the_run_to_itself(argv: list[str], tmp_
     submit.send_signal(signal.SIGINT)
     _, words = submit.communicate(timeout=20)
     assert submit.returncode == 130
-    assert b"left the run to itself; come back with `slurm-ft status" in words
+    assert b"detached from the run; reattach with `slurm-ft status" in words
     assert ended(tmp_path) is None
 
 
@@ -75,8 +75,8 @@ def test_on_a_terminal_an_interrupt_asks_and_can_stop_the_run(argv: list[str], t
         os.execv(argv[0], argv)
     shown = read_until(terminal, b"TRAINING")
     os.write(terminal, b"\x03")
-    shown = read_until(terminal, b"watch on?")
-    assert shown.count(b"stop the run, leave it alone") == 1
+    shown = read_until(terminal, b"keep watching?")
+    assert shown.count(b"stop the run, leave it running") == 1
     os.write(terminal, b"stop\n")
     read_until(terminal, b"ended with exit code 143")
     _, status = os.waitpid(child, 0)

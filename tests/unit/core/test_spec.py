@@ -65,7 +65,7 @@ def test_the_message_counts_the_problems_and_shows_each_hint_below_its_problem()
     with pytest.raises(SpecError) as caught:
         dataclasses.replace(GOOD, replicas=0, spares=-1).validate()
     lines = caught.value.message.splitlines()
-    assert lines[0] == "2 problems in what was asked:"
+    assert lines[0] == "2 problems in the run specification:"
     assert lines[3:] == ["  --spares is -1", "    hint: 0 or more"]
     assert caught.value.exit_code == 2
 

@@ -159,7 +159,7 @@ def test_submit_can_be_left_while_the_job_that_was_put_back_waits_in_the_queue(
     except KeyboardInterrupt:  # it would end pytest
         pytest.fail("nobody was asked")
     assert code == 130
-    assert submit.DETACHED in capsys.readouterr().err
+    assert submit_follow.DETACHED in capsys.readouterr().err
 
 
 def test_history_bounds_what_is_told_of_the_past_only(tmp_path: Path) -> None:

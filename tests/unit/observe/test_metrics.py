@@ -173,7 +173,7 @@ def test_a_file_is_readable_for_node_exporter_and_is_written_until_the_run_ends(
         (["--write", "x.txt"], "does not end in .prom"),
         (["--write", "nowhere/x.prom"], "cannot be written: No such file"),
         (["--every", "5"], "--every says how often"),
-        (["--write", "x.prom", "--serve", "1"], "exclude each other"),
+        (["--write", "x.prom", "--serve", "1"], "mutually exclusive"),
         (["--serve", "http://x"], "--serve is `http://x`"),
         (["--serve", "65536"], "--serve is `65536`"),
     ],

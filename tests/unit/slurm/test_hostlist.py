@@ -117,7 +117,7 @@ def test_rw27_rw33_expand(text: str, expected: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "place", "what"),
+    ("text", "position", "what"),
     [
         ("a[1-2", 2, "never closed"),
         ("a,b1-2]", 7, "never opened"),

@@ -79,7 +79,7 @@ def test_list_show_and_copy(folder: Path) -> None:
     assert not list(folder.iterdir())
     assert call("templates", "copy", "chain", "mine.sbatch").exit_code == 0
     again = call("templates", "copy", "chain", "mine.sbatch")
-    assert (again.exit_code, "is there already" in again.stderr) == (2, True)
+    assert (again.exit_code, "already exists" in again.stderr) == (2, True)
     wrong = call("templates", "show", "chains")
     assert (wrong.exit_code, "did you mean `chain`?" in wrong.stderr) == (2, True)
 

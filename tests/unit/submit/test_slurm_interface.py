@@ -194,7 +194,7 @@ def test_job_is_found_by_name_if_sbatch_hides_its_id(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("slurm_ft.submit.sbatch.SlurmClient", lambda: slurm(squeue=output))
     assert submitted_job("Welcome to the cluster!\n12;north\nYour quota is fine.\n", "x") == SubmittedJob("12", "north")
     assert submitted_job("", "x") == SubmittedJob("8")
-    with pytest.raises(LaunchError, match="gave no job id"):
+    with pytest.raises(LaunchError, match="printed no job ID"):
         submitted_job("", "z")
 
 

@@ -40,7 +40,7 @@ def test_a_training_script_comes_with_its_sbatch_script_and_is_never_overwritten
     script = tmp_path / "train_ddp.py"
     assert script.read_text() == program("train_ddp")
     script.write_text("mine")
-    assert "stays as it is" in copy("train_ddp", str(tmp_path / "other.sbatch"))
+    assert "was not changed" in copy("train_ddp", str(tmp_path / "other.sbatch"))
     assert script.read_text() == "mine" and (tmp_path / "other.sbatch").exists()
 
 

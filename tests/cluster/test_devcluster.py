@@ -159,7 +159,7 @@ def test_a_host_that_was_set_down_is_resumed(devcluster: DevCluster) -> None:
 
 
 def test_hosts_that_cannot_be_killed_or_revived(devcluster: DevCluster) -> None:
-    with pytest.raises(UsageError, match="no host 'node9'"):
+    with pytest.raises(UsageError, match="unknown node 'node9'"):
         devcluster.kill_host("node9")
     with pytest.raises(UsageError, match="node4 is alive"):
         devcluster.revive_host("node4")
@@ -260,7 +260,7 @@ def test_a_daemon_that_fails_is_quoted(short_folder: Path, monkeypatch: pytest.M
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda path: (path.mkdir(), (path / "thesis.tex").touch()), "something else"),
+        (lambda path: (path.mkdir(), (path / "thesis.tex").touch()), "is not a devcluster"),
         (lambda path: path.touch(), "not a folder"),
         (lambda path: path.symlink_to("/tmp"), "not a folder"),
         (lambda path: None, "too long"),

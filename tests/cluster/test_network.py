@@ -106,7 +106,7 @@ def test_a_host_has_a_name_and_an_address_of_its_own_and_can_be_cut_healed_and_s
     cluster.heal("node3")
     with pytest.raises(UsageError, match="no delay or rate"):
         cluster.slow("node3")
-    with pytest.raises(UsageError, match="no host 'node9' here"):
+    with pytest.raises(UsageError, match="unknown node 'node9'"):
         cluster.cut("node9")
 
 

@@ -80,7 +80,7 @@ def test_a_campaign_strikes_by_its_seed_and_spares_the_last_healthy_replica(run:
     planned = run.call("inject", str(run.paths.root), *campaign, "--dry-run").stdout
     out = run.call("inject", str(run.paths.root), *campaign)
     assert out.returncode == 0, out.stderr
-    struck = re.findall(r"s  (\S+): struck", out.stderr)
+    struck = re.findall(r"s  (\S+): injected", out.stderr)
     assert struck and set(struck) <= {"kill", "exit:3", "agent"}
     assert re.findall(r"s  (\S+)", planned) == re.findall(r"s  (\S+): ", out.stderr)
     assert sum(not event.data["error"] for event in run.events(Kind.INJECTED)) == len(struck)

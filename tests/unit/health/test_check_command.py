@@ -36,4 +36,4 @@ def test_expected_gpus_come_from_option_job_or_site() -> None:
 
 def test_hosts_option_needs_a_job() -> None:
     result = CliRunner().invoke(cli, ["check", "--hosts"], env=CLEAN)
-    assert result.exit_code == 2 and "no Slurm job" in result.output
+    assert result.exit_code == 2 and "not inside a Slurm job" in result.output

@@ -172,10 +172,10 @@ def test_a_file_is_readable_for_node_exporter_and_is_written_until_the_run_ends(
     [
         (["--write", "x.txt"], "does not end in .prom"),
         (["--write", "nowhere/x.prom"], "cannot be written: No such file"),
-        (["--every", "5"], "--every says how often"),
+        (["--every", "5"], "--every requires --write"),
         (["--write", "x.prom", "--serve", "1"], "mutually exclusive"),
-        (["--serve", "http://x"], "--serve is `http://x`"),
-        (["--serve", "65536"], "--serve is `65536`"),
+        (["--serve", "http://x"], "invalid --serve `http://x`"),
+        (["--serve", "65536"], "invalid --serve `65536`"),
     ],
 )
 def test_what_cannot_be_done_is_one_sentence(

@@ -357,7 +357,7 @@ def test_ranks_leave_a_frozen_lighthouse_after_failover(tmp_path: Path) -> None:
         ("kill", 0, "", "rank 0 was killed by SIGKILL"),
         ("segv", 0, "", "rank 0 was killed by SIGSEGV"),
         ("kill", 7, "rank 7 is not running", ""),
-        ("poke", 0, "the kind `poke` is unknown", ""),
+        ("poke", 0, "`poke` is not a known fault kind", ""),
         ("exit:3", 0, "rank 0 is not a Python process that slurm-ft instruments; use kill, term or segv", ""),
     ],
 )

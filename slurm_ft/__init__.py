@@ -1,13 +1,33 @@
-"""slurm-ft keeps a distributed PyTorch training alive inside one Slurm allocation.
+"""Fault-tolerant distributed PyTorch training inside one Slurm allocation.
 
-Importing this package imports neither torch nor Slurm: a login node needs only the base install. The names of the
-Python API are imported when they are first used.
+The public names are imported on first use. Importing this package needs neither torch nor Slurm, so a login node needs
+only the base install.
 """
 
 import importlib
-from typing import Any
+from typing import TYPE_CHECKING
 
 __version__ = "0.1.0"
+
+__all__ = [
+    "Actor",
+    "Allocation",
+    "Budget",
+    "Cluster",
+    "HostSpec",
+    "LaunchError",
+    "Permanent",
+    "Policy",
+    "ProcessMesh",
+    "ReplicaSpec",
+    "Run",
+    "RunFailed",
+    "RunSpec",
+    "SlurmFTError",
+    "TryAgain",
+    "current_rank",
+    "endpoint",
+]
 
 _API = {
     "Actor": "slurm_ft.mesh",
@@ -29,11 +49,17 @@ _API = {
     "endpoint": "slurm_ft.mesh",
 }
 
-
-def __getattr__(name: str) -> Any:
-    if name not in _API:
-        raise AttributeError(f"module 'slurm_ft' has no attribute {name!r}")
-    return getattr(importlib.import_module(_API[name]), name)
+if TYPE_CHECKING:
+    from slurm_ft.api import Cluster, Run
+    from slurm_ft.core.spec import Budget, HostSpec, Policy, ReplicaSpec, RunSpec
+    from slurm_ft.errors import LaunchError, Permanent, RunFailed, SlurmFTError, TryAgain
+    from slurm_ft.mesh import Actor, Allocation, ProcessMesh, current_rank, endpoint
+else:
+    # Hidden from type checkers, which would otherwise accept any misspelled name.
+    def __getattr__(name: str) -> object:
+        if name not in _API:
+            raise AttributeError(f"module 'slurm_ft' has no attribute {name!r}")
+        return getattr(importlib.import_module(_API[name]), name)
 
 
 def __dir__() -> list[str]:

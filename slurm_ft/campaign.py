@@ -1,4 +1,4 @@
-"""Part of a split module."""
+"""Runs a fault injection campaign: a schedule of faults, each aimed at a replica that is training at the time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from slurm_ft.paths import RunPaths
 
 @dataclass(frozen=True)
 class InjectionResult:
-    """What came of a strike: whom it hit, or why it did not fall."""
+    """The target of a planned fault. `error` says why the fault was not injected, and is empty on success."""
 
     fault: PlannedFault
     replica: int | None = None
@@ -26,54 +26,53 @@ class InjectionResult:
 
 
 Injector = Callable[[PlannedFault, int | None, int], str]
-"""Carries a strike out at a replica (None: at the run) and a rank; gives why it could not, or ''."""
+"""Injects a fault into a replica (None: the whole run) and rank. Returns an error message, or "" on success."""
 
 
 def request_injector(
     paths: RunPaths, watch: RunWatch, wait: Wait = time.sleep, clock: Now = time.monotonic
 ) -> Injector:
-    """Strikes by asking the run itself, as `slurm-ft inject` does."""
+    """Returns an injector that sends requests to the run's controller, as `slurm-ft inject` does."""
 
-    def strike(what: PlannedFault, replica: int | None, rank: int) -> str:
-        request = injection_request(replica, rank, what.kind)
+    def send(fault: PlannedFault, replica: int | None, rank: int) -> str:
+        request = injection_request(replica, rank, fault.kind)
         try:
             inject(paths, request, watch, Deadline(RESPONSE_TIMEOUT, wait, clock))
         except RunFailed as error:
             return error.message
         return ""
 
-    return strike
+    return send
 
 
 def run_campaign(
-    strikes: Iterable[PlannedFault],
+    schedule: Iterable[PlannedFault],
     watch: RunWatch,
     ranks: int,
     hosts: int,
-    striker: Injector,
-    tell: Callable[[InjectionResult], None],
+    injector: Injector,
+    on_result: Callable[[InjectionResult], None],
     wait: Wait = time.sleep,
     clock: Now = time.monotonic,
 ) -> None:
-    """Strike by the schedule until it is over or the run has ended. `ranks` and `hosts` are those of each replica;
-    `tell` hears of each strike."""
-    began = clock()
-    for strike in strikes:
+    """Injects the scheduled faults until none is left or the run ends. `ranks` and `hosts` are counts per replica."""
+    start = clock()
+    for fault in schedule:
         while True:
             watch.poll()
             if watch.ended is not None:
                 return
-            if (left := strike.at - (clock() - began)) <= 0:
+            if (remaining := fault.at - (clock() - start)) <= 0:
                 break
-            wait(min(POLL_SECONDS, left))
-        whom = choose_target(strike, healthy_replicas(watch), ranks, hosts)
-        if whom is None:
-            tell(InjectionResult(strike, error="the last healthy replica is spared"))
+            wait(min(POLL_SECONDS, remaining))
+        target = choose_target(fault, healthy_replicas(watch), ranks, hosts)
+        if target is None:
+            on_result(InjectionResult(fault, error="the last healthy replica is spared"))
             continue
-        replica = None if parse_fault(strike.kind)[0].target is Target.RUN else whom[0]
-        tell(InjectionResult(strike, replica, whom[1], striker(strike, replica, whom[1])))
+        replica = None if parse_fault(fault.kind)[0].target is Target.RUN else target[0]
+        on_result(InjectionResult(fault, replica, target[1], injector(fault, replica, target[1])))
 
 
 def healthy_replicas(watch: RunWatch) -> list[int]:
-    """The replicas that train now."""
+    """Returns the replicas that are currently training."""
     return [replica.id for replica in watch.ledger.state.replicas if replica.state is State.TRAINING]

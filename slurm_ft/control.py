@@ -1,4 +1,10 @@
-"""Part of a split module."""
+"""Controls a run from another process: inject a fault, save a checkpoint, stop or cancel.
+
+Requests are files in the run folder. The controller deletes an injection request and responds with an `injected` event
+that has the request's ID. Save and stop requests are empty files. Canceling uses scancel, or SIGTERM for a local run.
+
+`wait` and `clock` are parameters so that tests do not depend on real time.
+"""
 
 from __future__ import annotations
 
@@ -31,26 +37,26 @@ from slurm_ft.syscalls import ProcessHandle
 
 POLL_SECONDS = 0.1
 RESPONSE_TIMEOUT = 20.0
-"""The controller looks at the control folder several times a second, and an agent answers at once."""
+"""Seconds to wait for the response to a request. The controller polls for requests several times per second."""
 SETTLE_TIMEOUT = 45.0
-"""Seconds in which the head of a session that has ended leaves or the next one tells its state; a lost head's lease is
-nobody's after 40 s."""
+"""Seconds to wait for the old head to exit or the next job to write its state. The lease of a dead head expires in
+40 s."""
 CANCEL_SETTLE_TIMEOUT = 5.0
-"""The same for who does not want to wait: to cancel a session that is about to leave does no harm."""
+"""The shorter wait for `cancel`: canceling a job that is about to exit is harmless."""
 
 Wait = Callable[[float], None]
 Now = Callable[[], float]
 
 
 class Deadline:
-    """Waits in short pieces until its time is over."""
+    """The time limit of a polling loop."""
 
     def __init__(self, seconds: float, wait: Wait = time.sleep, clock: Now = time.monotonic) -> None:
         self._wait, self._clock = wait, clock
         self._until = clock() + seconds
 
-    def last(self) -> bool:
-        """Wait a little. True, without waiting, when the time is over."""
+    def expired_or_wait(self) -> bool:
+        """Returns True if the deadline has passed. Otherwise sleeps for one poll interval and returns False."""
         if self._clock() >= self._until:
             return True
         self._wait(POLL_SECONDS)
@@ -58,7 +64,7 @@ class Deadline:
 
 
 def injection_request(replica: int | None, rank: int, kind: str, seconds: float | None = None) -> dict[str, Any]:
-    """The request to hurt a rank or a host of a replica, or the run itself (`replica` is None)."""
+    """Builds a request to inject a fault into a replica, or into the whole run if `replica` is None."""
     request = {"id": uuid.uuid4().hex, "type": "inject", "replica": replica, "rank": rank, "kind": kind}
     return request if seconds is None else {**request, "seconds": seconds}
 
@@ -67,37 +73,44 @@ def request_path(paths: RunPaths, request: Mapping[str, Any]) -> Path:
     return paths.control / f"{request['id']}.json"
 
 
-def await_run(run: str | None, folder: str, patience: Deadline) -> RunPaths:
-    """The run, as soon as its folder is there. One that has ended is given when no living one comes in time. Raises
-    RunFolderError when there is none."""
+def await_run(run: str | None, folder: str, deadline: Deadline) -> RunPaths:
+    """Waits for a matching run that has not ended, and returns its paths.
+
+    At the deadline, returns a matching run that has ended, or raises RunFolderError if there is none.
+    """
     while True:
         try:
             paths = runs.find(run, folder)
-            if runs.read(paths, time.time()).snapshot.ended is None or patience.last():
+            if runs.read(paths, time.time()).snapshot.ended is None or deadline.expired_or_wait():
                 return paths
         except RunFolderError:
-            if patience.last():
+            if deadline.expired_or_wait():
                 raise
 
 
-def await_step(watch: RunWatch, replica: int | None, step: int | None, patience: Deadline) -> None:
-    """Return when the run has started and the replica, if one is meant, has reached a training step; without a step,
-    when its ranks run, or when the patience ends: who is asked then says why not.
+def await_step(watch: RunWatch, replica: int | None, step: int | None, deadline: Deadline) -> None:
+    """Waits until the run has started and `replica`, if given, has reached training step `step`.
 
-    Raises RunFailed when the run ends or the patience does before that, UsageError for a replica that the run
-    does not have.
+    Without `step`, waits for the replica's ranks to start, but returns at the deadline anyway: the controller then
+    explains why it rejects the request.
+
+    Raises:
+        RunFailed: The run ended, or the deadline passed first.
+        UsageError: The replica does not exist.
     """
     while True:
         watch.poll()
         if watch.ended is not None:
-            raise RunFailed(f"the run has ended with exit code {watch.ended}", "inject works on a running run")
+            raise RunFailed(
+                f"the run has ended with exit code {watch.ended}", "faults can only be injected while a run is running"
+            )
         if watch.started:
             count = len(watch.ledger.state.replicas)
             if replica is not None and replica >= count:
-                raise UsageError(f"there is no replica {replica}", f"the replicas are 0 to {count - 1}")
-            if replica is None or (watch.runs(replica) if step is None else watch.step_of(replica) >= step):
+                raise UsageError(f"the run has no replica {replica}", f"the replicas are 0 to {count - 1}")
+            if replica is None or (watch.is_running(replica) if step is None else watch.step_of(replica) >= step):
                 return
-        if patience.last():
+        if deadline.expired_or_wait():
             if watch.started and step is None:
                 return
             raise RunFailed(_not_reached(watch, replica, step), "wait longer with --wait, or see `slurm-ft status`")
@@ -107,47 +120,50 @@ def _not_reached(watch: RunWatch, replica: int | None, step: int | None) -> str:
     if replica is None or not watch.started:
         return "the run has not started yet"
     reached = watch.step_of(replica)
-    where = "no step yet" if reached < 0 else f"step {reached}"
-    return f"replica {replica} has not reached step {step} in time; it is at {where}"
+    where = "it has not reported a step yet" if reached < 0 else f"it is at step {reached}"
+    return f"replica {replica} did not reach training step {step} in time; {where}"
 
 
-def inject(paths: RunPaths, request: Mapping[str, Any], watch: RunWatch, patience: Deadline) -> None:
-    """Ask for an injection and return when it is done. Raises RunFailed when it is refused or not answered; a
-    request that was not answered is withdrawn, so that it does not strike later."""
+def inject(paths: RunPaths, request: Mapping[str, Any], watch: RunWatch, deadline: Deadline) -> None:
+    """Sends an injection request and waits for the response.
+
+    Raises RunFailed if the request is rejected or times out. An unanswered request is deleted, so that the fault is not
+    injected later.
+    """
     path = request_path(paths, request)
     try:
         write_json(path, request)
     except OSError as error:
         raise write_error(path.parent, error) from None
-    over = False
-    while not over:
+    done = False
+    while not done:
         for event in watch.poll():
             if event.kind is Kind.INJECTED and event.data.get("id") == request["id"]:
                 if event.data.get("error"):
-                    raise RunFailed(str(event.data["error"]), "see `slurm-ft status` for what runs")
+                    raise RunFailed(str(event.data["error"]), "`slurm-ft status` shows which replicas are running")
                 return
-        over = watch.ended is not None or patience.last()
+        done = watch.ended is not None or deadline.expired_or_wait()
     with contextlib.suppress(OSError):
         path.unlink()
     if watch.ended is not None:
-        raise RunFailed(f"the run ended with exit code {watch.ended} before it answered", "inject while it trains")
-    raise RunFailed("the controller gave no answer", "is it alive? see `slurm-ft status` and controller.log")
+        raise RunFailed(f"the run ended with exit code {watch.ended} before it responded", "inject the fault earlier")
+    raise RunFailed("the controller did not respond", "check `slurm-ft status` and controller.log")
 
 
 def write_error(path: Path, error: OSError) -> RunFolderError:
-    """The error for a file of a run that we cannot write, with what is to be done about it."""
+    """Converts a failed write to the run folder into an error with a hint."""
     hints = {
-        errno.ENOSPC: "its file system is full: make room",
-        errno.EDQUOT: "your quota there is used up: make room",
-        errno.EROFS: "its file system is mounted read-only on this host: try on another one",
+        errno.ENOSPC: "the file system is full: free some space",
+        errno.EDQUOT: "your disk quota is exceeded: free some space",
+        errno.EROFS: "the file system is mounted read-only on this node: try another node",
     }
     return RunFolderError(
-        f"`{path}` cannot be written: {error.strerror}", hints.get(error.errno or 0, "is this run yours?")
+        f"cannot write `{path}`: {error.strerror}", hints.get(error.errno or 0, "check that you own this run")
     )
 
 
 def stop(paths: RunPaths) -> None:
-    """Ask the run to stop in order, also one whose job has not made its folder yet."""
+    """Requests a graceful stop. Creates the run folder if the job has not done so yet."""
     _touch(paths.stop)
 
 
@@ -164,7 +180,7 @@ def _touch(path: Path) -> None:
 
 
 def await_save(follower: Follower, gone: Callable[[], bool], wait: Wait = time.sleep) -> Event | None:
-    """The SAVE_ENDED that comes next, or None when the run is over without it."""
+    """Returns the next SAVE_ENDED event, or None if the run ends first."""
     while True:
         last = gone()
         for event in follower.poll():
@@ -176,7 +192,7 @@ def await_save(follower: Follower, gone: Callable[[], bool], wait: Wait = time.s
 
 
 def await_end(paths: RunPaths, gone: Callable[[], bool], wait: Wait = time.sleep) -> int | None:
-    """The exit code of the run once it has ended, or None when it was left without having ended."""
+    """Waits for the run to end. Returns its exit code, or None if it died without recording one."""
     watch = RunWatch(paths)
     while True:
         last = gone()
@@ -187,22 +203,22 @@ def await_end(paths: RunPaths, gone: Callable[[], bool], wait: Wait = time.sleep
 
 
 def clear_stop(paths: RunPaths) -> None:
-    """For a new submission: a stop that was asked of a session which never began is not meant for it."""
+    """Deletes a stop request for a job that never started, so that it does not stop a new submission."""
     with contextlib.suppress(OSError):
         paths.stop.unlink()
 
 
-def await_settled(paths: RunPaths, patience: Deadline) -> Snapshot:
-    """The run's state once it is clear whether it has ended: a session's end is the run's only when nobody looks after
-    it any more. Until then its head puts the job back into the queue, or a new one begins the next session.
+def await_settled(paths: RunPaths, deadline: Deadline) -> Snapshot:
+    """Waits until it is clear whether the run has ended or is between two jobs, and returns its status.
 
-    When that takes longer than the patience, the run goes on, in the job of who looks after it.
+    An exit code is final only once the lease is released. Until then, the head may requeue the job, or the next job may
+    be starting. At the deadline, the run counts as running in the lease holder's job.
     """
     while True:
         snapshot = runs.read(paths, time.time()).snapshot
         if snapshot.ended is None or not liveness.is_held(paths, time.time()):
             return snapshot
-        if patience.last():
+        if deadline.expired_or_wait():
             holder = liveness.holder(paths)
             job = holder.job_id if holder is not None else ""
             return replace(snapshot, ended=None, job_id=job or snapshot.job_id)
@@ -210,7 +226,7 @@ def await_settled(paths: RunPaths, patience: Deadline) -> Snapshot:
 
 @dataclass(frozen=True)
 class Cancellation:
-    """How a run is cancelled: scancel for `jobs`, in this order, or TERM to the process `pid` of this machine."""
+    """The action that cancels a run: scancel `jobs` in order, or send SIGTERM to the local process `pid`."""
 
     jobs: tuple[str, ...] = ()
     pid: int | None = None
@@ -224,36 +240,43 @@ class Cancellation:
 
 
 def pending_job(paths: RunPaths, snapshot: Snapshot, cluster: str = "") -> str:
-    """The job in the queue in which a run goes on whose last session has ended; '' where it is over or goes on now.
-    Slurm is asked where the run folder knows of none: it puts jobs back by itself, as after a preemption."""
+    """Returns the queued job that will resume a run whose last job has ended, or "" if there is none.
+
+    Queries Slurm if the run folder names no such job, because Slurm also requeues jobs itself, as after a preemption.
+    """
     if snapshot.ended is None or snapshot.cluster != "slurm":
         return ""
-    waits = requeue.next_job(paths, snapshot.job_id, snapshot.ended)
-    return waits or ("" if snapshot.ended in requeue.FINISHED else _put_back(job_of(paths, snapshot), cluster))
+    job = requeue.next_job(paths, snapshot.job_id, snapshot.ended)
+    return job or ("" if snapshot.ended in requeue.FINISHED else _if_pending(job_of(paths, snapshot), cluster))
 
 
-def _put_back(job: str, cluster: str) -> str:
-    """This job, if Slurm says that it waits in the queue."""
-    answer = SlurmClient(cluster=cluster or cluster_of(os.environ)).job(job) if job else None
-    return job if isinstance(answer, JobView) and answer.state.state.pending else ""
+def _if_pending(job: str, cluster: str) -> str:
+    """Returns `job` if Slurm lists it as pending, otherwise ""."""
+    response = SlurmClient(cluster=cluster or cluster_of(os.environ)).job(job) if job else None
+    return job if isinstance(response, JobView) and response.state.state.pending else ""
 
 
 def plan_cancel(paths: RunPaths, snapshot: Snapshot) -> Cancellation:
-    """How this run is cancelled. Raises RunFailed when nobody looks after it, UsageError when it is not here."""
+    """Determines how to cancel a run.
+
+    Raises:
+        RunFailed: The run has no known job or head process.
+        UsageError: The run is on Kubernetes, or is a local run on another machine.
+    """
     if snapshot.cluster == "kubernetes":
-        hint = f"`kubectl delete job {snapshot.job_id or paths.root.name}` ends it now, `slurm-ft stop` in order"
+        hint = f"`kubectl delete job {snapshot.job_id or paths.root.name}` cancels it; `slurm-ft stop` is graceful"
         raise UsageError("this run is a Job on Kubernetes", hint)
     holder = liveness.holder(paths)
     if snapshot.cluster != "local":
         job = job_of(paths, snapshot)
         if not job:
-            raise RunFailed("the job of this run is not known", "look for it with `squeue --me`, then `scancel` it")
-        # A link begins when the one before it has ended, however it did: so the last one first.
-        return Cancellation(jobs=(*reversed(requeue.links_after(paths, job)), _ordered(paths, job)))
+            raise RunFailed("the job of this run is not known", "find it with `squeue --me`, then `scancel` it")
+        # Cancel a chain from its end: each job starts as soon as its predecessor ends, for any reason.
+        return Cancellation(jobs=(*reversed(requeue.links_after(paths, job)), _scancel_id(paths, job)))
     if not liveness.is_held(paths, time.time()):
-        raise RunFailed("nobody looks after this run: there is nothing to cancel", "see `slurm-ft status`")
+        raise RunFailed("the run has no live head process: there is nothing to cancel", "see `slurm-ft status`")
     if holder is None:
-        raise RunFailed("the lease of this run does not say who holds it", f"see {paths.lease}")
+        raise RunFailed("the run's lease file does not name a process", f"see {paths.lease}")
     if not is_head(holder.pid, paths):
         here = socket.gethostname()
         raise UsageError(
@@ -263,8 +286,9 @@ def plan_cancel(paths: RunPaths, snapshot: Snapshot) -> Cancellation:
     return Cancellation(pid=holder.pid)
 
 
-def _ordered(paths: RunPaths, job: str) -> str:
-    """What scancel is to call a job: `100_1` for a task of an array, whose number may be that of the whole array."""
+def _scancel_id(paths: RunPaths, job: str) -> str:
+    """Returns the ID to pass to scancel. Array tasks need the form `100_1`: the plain job ID may mean the whole
+    array."""
     with contextlib.suppress(RunFolderError):
         session = read_json(paths.session)
         if session.get("job_id") == job and session.get("task"):
@@ -273,35 +297,33 @@ def _ordered(paths: RunPaths, job: str) -> str:
 
 
 def is_head(pid: int, paths: RunPaths, proc: Path = Path("/proc")) -> bool:
-    """Is this process the head of the run? It must be ours by its command line and hold the run's lease: a number
-    alone may belong to somebody else by now."""
+    """Returns whether `pid` is the run's head. Checks its command line and the lease, because PIDs are reused."""
     claim = liveness.holder(paths)
     try:
-        words = (proc / str(pid) / "cmdline").read_bytes().split(b"\0")
+        argv = (proc / str(pid) / "cmdline").read_bytes().split(b"\0")
     except OSError:
         return False
-    ours = any(b"slurm_ft" in word or b"slurm-ft" in word for word in words)
-    return ours and claim is not None and claim.pid == pid and held_by_process(paths.lease, claim, proc)
+    is_slurm_ft = any(b"slurm_ft" in arg or b"slurm-ft" in arg for arg in argv)
+    return is_slurm_ft and claim is not None and claim.pid == pid and held_by_process(paths.lease, claim, proc)
 
 
 def cancel(paths: RunPaths, plan: Cancellation, cluster: str = "") -> str:
-    """Carry a plan out, on this cluster if one is named, and say what was done. Raises TryAgain when Slurm does not
-    answer."""
+    """Executes `plan` and returns a message for the user. Raises TryAgain if Slurm does not respond."""
     if plan.pid is None:
-        words = "; ".join(_scancel(job, cluster) for job in plan.jobs)
+        message = "; ".join(_scancel(job, cluster) for job in plan.jobs)
         requeue.remove_jobs(paths, plan.jobs)
-        return words
+        return message
     # The handle is opened first, so that the PID cannot be reused after the check.
     with contextlib.suppress(ProcessLookupError), ProcessHandle(plan.pid) as head:
         if is_head(plan.pid, paths) and head.send_signal(signal.SIGTERM):
-            return f"sent TERM to the head, process {plan.pid}"
-    return "the run's head has just ended by itself"
+            return f"sent SIGTERM to the head, process {plan.pid}"
+    return "the run's head process has already exited"
 
 
 def _scancel(job_id: str, cluster: str) -> str:
-    answer = SlurmClient(cluster=cluster or cluster_of(os.environ)).cancel(job_id)
-    if isinstance(answer, Unreachable):
-        raise TryAgain(f"job {job_id} could not be cancelled: {answer.reason}", "try again, or `scancel` it by hand")
-    if isinstance(answer, Unknown):
-        return f"Slurm does not know job {job_id} any more"
+    response = SlurmClient(cluster=cluster or cluster_of(os.environ)).cancel(job_id)
+    if isinstance(response, Unreachable):
+        raise TryAgain(f"cannot cancel job {job_id}: {response.reason}", "try again, or run `scancel` yourself")
+    if isinstance(response, Unknown):
+        return f"Slurm no longer lists job {job_id}"
     return f"job {job_id} is cancelled"

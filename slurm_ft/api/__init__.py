@@ -1,4 +1,4 @@
-"""The Python API: what `slurm-ft submit`, `status`, `logs`, `report` and `stop` do, for programs and notebooks.
+"""Python API for submitting, monitoring and stopping runs.
 
     import slurm_ft
 
@@ -6,10 +6,9 @@
         run = cluster.submit(slurm_ft.RunSpec("titan", slurm_ft.ReplicaSpec(("python", "train.py")), replicas=4))
         report = run.result()
 
-    run = slurm_ft.Run.attach("last")        # from another process, or after the notebook died
+    run = slurm_ft.Run.attach("last")  # from another process, or after a notebook restart
 
-A run lives by itself, in its job or in the background of this machine; `Run` only reads its folder and writes
-requests into it. So nothing is lost with the process that submitted it.
+Runs outlive the process that submitted them. `Run` only reads the run folder and writes requests to it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Part of a split module."""
+"""Submits runs to Slurm or to the local machine."""
 
 from __future__ import annotations
 
@@ -24,16 +24,25 @@ FROM_SETTINGS = ("time", "partition", "account", "qos", "gpus_per_node", "cpus_p
 
 
 class Cluster:
-    """Submits runs.
+    """Submits runs to Slurm or to the local machine.
 
-    `kind` is `slurm`, `local` (this machine, no Slurm) or `auto` (Slurm where sbatch is found). Whatever else is
-    given by name is an option of sbatch's, with underscores (`partition="gpu"`, `gpus_per_node=8`,
-    `time="8:00:00"`, `exclusive=True`); settings of the site, the user and the project stand below it, as they do
-    below the options of `slurm-ft submit`. A `local` cluster takes none and passes them over, so that one line
-    changes where a program runs.
+    As a context manager, a cluster waits for its runs at the end of the block. If the block raises, it stops them
+    first. Without `with`, runs continue after the program exits.
 
-    As a context manager it waits at the end of the block for the runs that were submitted in it, and stops
-    those that still run when the block is left by an exception. Without `with`, runs are left to themselves.
+    Args:
+        kind: `"slurm"`, `"local"` (this machine, without Slurm) or `"auto"` (Slurm if sbatch is on the PATH).
+        runs: Directory in which to create run folders.
+        setup: Shell lines to execute in the job before the run starts, such as `module load rocm`.
+        shared: Skip the check that the run folder is on a shared file system.
+        **options: sbatch options, spelled with underscores: `partition="gpu"`, `gpus_per_node=8`, `time="8:00:00"`,
+            `exclusive=True`. They override site, user and project settings. Local clusters ignore them, so changing
+            `kind` is enough to move a program.
+
+    Attributes:
+        kind: `"slurm"` or `"local"`, after resolving `"auto"`.
+
+    Raises:
+        UsageError: `kind` is unknown, or it is `"slurm"` and sbatch is not on the PATH.
     """
 
     def __init__(
@@ -45,24 +54,33 @@ class Cluster:
         shared: bool = False,
         **options: str | int | bool | None,
     ) -> None:
-        """`runs` is the folder for run folders; `setup` are shell lines for the job; `shared` says that a run
-        folder whose place looks local is shared. Raises UsageError for a kind that there is not, and where sbatch
-        is missing."""
         if kind not in KINDS:
-            raise UsageError(f"`{kind}` is no kind of cluster", f"one of {', '.join(KINDS)}")
-        found = shutil.which("sbatch") is not None
-        if kind == "slurm" and not found:
-            raise UsageError("there is no sbatch here", 'log in to a cluster, or use Cluster("local")')
-        self.kind = ("slurm" if found else "local") if kind == "auto" else kind
+            raise UsageError(f"unknown cluster kind `{kind}`", f"use one of {', '.join(KINDS)}")
+        has_sbatch = shutil.which("sbatch") is not None
+        if kind == "slurm" and not has_sbatch:
+            raise UsageError("sbatch is not on the PATH", 'log in to a cluster, or use Cluster("local")')
+        self.kind = ("slurm" if has_sbatch else "local") if kind == "auto" else kind
         self._runs, self._setup, self._shared = Path(runs), setup, shared
         self._options = options
         self._submitted: list[Run] = []
 
     def submit(self, spec: RunSpec, run_dir: str | Path | None = None) -> Run:
-        """Submit a run; returns as soon as it is queued, or has started on this machine.
+        """Submits a run and returns once its job is queued or, on a local cluster, once it has started.
 
-        Raises SpecError with all that is wrong with the spec, UsageError, TryAgain or LaunchError with Slurm's
-        words, RunFolderError when `run_dir` holds an unrelated training.
+        Args:
+            spec: The program, the number of replicas and the restart policy.
+            run_dir: The run folder, in which `%j` expands to the job ID. Pass an existing run folder to resume.
+                Default: `<runs>/<name>-<job ID>`.
+
+        Returns:
+            The handle of the new run.
+
+        Raises:
+            SpecError: `spec` is invalid. The message lists every problem.
+            UsageError: The command is invalid, or Slurm cannot provide the requested resources.
+            TryAgain: Slurm did not respond.
+            LaunchError: Slurm rejected the job, or the local run failed to start.
+            RunFolderError: `run_dir` contains a run of a different program.
         """
         spec = replace(spec, cluster=self.kind).validate()
         check_launcher(spec.replica)
@@ -74,8 +92,8 @@ class Cluster:
             submitted = local_run.start(spec, local_run.new_submission(spec, self._runs, folder))
         else:
             settings = config.settings(os.environ, Path.cwd())
-            below = {name: value for name, value in settings.defaults().items() if name in FROM_SETTINGS}
-            named, flags = _sbatch_options({**below, **self._options})
+            defaults = {name: value for name, value in settings.defaults().items() if name in FROM_SETTINGS}
+            named, flags = _sbatch_options({**defaults, **self._options})
             job = slurm_job.prepare(spec, self._runs, folder, named, flags, self._setup, settings)
             submitted = slurm_job.submit_run(job, self._shared)
         run = Run(submitted.paths.root, submitted.job_id, since, submitted.cluster)
@@ -88,11 +106,11 @@ class Cluster:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        left = [run for run in self._submitted if run.exit_code is None]
+        unfinished = [run for run in self._submitted if run.exit_code is None]
         if error is not None:
-            for run in left:
+            for run in unfinished:
                 run.stop()
-        for run in left:
+        for run in unfinished:
             run.wait()
 
     def __repr__(self) -> str:
@@ -100,13 +118,13 @@ class Cluster:
 
 
 def _sbatch_options(options: dict[str, str | int | bool | None]) -> tuple[dict[str, str | int | None], list[str]]:
-    """sbatch's options that have a value, by name, and the flags."""
+    """Splits keyword arguments into sbatch options that take a value and sbatch flags."""
     named: dict[str, str | int | None] = {}
     flags = []
     for name, value in options.items():
-        word = {"cpus_per_node": "cpus-per-task"}.get(name, name.replace("_", "-"))
+        option = {"cpus_per_node": "cpus-per-task"}.get(name, name.replace("_", "-"))
         if value is True:
-            flags.append(f"--{word}")
+            flags.append(f"--{option}")
         elif value is not None and value is not False:  # 0 is a value
-            named[word] = value
+            named[option] = value
     return named, flags

@@ -1,4 +1,4 @@
-"""Part of a split module."""
+"""The handle of a submitted run."""
 
 from __future__ import annotations
 
@@ -26,65 +26,99 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, cluster_of
 
 POLL_SECONDS = 0.2
-LAST_WORDS_SECONDS = 5.0
+FINAL_STATE_TIMEOUT = 5.0
 
 
 class Run:
-    """A run that was submitted, wherever it runs and whoever submitted it.
+    """The handle of a submitted run. Get one from `Cluster.submit` or `Run.attach`.
 
-    `attach` finds one by its folder, its name, its job's id, or `last`.
+    Args:
+        folder: The run folder.
+        job_id: The Slurm job ID. Default: read from the run folder.
+        since: Byte offset in `events.jsonl`. Events before it belong to earlier jobs and are ignored.
+        cluster: The job's Slurm cluster on a multi-cluster site, if it is not the default one.
+
+    Attributes:
+        paths: The paths of the run's files. `paths.root` is the run folder.
     """
 
     def __init__(self, folder: str | Path, job_id: str = "", since: int = 0, cluster: str = "") -> None:
-        """What stands before the byte `since` of its log is of earlier sessions, which are over. `cluster` is where
-        its job is on a site with several, if another than the one that is asked first."""
         self.paths = RunPaths(folder)
         self._job_id, self._since, self._cluster = job_id, since, cluster
 
     @classmethod
     def attach(cls, run: str | Path = "last", runs_folder: str | Path = "runs") -> Run:
-        """Raises RunFolderError, with a hint that lists close names, when there is no such run."""
+        """Finds an existing run. Works in any process that can read the run folder.
+
+        Args:
+            run: The run folder, the run's name, its job ID, or `"last"` for the most recent run.
+            runs_folder: Directory to search for a name, a job ID or `"last"`.
+
+        Returns:
+            The most recent run that matches.
+
+        Raises:
+            RunFolderError: No run matches. The hint lists similar names.
+        """
         return cls(runs.find(str(run), runs_folder, {}).root)
 
     @property
     def spec(self) -> RunSpec:
-        """What was asked for."""
+        """The specification with which the run was submitted or last resumed."""
         return RunSpec.from_json(read_json(self.paths.spec))
 
     @property
     def job_id(self) -> str:
-        """The Slurm job, `L<n>` for a run on this machine, or '' when it is not known yet."""
+        """The Slurm job ID, `L<n>` for a local run, or an empty string if it is not known yet."""
         return self._job_id or self.status().job_id
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code of a run that has ended, else None."""
+        """The run's exit code, or None if it has not ended."""
         if not self._since:
             return self.status().ended
         if (start := liveness.session_start(self.paths, self._since)) is None:
             return None
-        ending = liveness.ExitWatch(self.paths, start)
-        ending.news()
-        return ending.code
+        watch = liveness.ExitWatch(self.paths, start)
+        watch.poll()
+        return watch.code
 
     def status(self) -> Snapshot:
-        """The run as of now: its state and a row for each replica. Cheap: one small file."""
+        """Reads the current status. This usually reads one small file, so it is cheap enough to poll.
+
+        Returns:
+            The state of the run and of each replica.
+        """
         return runs.read(self.paths, time.time()).snapshot
 
     def report(self) -> Report:
-        """Its incidents, goodput and figures up to now, as `slurm-ft report` has them."""
+        """Computes the report that `slurm-ft report` prints. Works during and after the run.
+
+        Returns:
+            The incidents, goodput and totals so far.
+        """
         return report.of_run(self.paths)
 
     def wait(self, timeout: float | None = None) -> int:
-        """Wait for the end; gives the exit code. Raises TimeoutError after `timeout` seconds, and RunFailed, with
-        the cause and the log's path, if the job ends before the run has started or finished."""
-        give_up = None if timeout is None else time.monotonic() + timeout
-        for _, code in self._news():
+        """Waits for the run to end.
+
+        Args:
+            timeout: Maximum time to wait, in seconds. None waits indefinitely.
+
+        Returns:
+            The run's exit code.
+
+        Raises:
+            TimeoutError: The timeout expired. The run continues.
+            RunFailed: The job ended before the run started or finished. The message has the cause and the log's path.
+        """
+        deadline = None if timeout is None else time.monotonic() + timeout
+        for _, code in self._poll():
             if code is not None:
-                self._await_last_words()
+                self._await_final_state()
                 return code
-            if give_up is not None and time.monotonic() > give_up:
-                raise TimeoutError(f"run {self.paths.root.name} has not ended within {timeout:g} s")
+            if deadline is not None and time.monotonic() > deadline:
+                raise TimeoutError(f"run {self.paths.root.name} did not end within {timeout:g} s")
             time.sleep(POLL_SECONDS)
         if (code := self.exit_code) is None:
             slurm = SlurmClient(cluster=self._cluster or cluster_of(os.environ)) if self.job_id.isdigit() else None
@@ -92,74 +126,110 @@ class Run:
         return code
 
     def result(self, timeout: float | None = None) -> Report:
-        """Wait for the end and give the report.
+        """Waits for the run to end, and raises with its first failure and traceback unless it succeeded.
 
-        Raises the error that the exit code stands for, with the first failure and its traceback in it: RunFailed,
-        TryAgain (75), Permanent (93), LaunchError (97); TimeoutError after `timeout` seconds.
+        Args:
+            timeout: Maximum time to wait, in seconds. None waits indefinitely.
+
+        Returns:
+            The final report.
+
+        Raises:
+            TryAgain: Exit code 75. The run can be resumed.
+            Permanent: Exit code 93. The run would fail again in the same way.
+            LaunchError: Exit code 97. The run could not be launched.
+            RunFailed: Any other nonzero exit code, or the job ended before the run finished.
+            TimeoutError: The timeout expired. The run continues.
         """
         code = self.wait(timeout)
         if code:
             kinds = (errors.TryAgain, errors.Permanent, errors.LaunchError)
             kind = next((kind for kind in kinds if kind.exit_code == code), errors.RunFailed)
-            words = "\n".join(exit_summary(self.paths, code)) or f"run ended with exit code {code}"
-            raise kind(words, f"see `slurm-ft report {self.paths.root}`")
+            message = "\n".join(exit_summary(self.paths, code)) or f"run ended with exit code {code}"
+            raise kind(message, f"see `slurm-ft report {self.paths.root}`")
         return self.report()
 
     def logs(self, replica: int = 0, rank: int = 0, attempt: int | None = None, lines: int | None = None) -> str:
-        """What a rank has written, of its newest attempt if not told otherwise; the last `lines` of it if told.
+        """Reads the log of one rank.
 
-        Raises RunFolderError, which lists what there is, when there is no such log.
+        Args:
+            replica: The replica number.
+            rank: The rank within the replica.
+            attempt: The attempt, counting from 1. Default: the latest.
+            lines: Return only this many lines from the end. Default: the whole log.
+
+        Returns:
+            The rank's stdout and stderr.
+
+        Raises:
+            RunFolderError: The log does not exist. The hint lists the available logs.
         """
         out = io.BytesIO()
         logs.show(logs.find(self.paths, logs.LogTarget.parse(f"{replica}/{rank}", attempt)), out, lines)
         return out.getvalue().decode(errors="replace")
 
     async def events(self) -> AsyncIterator[Event]:
-        """All its events, as they come, until it ends or is left by everybody."""
+        """Follows the event log until the run ends or its job is gone.
+
+        Yields:
+            Past events first, then new events as they are written.
+        """
         attempts: dict[int | None, int] = {}
-        for news, _ in self._news():
-            for event in commits.expand(news, attempts):
+        for events, _ in self._poll():
+            for event in commits.expand(events, attempts):
                 yield event
             await asyncio.sleep(POLL_SECONDS)
 
     def stop(self) -> None:
-        """Ask it to stop in order; `wait` tells when it has."""
+        """Requests a graceful stop, in which ranks save a checkpoint if they can. Returns immediately; see `wait`.
+
+        Raises:
+            RunFolderError: The run folder is not writable.
+        """
         control.stop(self.paths)
 
     def cancel(self) -> str:
-        """End it now: scancel, or TERM to the head of a local run. Gives what was done. Raises RunFailed when there
-        is nobody to end, TryAgain when Slurm does not answer."""
+        """Ends the run immediately, with scancel or, for a local run, by sending SIGTERM to its head process.
+
+        Returns:
+            The message that describes what was done.
+
+        Raises:
+            RunFailed: The run has no known job or head process.
+            TryAgain: Slurm did not respond.
+            UsageError: The run is on Kubernetes, or is a local run on another machine.
+        """
         snapshot = control.await_settled(self.paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))
         code = None if liveness.is_held(self.paths, time.time()) else self.exit_code
-        if self._since and self._job_id:  # what is there may still be of an earlier session
+        if self._since and self._job_id:  # state.json may still describe an earlier job
             snapshot = replace(snapshot, job_id=self._job_id)
         if code is not None and not control.pending_job(self.paths, snapshot, self._cluster):
-            return f"it has ended already, with exit code {code}"
+            return f"the run already ended with exit code {code}"
         return control.cancel(self.paths, control.plan_cancel(self.paths, snapshot), self._cluster)
 
-    def _news(self) -> Iterator[tuple[list[Event], int | None]]:
-        """What is new, again and again, with the exit code once the run has ended; ends with the run."""
-        gone, last = self._gone(), False
+    def _poll(self) -> Iterator[tuple[list[Event], int | None]]:
+        """Yields the new events and the exit code (None while running) on each iteration, until the run ends."""
+        gone, last = self._abandoned_check(), False
         while (start := self._since and liveness.session_start(self.paths, self._since)) is None:
             if gone():
                 return
             yield [], None
-        ending = liveness.ExitWatch(self.paths, start)
-        while ending.code is None and not last:
-            last = gone()  # asked before reading: what was written up to then is given
-            yield ending.news(), ending.code
+        watch = liveness.ExitWatch(self.paths, start)
+        while watch.code is None and not last:
+            last = gone()  # check before reading, so that no final event is missed
+            yield watch.poll(), watch.code
 
-    def _await_last_words(self) -> None:
-        """The event of the end comes a moment before `state.json` says so, and what is asked next is read there."""
-        give_up = time.monotonic() + LAST_WORDS_SECONDS
-        while self.status().ended is None and time.monotonic() < give_up:
+    def _await_final_state(self) -> None:
+        """Waits for `state.json` to show the end. It lags the event log, and `status` reads it."""
+        deadline = time.monotonic() + FINAL_STATE_TIMEOUT
+        while self.status().ended is None and time.monotonic() < deadline:
             time.sleep(POLL_SECONDS)
 
-    def _gone(self) -> Callable[[], bool]:
-        """Has everybody left the run? Of a Slurm job that has not begun, Slurm is asked now and then."""
+    def _abandoned_check(self) -> Callable[[], bool]:
+        """Returns a function that checks whether the run's job or head process is gone."""
         if not self._job_id.isdigit():
             return liveness.AbandonedCheck(self.paths)
-        return JobWatch(self.paths, self._job_id, lambda words: None, cluster=self._cluster or cluster_of(os.environ))
+        return JobWatch(self.paths, self._job_id, lambda message: None, cluster=self._cluster or cluster_of(os.environ))
 
     def __repr__(self) -> str:
         snapshot = self.status()
@@ -167,14 +237,14 @@ class Run:
         return f"<Run {self.paths.root.name}: {snapshot.state(self._alive(snapshot))}{step}>"
 
     def _repr_html_(self) -> str:
-        """In a notebook: the table of `slurm-ft status`."""
+        """Renders the `slurm-ft status` table in a notebook."""
         snapshot, now = self.status(), time.time()
-        top = status.headline(snapshot, now, self._alive(snapshot))
+        headline = status.headline(snapshot, now, self._alive(snapshot))
         names = status.COLUMNS
         head = "".join(f"<th>{name}</th>" for name in names)
         cells = (status.values(row, now) for row in snapshot.replicas)
         body = "".join("<tr>" + "".join(f"<td>{html.escape(row[n])}</td>" for n in names) + "</tr>" for row in cells)
-        return f"<p>{html.escape(top)}</p><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
+        return f"<p>{html.escape(headline)}</p><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
 
     def _alive(self, snapshot: Snapshot) -> bool | None:
         return liveness.is_alive(self.paths, snapshot, time.time())

@@ -38,4 +38,4 @@ def logs_command(
         logs.show(logs.find(paths, target), out, lines)
         return
     lines = FOLLOWED_LINES if lines is None else lines
-    logs.follow(paths, target, out, liveness.EndedCheck(paths), lines=lines, say=common.print_message)
+    logs.follow(paths, target, out, liveness.EndedCheck(paths), lines=lines, notify=common.print_message)

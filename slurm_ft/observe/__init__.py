@@ -1,1 +1,1 @@
-"""Readers of a run: status, report, the live view. They read the run folder and never write to it."""
+"""Views of a run: status, report, logs, dashboards and metrics. They write nothing but a cache of the event log."""

@@ -1,12 +1,11 @@
-"""Slurm's accounting of a run beside what the run itself knows.
+"""Matches a run's job steps with Slurm's accounting records (sacct).
 
-Slurm keeps one row for a job and one for each of its steps; slurm-ft's own steps are known by their names
-(`sft-r2-s1`: replica 2, step 1). The two books differ by design:
+Job steps are matched by name: `sft-r2-s1` is the first job step of replica 2. Some differences are expected:
 
-- a failure that was repaired in place is in no row, since the step went on;
-- a step that was replaced ended badly, and its row stays: so a run that repaired itself and ended with 0 has a
-  derived exit code that looks like a failure, since that is the highest of all steps;
-- steps of the same name (a requeued job begins anew) are told apart by the order of their starts.
+- In-place restarts do not appear in sacct, because the job step continues.
+- The derived exit code is the highest of all job steps, including replaced ones. It can be nonzero for a run that
+  recovered and succeeded.
+- Requeued jobs reuse job step names. These are matched in order of their start times.
 """
 
 from __future__ import annotations
@@ -26,13 +25,13 @@ from slurm_ft.slurm.states import ExitCode, Phase
 from slurm_ft.slurm.views import AccountRow, NoAccounting, Unreachable
 
 NAME = re.compile(r"sft-r([0-9]+)-s([0-9]+)")
-NO_SACCT = "the report without --sacct needs none"
-COLUMNS = ("STEP", "NAME", "STATE", "EXIT", "HOSTS", "SECONDS", "MAXRSS", "SLURM-FT")
+NO_SACCT = "run `slurm-ft report` without --sacct"
+COLUMNS = ("JOB_STEP", "NAME", "STATE", "EXIT", "HOSTS", "SECONDS", "MAXRSS", "SLURM-FT")
 
 
 @dataclass(frozen=True)
 class Step:
-    """A step that the run started, and what became of it by its own word. `row` is Slurm's, where there is one."""
+    """One job step from the event log, with its sacct record in `row` if there is one."""
 
     job_id: str
     replica: int
@@ -45,15 +44,17 @@ class Step:
     name: str
 
     @property
-    def words(self) -> str:
-        """What slurm-ft knows of it, in short."""
-        repaired = [f"{incident.label} {incident.cause}, {_repair(incident)}" for incident in self.incidents]
-        return "; ".join(repaired or [self.ended or "runs"])
+    def description(self) -> str:
+        """The job step's incidents, or else how it exited."""
+        recoveries = [
+            f"{incident.label} {incident.cause_description}, {_outcome(incident)}" for incident in self.incidents
+        ]
+        return "; ".join(recoveries or [self.ended or "running"])
 
 
 @dataclass(frozen=True)
 class Accounts:
-    """Both books side by side: jobs and other rows of Slurm's, the run's own steps, and what needs an explanation."""
+    """The result of matching. `others` holds the job steps that only sacct knows; `notes` explains the differences."""
 
     jobs: tuple[AccountRow, ...]
     steps: tuple[Step, ...]
@@ -62,48 +63,49 @@ class Accounts:
 
 
 def job_ids(events: Iterable[Event]) -> list[str]:
-    """The Slurm jobs of a run, in their order; a requeued job once."""
+    """Returns the distinct Slurm job IDs of a run, oldest first."""
     ids = (str(event.data.get("job_id", "")) for event in events if event.kind is Kind.RUN_STARTED)
     return list(dict.fromkeys(job for job in ids if job and not job.startswith("L")))
 
 
 def query(events: Sequence[Event], cluster: str = "", client: SlurmClient | None = None) -> list[AccountRow]:
-    """Slurm's rows for all jobs of a run.
+    """Returns the sacct records of all jobs of a run.
 
-    Raises UsageError for a run that was no Slurm job and on a cluster that keeps no accounting, TryAgain where the
-    accounting does not answer.
+    Raises:
+        UsageError: The run had no Slurm job, or the cluster has accounting disabled.
+        TryAgain: The accounting database did not respond.
     """
     jobs = job_ids(events)
     if not jobs:
-        raise UsageError("this run had no Slurm job, so Slurm has no accounting of it", NO_SACCT)
+        raise UsageError("this run had no Slurm job, so it has no accounting records", NO_SACCT)
     client = client or SlurmClient(cluster=cluster)
-    found: list[AccountRow] = []
+    records: list[AccountRow] = []
     for job in jobs:
-        answer = client.account(job)
-        if isinstance(answer, NoAccounting):
-            raise UsageError(f"this cluster keeps no accounting: {answer.reason}", NO_SACCT)
-        if isinstance(answer, Unreachable):
-            raise TryAgain(f"Slurm's accounting gives no answer: {answer.reason}", NO_SACCT)
-        found += answer
-    return found
+        response = client.account(job)
+        if isinstance(response, NoAccounting):
+            raise UsageError(f"this cluster keeps no accounting: {response.reason}", NO_SACCT)
+        if isinstance(response, Unreachable):
+            raise TryAgain(f"Slurm's accounting database did not respond: {response.reason}", NO_SACCT)
+        records += response
+    return records
 
 
 def reconcile(
     events: Sequence[Event], incidents: Sequence[Incident], rows: Sequence[AccountRow], code: int | None
 ) -> Accounts:
-    """Put the rows beside the steps. `code` is the run's exit code, None while it goes on."""
+    """Matches sacct records with the run's job steps. `code` is the run's exit code, or None while it runs."""
     by_name: dict[tuple[str, str], list[AccountRow]] = defaultdict(list)
-    own = _steps(events, incidents)
-    names = {step.name for step in own}  # one that stood by on a spare has another
+    logged = _steps(events, incidents)
+    names = {step.name for step in logged}  # standby job steps on spare nodes do not match NAME
     for row in sorted(rows, key=lambda row: row.start or float("inf")):
         if row.step and (NAME.fullmatch(row.name) or row.name in names):
             by_name[row.job_id, row.name].append(row)
     steps = []
-    for step in own:
-        found = by_name[step.job_id, step.name]
-        steps.append(replace(step, row=found.pop(0) if found else None))
+    for step in logged:
+        records = by_name[step.job_id, step.name]
+        steps.append(replace(step, row=records.pop(0) if records else None))
     jobs = tuple(row for row in rows if not row.step)
-    others = tuple(row for found in by_name.values() for row in found)
+    others = tuple(row for records in by_name.values() for row in records)
     return Accounts(jobs, tuple(steps), others, tuple(_notes(jobs, steps, others, code)))
 
 
@@ -118,17 +120,17 @@ def _steps(events: Sequence[Event], incidents: Sequence[Incident]) -> list[Step]
             ends.pop((job, event.replica, _number(event)), None)
         elif event.replica is not None and event.kind is Kind.STEP_EXITED:
             code = event.data.get("code")
-            ends[job, event.replica, _number(event)] = "ended well" if code == 0 else str(event.data.get("what", ""))
+            ends[job, event.replica, _number(event)] = "exited 0" if code == 0 else str(event.data.get("what", ""))
     steps = []
     for position, (job, event) in enumerate(started):
         assert event.replica is not None
         later = (other.t for _, other in started[position + 1 :] if other.replica == event.replica)
         until = next(later, float("inf"))
-        own = [i for i in incidents if i.replica == event.replica and event.t <= i.failed < until]
+        during = [i for i in incidents if i.replica == event.replica and event.t <= i.failed < until]
         hosts = tuple(str(host) for host in event.data.get("hosts") or ())
         ended = ends.get((job, event.replica, _number(event)), "")
         name = str(event.data.get("name") or f"sft-r{event.replica}-s{_number(event)}")
-        steps.append(Step(job, event.replica, _number(event), hosts, event.t, ended, tuple(own), None, name))
+        steps.append(Step(job, event.replica, _number(event), hosts, event.t, ended, tuple(during), None, name))
     return steps
 
 
@@ -137,8 +139,8 @@ def _number(event: Event) -> int:
     return value if isinstance(value, int) else 0
 
 
-def _repair(incident: Incident) -> str:
-    return f"repaired {incident.rung}".strip() if incident.outcome == "healed" else incident.outcome
+def _outcome(incident: Incident) -> str:
+    return f"recovered {incident.restart_description}".strip() if incident.outcome == "healed" else incident.outcome
 
 
 # --- notes -------------------------------------------------------------------------------------------------------
@@ -149,71 +151,75 @@ def _notes(
 ) -> Iterable[str]:
     for job in jobs:
         yield from _derived(job, steps, code)
-    inside = sum(1 for step in steps for incident in step.incidents if "in place" in incident.rung)
-    if inside:
-        which = text.plural(inside, "failure")
-        yield f"{which} repaired in place: the step went on, so Slurm has no row of {'it' if inside == 1 else 'them'}"
+    in_place = sum(1 for step in steps for incident in step.incidents if "in place" in incident.rung)
+    if in_place:
+        failures = text.plural(in_place, "failure")
+        yield f"{failures} recovered in place: sacct does not show in-place restarts, because the job step continues"
     if missing := [step.name for step in steps if step.row is None]:
         known = {job.job_id for job in jobs}
-        late = "the accounting lags by some seconds" if {s.job_id for s in steps} <= known else "the job has no row yet"
-        yield f"no row for {', '.join(missing)}: {late}, or the step was never started"
+        reason = (
+            "the accounting lags by a few seconds"
+            if {s.job_id for s in steps} <= known
+            else "the job has no record yet"
+        )
+        yield f"no sacct record for {', '.join(missing)}: {reason}, or the job step never started"
     for row in others:
-        yield f"step {row.id} ({row.name}) is in Slurm's book and not in the run's"
+        yield f"job step {row.id} ({row.name}) is in sacct but not in the run's event log"
     for step in steps:
         if step.row is not None and step.ended and step.row.state.state.phase is Phase.RUNNING:
-            yield f"step {step.row.id} still runs by Slurm's book, and has ended by the run's: the accounting lags"
+            yield f"job step {step.row.id} has exited, but sacct shows it as running: the accounting lags"
     if any(job.state.raw.upper().startswith("REQUEUED") for job in jobs):
-        yield "the job was put back into the queue: it has one row for each time it ran"
+        yield "the job was requeued: it has one record for each time it ran"
 
 
 def _derived(job: AccountRow, steps: Sequence[Step], code: int | None) -> Iterable[str]:
-    """Why the derived exit code says failure where the run says none."""
+    """Explains a nonzero derived exit code of a job whose run succeeded."""
     derived = job.derived
     if derived is None or derived == ExitCode(0, 0) or code != 0:
         return
     rows = [(step, step.row) for step in steps if step.row is not None]
     bad = [(step, row) for step, row in rows if row.job_id == job.job_id and row.exit_code == derived]
-    said = (
-        f"job {job.job_id} has the derived exit code {derived.pair} ({derived.description}), and the run ended with 0"
+    summary = (
+        f"job {job.job_id} has the derived exit code {derived.pair} ({derived.description}), but the run succeeded"
     )
-    why = "Slurm takes the highest exit code of all steps, also of one that was replaced"
+    why = "Slurm reports the highest exit code of all job steps, including replaced ones"
     if bad:
         step, row = bad[0]
-        named = f"step {row.id} ({step.name}), {step.words}"
-        yield f"{said}: it is that of {named}. {why}; the run's own exit code is the job's"
+        named = f"job step {row.id} ({step.name}), {step.description}"
+        yield f"{summary}: the code comes from {named}. {why}; the job's exit code shows the run's result"
     else:
-        yield f"{said}: {why}"
+        yield f"{summary}: {why}"
 
 
 # --- text and JSON -----------------------------------------------------------------------------------------------
 
 
 def lines(accounts: Accounts) -> list[str]:
-    """As text, below the report."""
-    shown = ["", "Slurm's accounting:"]
+    """Formats the accounting section of the report."""
+    output = ["", "Slurm's accounting:"]
     for job in accounts.jobs:
         code = job.exit_code.pair if job.exit_code else "-"
         derived = job.derived.pair if job.derived else "-"
-        shown.append(
+        output.append(
             f"  job {job.job_id}  {job.state.raw}  exit code {code}  derived {derived}  {job.nodelist or '-'}"
             f"  {text.short(float(job.elapsed))}"
         )
-    shown += ["", *text.table(COLUMNS, map(_cells, accounts.steps), ("SECONDS", "MAXRSS"))]
-    shown += [f"note: {text.clean(note)}" for note in accounts.notes]
-    return shown
+    output += ["", *text.table(COLUMNS, map(_cells, accounts.steps), ("SECONDS", "MAXRSS"))]
+    output += [f"note: {text.clean(note)}" for note in accounts.notes]
+    return output
 
 
 def _cells(step: Step) -> list[str]:
     row = step.row
     if row is None:
-        return ["-", step.name, "-", "-", ",".join(step.hosts), "-", "-", step.words]
+        return ["-", step.name, "-", "-", ",".join(step.hosts), "-", "-", step.description]
     code = row.exit_code.pair if row.exit_code else "-"
     memory = "-" if row.memory is None else f"{row.memory}M"
-    return [row.id, step.name, row.state.raw, code, row.nodelist, str(row.elapsed), memory, step.words]
+    return [row.id, step.name, row.state.raw, code, row.nodelist, str(row.elapsed), memory, step.description]
 
 
 def to_json(accounts: Accounts) -> dict[str, Any]:
-    """The key `accounting` of `slurm-ft report --sacct --json`."""
+    """Returns the `accounting` key of `slurm-ft report --sacct --json`."""
     return {
         "jobs": [_row_json(row) for row in accounts.jobs],
         "steps": [

@@ -1,4 +1,4 @@
-"""Part of a split module."""
+"""Compares the reports of several runs side by side."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from slurm_ft.observe.report import SHARES, Report
 
 
 def comparison(reports: Sequence[Report], alive: Sequence[bool | None]) -> list[str]:
-    """A line for each measure, with the figures of all these runs. `alive` is as in `Snapshot.state`."""
-    causes = Counter(incident.cause for report in reports for incident in report.incidents)
-    found = [_measures(report, lives, list(causes)) for report, lives in zip(reports, alive, strict=True)]
-    rows = [(name, *(measures[name] or text.NOTHING for measures in found)) for name in found[0]]
+    """Returns a table with one column per run. See `Snapshot.state` for `alive`."""
+    causes = Counter(incident.cause_description for report in reports for incident in report.incidents)
+    columns = [_measures(report, is_alive, list(causes)) for report, is_alive in zip(reports, alive, strict=True)]
+    rows = [(name, *(measures[name] or text.NOTHING for measures in columns)) for name in columns[0]]
     names = [_name(report) for report in reports]
     return text.table(("", *names), [row for row in rows if set(row[1:]) != {text.NOTHING}], names)
 
@@ -25,13 +25,14 @@ def _name(report: Report) -> str:
 
 
 def _measures(report: Report, alive: bool | None, all_causes: Sequence[str]) -> dict[str, str]:
-    """What runs can be compared by; '' for what was not measured."""
+    """Returns a run's values by row name, with "" for those that were not measured."""
     snapshot, goodput, steps = report.snapshot, report.goodput, report.steps
     elapsed = snapshot.elapsed(snapshot.t or 0.0)
-    repairs = [took for incident in report.incidents if (took := incident.repaired_after) is not None]
-    causes = Counter(incident.cause for incident in report.incidents)
+    recoveries = [seconds for incident in report.incidents if (seconds := incident.recovery_seconds) is not None]
+    causes = Counter(incident.cause_description for incident in report.incidents)
     losses = [row.loss for row in snapshot.replicas if row.loss is not None]
     shares = {name: getattr(goodput, name) / goodput.possible if goodput.possible else None for name in SHARES}
+    committed = {} if steps is None else {steps.unit: f"{steps.committed}/{steps.tried}"}
     return {
         "state": snapshot.state(alive),
         "replicas": str(len(snapshot.replicas)),
@@ -39,13 +40,14 @@ def _measures(report: Report, alive: bool | None, all_causes: Sequence[str]) -> 
         "sessions": str(report.sessions),
         "incidents": str(len(report.incidents)),
         **{f"  {cause}": str(causes[cause]) for cause in all_causes},
-        "repaired within, median": text.short(median(repairs)) if repairs else "",
-        "repaired within, longest": text.short(max(repairs)) if repairs else "",
-        "steps lost by survivors": str(sum(incident.lost for incident in report.incidents)),
+        "recovery time, median": text.short(median(recoveries)) if recoveries else "",
+        "recovery time, longest": text.short(max(recoveries)) if recoveries else "",
+        "training steps lost by survivors": str(sum(incident.lost for incident in report.incidents)),
         "goodput": "" if goodput.percent is None else f"{goodput.percent:.1f} %",
         **{f"  {name}": "" if share is None else f"{100 * share:.1f} %" for name, share in shares.items()},
-        "committed steps": "" if steps is None else f"{steps.committed}/{steps.tried}",
+        "committed training steps": committed.get("training", ""),
+        "committed sync steps": committed.get("torchft", ""),
         "tokens": str(report.tokens or ""),
-        "tokens a second": f"{report.tokens / elapsed:.0f}" if report.tokens and elapsed else "",
+        "tokens per second": f"{report.tokens / elapsed:.0f}" if report.tokens and elapsed else "",
         "loss": f"{mean(losses):.4f}" if losses else "",
     }

@@ -1,11 +1,10 @@
-"""The page of a run, live: a small web server for its owner's browsers.
+"""Web server for the live report page of a run.
 
-It listens on the loopback address alone. That is open to all users of the machine, so a browser must show a cookie,
-which it gets for the token in the printed address. Names of other hosts are refused: a site that lets its name point
-here (DNS rebinding) must not read a run.
+The server listens on loopback only. Since all users of the machine can reach that, it requires a cookie, which a
+browser obtains with the token in the printed URL. It rejects other Host headers to prevent DNS rebinding.
 
-The log is read on, and the page made, once for all browsers, and only while one looks. A browser keeps one connection
-open, which tells it that there is a new version; then it fetches that.
+The page is rendered once for all browsers, and only while one is connected. Server-sent events announce each new
+version, which the browser then fetches.
 """
 
 from __future__ import annotations
@@ -34,82 +33,82 @@ from slurm_ft.observe.ledger import read
 from slurm_ft.paths import RunPaths
 
 LOOPBACK = "127.0.0.1"
-NAMES = (LOOPBACK, "localhost")
-"""Of this machine, in the address line of a browser on it or at the near end of a tunnel."""
+ALLOWED_HOSTS = (LOOPBACK, "localhost")
+"""The host names that a browser uses on this machine or through an SSH tunnel."""
 POLL_SECONDS = 0.5
-PACE = 10
-"""Making the page takes at most one part in so many of the time."""
-ALIVE_SECONDS = 15.0
-"""A browser hears something this often, so that a connection that is gone is noticed. That somebody looks after the
-run, or its job still waits, is asked twice as seldom."""
+PAUSE_FACTOR = 10
+"""After rendering the page, wait this many times the rendering time, to limit CPU use."""
+KEEPALIVE_SECONDS = 15.0
+"""Interval between keepalives, which detect closed connections. Without new events, the run's liveness and its job's
+state are checked at twice this interval."""
 TAIL = 1 << 20
-"""Bytes of a log that are shown: its end."""
+"""The number of bytes to serve from the end of a log."""
 
 LOG = re.compile(r"/log/(\d{1,6})/(\d{1,6})/(\d{1,6})")
 POLICY = (
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'nonce-{}'; connect-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-REFUSED = "Open the address that `slurm-ft dashboard` has printed: it lets this browser in.\n"
+REFUSED = "Access denied. Open the URL that `slurm-ft dashboard` printed, including its token.\n"
 
 
-class Board:
-    """The newest page of a run, for all who look at it."""
+class PageCache:
+    """The latest rendering of a run's page, shared by all connections."""
 
     def __init__(self, paths: RunPaths) -> None:
         self._paths, self._lock = paths, threading.Lock()
         self._ledger, self._log = read(paths)
-        self._made_of: object = None
+        self._rendered: object = None
         self._next = 0.0
         self.version = 0
         self.values: dict[str, Any] = {}
         self.content = ""
 
-    def renew(self) -> int:
-        """Make the page anew where there is news, unless that was just done; gives its version."""
+    def refresh(self) -> int:
+        """Renders the page if its inputs changed and the rate limit allows. Returns the current version."""
         with self._lock:
-            there = self._there()
-            if there != self._made_of and time.monotonic() >= self._next:
-                began = time.monotonic()
+            fingerprint = self._fingerprint()
+            if fingerprint != self._rendered and time.monotonic() >= self._next:
+                start = time.monotonic()
                 self._ledger.catch_up(self._log)
                 self.values = page.compute(self._paths, self._ledger, self._log.damaged, time.time())
                 self.content = page.content(self.values, self.version + 1)
-                self._made_of, self.version = there, self.version + 1
-                self._next = time.monotonic() + max(POLL_SECONDS, PACE * (time.monotonic() - began))
+                self._rendered, self.version = fingerprint, self.version + 1
+                self._next = time.monotonic() + max(POLL_SECONDS, PAUSE_FACTOR * (time.monotonic() - start))
             return self.version
 
-    def _there(self) -> object:
-        """Changes with what the page is made of."""
+    def _fingerprint(self) -> object:
+        """Returns a value that changes whenever the page needs to be rendered again."""
         try:
             state = self._paths.state.stat().st_mtime_ns
         except OSError:
             state = 0
-        over = self._ledger.state.ended is not None
-        return log_size(self._paths.events), state, over or time.time() // (2 * ALIVE_SECONDS)
+        ended = self._ledger.state.ended is not None
+        return log_size(self._paths.events), state, ended or time.time() // (2 * KEEPALIVE_SECONDS)
 
 
 class Dashboard(ThreadingHTTPServer):
-    """Serves the page of one run. Raises UsageError for a port that is taken."""
+    """Serves the page of one run. Raises UsageError if the port is unavailable."""
 
     daemon_threads = True
 
     def __init__(self, paths: RunPaths, port: int = 0) -> None:
-        self.token, self.pass_ = secrets.token_urlsafe(24), secrets.token_urlsafe(24)
-        # Cookies know no ports: two dashboards behind tunnels must not take each other's.
-        self.cookie = f"slurm-ft-{hashlib.sha256(self.token.encode()).hexdigest()[:12]}={self.pass_}"
-        self.over = threading.Event()
+        self.token, self.session_key = secrets.token_urlsafe(24), secrets.token_urlsafe(24)
+        # Cookies are not scoped by port, so each dashboard needs its own cookie name.
+        self.cookie = f"slurm-ft-{hashlib.sha256(self.token.encode()).hexdigest()[:12]}={self.session_key}"
+        self.closed = threading.Event()
         self.paths = paths
         try:
-            super().__init__((LOOPBACK, port), Visit)
+            super().__init__((LOOPBACK, port), Handler)
         except OSError as error:
             raise UsageError(
-                f"port {port} cannot be used: {error.strerror}", "leave --port out for a free one"
+                f"cannot listen on port {port}: {error.strerror}", "omit --port to use a free port"
             ) from None
-        self.board = Board(paths)
-        self.board.renew()
+        self.cache = PageCache(paths)
+        self.cache.refresh()
 
     def server_bind(self) -> None:
-        TCPServer.server_bind(self)  # that of HTTPServer asks a nameserver what we are called
+        TCPServer.server_bind(self)  # HTTPServer's version does a reverse DNS lookup
 
     @property
     def port(self) -> int:
@@ -121,125 +120,127 @@ class Dashboard(ThreadingHTTPServer):
 
     @property
     def tunnel(self) -> str:
-        """What brings the port to one's own machine."""
+        """The ssh command that forwards the port to the user's workstation."""
         return f"ssh -L {self.port}:{LOOPBACK}:{self.port} {getpass.getuser()}@{socket.gethostname()}"
 
     def server_close(self) -> None:
-        self.over.set()
+        self.closed.set()
         super().server_close()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        if not isinstance(sys.exc_info()[1], OSError):  # a browser that went away is none
+        if not isinstance(sys.exc_info()[1], OSError):  # a closed connection is not an error
             super().handle_error(request, client_address)
 
 
-class Visit(BaseHTTPRequestHandler):
-    """One request."""
-
+class Handler(BaseHTTPRequestHandler):
     server: Dashboard
     server_version, sys_version = "slurm-ft", ""
     timeout = 60.0
 
     def do_GET(self) -> None:
         url = urlsplit(self.path)
-        asked = parse_qs(url.query)
-        if not self._to_this_machine():
-            self._send(HTTPStatus.MISDIRECTED_REQUEST, "This is no site of that name.\n")
-        elif compare_digest(asked.get("token", [""])[0].encode(), self.server.token.encode()):
-            self._let_in()
-        elif not self._is_let_in():
+        query = parse_qs(url.query)
+        if not self._host_allowed():
+            self._send(HTTPStatus.MISDIRECTED_REQUEST, "Invalid Host header. Use localhost or 127.0.0.1.\n")
+        elif compare_digest(query.get("token", [""])[0].encode(), self.server.token.encode()):
+            self._log_in()
+        elif not self._is_authenticated():
             self._send(HTTPStatus.FORBIDDEN, REFUSED)
         elif url.path == "/":
             self._page()
         elif url.path == "/content":
-            self._send(HTTPStatus.OK, self.server.board.content, "text/html")
+            self._send(HTTPStatus.OK, self.server.cache.content, "text/html")
         elif url.path == "/events":
-            self._events(asked.get("since", [""])[0])
+            self._events(query.get("since", [""])[0])
         elif match := LOG.fullmatch(url.path):
             self._log(*map(int, match.groups()))
         else:
-            self._send(HTTPStatus.NOT_FOUND, "There is no such page.\n")
+            self._send(HTTPStatus.NOT_FOUND, "Page not found.\n")
 
-    # --- who may see it --------------------------------------------------------------------------------------
+    # --- access control --------------------------------------------------------------------------------------
 
-    def _to_this_machine(self) -> bool:
+    def _host_allowed(self) -> bool:
         try:
-            return urlsplit(f"//{self.headers.get('Host', '')}").hostname in NAMES
+            return urlsplit(f"//{self.headers.get('Host', '')}").hostname in ALLOWED_HOSTS
         except ValueError:
             return False
 
-    def _is_let_in(self) -> bool:
-        wanted = self.server.cookie.encode()
-        shown = ";".join(self.headers.get_all("Cookie", [])).split(";")
-        return any(compare_digest(cookie.strip().encode(errors="replace"), wanted) for cookie in shown)
+    def _is_authenticated(self) -> bool:
+        expected = self.server.cookie.encode()
+        cookies = ";".join(self.headers.get_all("Cookie", [])).split(";")
+        return any(compare_digest(cookie.strip().encode(errors="replace"), expected) for cookie in cookies)
 
-    def _let_in(self) -> None:
-        """Take the token for a cookie, and lead away from the address that holds it."""
+    def _log_in(self) -> None:
+        """Sets the session cookie and redirects, which removes the token from the address bar."""
         cookie = f"{self.server.cookie}; HttpOnly; SameSite=Strict; Path=/"
         self._send(HTTPStatus.SEE_OTHER, "", headers={"Location": "/", "Set-Cookie": cookie})
 
-    # --- what there is to see --------------------------------------------------------------------------------
+    # --- routes ------------- --------------------------------------------------------------------------------
 
     def _page(self) -> None:
-        board, nonce = self.server.board, secrets.token_urlsafe(16)
-        board.renew()
-        words = page.document(board.values, board.content, nonce)
-        self._send(HTTPStatus.OK, words, "text/html", {"Content-Security-Policy": POLICY.format(nonce)})
+        cache, nonce = self.server.cache, secrets.token_urlsafe(16)
+        cache.refresh()
+        content = page.document(cache.values, cache.content, nonce)
+        self._send(HTTPStatus.OK, content, "text/html", {"Content-Security-Policy": POLICY.format(nonce)})
 
     def _events(self, seen: str) -> None:
-        """Tell of each new version until the browser goes away."""
-        self._begin(HTTPStatus.OK, "text/event-stream", {})
-        said = time.monotonic()
-        while not self.server.over.wait(POLL_SECONDS):
-            version = str(self.server.board.renew())
-            if version != seen or time.monotonic() - said > ALIVE_SECONDS:
+        """Sends a server-sent event for each new page version until the browser disconnects."""
+        self._send_headers(HTTPStatus.OK, "text/event-stream", {})
+        sent_at = time.monotonic()
+        while not self.server.closed.wait(POLL_SECONDS):
+            version = str(self.server.cache.refresh())
+            if version != seen or time.monotonic() - sent_at > KEEPALIVE_SECONDS:
                 self.wfile.write(f"data: {version}\n\n".encode() if version != seen else b":\n\n")
-                seen, said = version, time.monotonic()
+                seen, sent_at = version, time.monotonic()
 
     def _log(self, replica: int, attempt: int, rank: int) -> None:
-        words = tail(self.server.paths, self.server.paths.rank_log(replica, attempt, rank))
-        if words is None:
-            self._send(HTTPStatus.NOT_FOUND, "There is no such log, or not yet.\n")
+        content = tail(self.server.paths, self.server.paths.rank_log(replica, attempt, rank))
+        if content is None:
+            self._send(HTTPStatus.NOT_FOUND, "Log not found. The rank may not have started yet.\n")
         else:
-            self._send(HTTPStatus.OK, words)
+            self._send(HTTPStatus.OK, content)
 
-    # --- answers ---------------------------------------------------------------------------------------------
+    # --- responses -------------------------------------------------------------------------------------------
 
     def _send(
-        self, status: HTTPStatus, words: str | bytes, kind: str = "text/plain", headers: dict[str, str] | None = None
+        self,
+        status: HTTPStatus,
+        content: str | bytes,
+        content_type: str = "text/plain",
+        headers: dict[str, str] | None = None,
     ) -> None:
-        body, headers = words.encode() if isinstance(words, str) else words, dict(headers or {})
+        body, headers = content.encode() if isinstance(content, str) else content, dict(headers or {})
         if "gzip" in self.headers.get("Accept-Encoding", "") and len(body) > 1000:
             body, headers["Content-Encoding"] = gzip.compress(body, 4), "gzip"  # tunnels may be slow
-        self._begin(status, kind, {**headers, "Content-Length": str(len(body))})
+        self._send_headers(status, content_type, {**headers, "Content-Length": str(len(body))})
         self.wfile.write(body)
 
-    def _begin(self, status: HTTPStatus, kind: str, headers: dict[str, str]) -> None:
-        usual = {
-            "Content-Type": f"{kind}; charset=utf-8",
+    def _send_headers(self, status: HTTPStatus, content_type: str, headers: dict[str, str]) -> None:
+        defaults = {
+            "Content-Type": f"{content_type}; charset=utf-8",
             "Cache-Control": "no-store",
             "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
             "Referrer-Policy": "no-referrer",
             "X-Content-Type-Options": "nosniff",
         }
         self.send_response(status)
-        for name, value in (usual | headers).items():
+        for name, value in (defaults | headers).items():
             self.send_header(name, value)
         self.end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Nothing: a line for each request would hide the address, and hold its token."""
+        """Disables request logging, which would scroll the URL out of view and print the token."""
 
 
 def tail(paths: RunPaths, log: Path) -> bytes | None:
-    """The end of a log; None where there is none in the run's folder. A program may have made a link of it."""
+    """Returns the end of a log, or None if it is missing or is a symlink that leaves the run folder."""
     try:
         if not log.resolve().is_relative_to(paths.root.resolve()) or not log.is_file():
             return None
         with open(log, "rb") as file:
             size = file.seek(0, 2)
             file.seek(max(0, size - TAIL))
-            words = file.read(TAIL)
+            content = file.read(TAIL)
     except OSError:
         return None
-    return words if size <= TAIL else b"[the last 1 MB; `slurm-ft logs` prints all]\n" + words.partition(b"\n")[2]
+    return content if size <= TAIL else b"[the last 1 MB; `slurm-ft logs` prints all]\n" + content.partition(b"\n")[2]

@@ -1,4 +1,8 @@
-"""Part of a split module."""
+"""Formats events as the lines of a run's live output.
+
+Messages distinguish job steps (Slurm's), training steps (the program's optimizer steps) and sync steps (torchft's).
+With DiLoCo or LocalSGD, one sync step covers many training steps.
+"""
 
 from __future__ import annotations
 
@@ -9,97 +13,137 @@ from typing import Any
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.divergence import describe_separate
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.state import BY_STEP, FREE, SPARE, State
 from slurm_ft.errors import (
     EXIT_LAUNCH,
 )
 from slurm_ft.faults.kinds import FAULTS, Target
 from slurm_ft.observe.text import clean, exit_meaning, hostlist, pad, plural, short
 
-PROGRESS_SECONDS = 10.0
+REPEAT_INTERVAL = 10.0
+
+RESTART_LEVELS = {BY_STEP: "in a new job step", SPARE: "on a spare node", FREE: "during an outage"}
+"""Display names of the stored restart levels. `in place` is shown unchanged."""
 
 NO_REASON = "no reason given"
 Data = Mapping[str, Any]
 
 
 class EventFormatter:
-    """Turns events into lines: seconds since the start, replica, what happened.
+    """Formats events as lines with the seconds since the start, the replica and a message.
 
-    It tells a replica's progress at most every PROGRESS_SECONDS, a quorum only when its number changes, a commit only
-    when it is the first of an attempt, when it failed for the first time, or when another try of it succeeded.
+    By default only milestones and incidents get a line; `verbose` adds routine events. In both modes, a commit gets a
+    line only if it is the first of an attempt, fails for the first time, or succeeds on a retry.
     """
 
     def __init__(self, verbose: bool = False) -> None:
         self._verbose = verbose
         self.start: float | None = None
-        self._told: dict[int, float] = {}
+        self._printed_at: dict[tuple[Kind, int | None], float] = {}
+        self._stopping: set[int | None] = set()
         self._quorum: Any = None
         self._committed: set[tuple[int | None, Any]] = set()
 
-    def go_on(self, start: float, committed: Iterable[tuple[int, int]]) -> None:
-        """Begin in the middle of a session: when it started, and the attempts (replica, number) that had begun."""
+    def resume(self, start: float, committed: Iterable[tuple[int, int]]) -> None:
+        """Starts mid-job, given the job's start time and the (replica, attempt) pairs that are already under way."""
         self.start = start
         self._committed.update(committed)
 
     def line(self, event: Event) -> str | None:
-        """The line for an event, or None for one that is kept back."""
+        """Returns the line for an event, or None if the event is not shown."""
         if self.start is None or event.kind is Kind.RUN_STARTED:
             self.start = event.t
-        words = self._words(event)
-        if not words:
+        message = self._message(event)
+        if event.kind is Kind.STEP_ENDING:
+            self._stopping.add(event.replica)
+        elif event.kind is Kind.STEP_LAUNCHED:
+            self._stopping.discard(event.replica)
+        if not message or (not self._verbose and self._is_routine(event)):
             return None
-        who = "-" if event.replica is None else str(event.replica)
-        return f"{pad(f'{event.t - self.start:.1f}s', 8, right=True)} {pad(who, 3, right=True)}  {clean(words)}"
+        replica = "-" if event.replica is None else str(event.replica)
+        return f"{pad(f'{event.t - self.start:.1f}s', 8, right=True)} {pad(replica, 3, right=True)}  {clean(message)}"
 
-    def _words(self, event: Event) -> str | None:
+    def _is_routine(self, event: Event) -> bool:
+        """Returns whether an event is neither a milestone nor needed to follow an incident."""
+        data = event.data
+        match event.kind:
+            case Kind.RANK_DONE | Kind.QUORUM:
+                return True
+            case Kind.STEP_LAUNCHED:
+                return data.get("step") == 1
+            case Kind.STEP_ENDING:  # the run's own lines say why it finished or stopped
+                cut_short = data.get("reason_code") == Reason.PEERS_FINISHED
+                return data.get("then") in (State.DONE, State.STOPPED) and not cut_short
+            case Kind.STEP_EXITED:
+                return event.replica in self._stopping and data.get("code") != EXIT_LAUNCH
+            case Kind.COMMIT:
+                return data.get("attempt") == 1 and bool(data.get("committed")) and not data.get("again")
+            case Kind.PHASE:  # torchft distributes the initial weights by healing
+                return data.get("attempt") == 1 and data.get("source_step") == 0
+            case Kind.TORCHFT_ERROR:  # every surviving rank reports the same failure
+                return not self._is_due(event, None)
+        return False
+
+    def _is_due(self, event: Event, replica: int | None) -> bool:
+        """Limits events of one kind to one per REPEAT_INTERVAL, for a replica or (None) for the whole run."""
+        if event.t - self._printed_at.get((event.kind, replica), float("-inf")) < REPEAT_INTERVAL:
+            return False
+        self._printed_at[event.kind, replica] = event.t
+        return True
+
+    def _message(self, event: Event) -> str | None:
         kind, data = event.kind, event.data
-        if kind is Kind.RANK_DONE and not self._verbose:
-            return None
         if kind is Kind.COMMIT:
             return self._commit(event)
         if kind is Kind.COMMITS:
-            failed = (_not_committed(replicas, told) for replicas, told in from_record(event) if not told.committed)
+            failed = (
+                _not_committed(replicas, commits) for replicas, commits in from_record(event) if not commits.committed
+            )
             return "; ".join(failed)
         if kind is Kind.QUORUM:
-            return self._quorum_words(data)
+            return self._quorum_change(data)
         if kind is Kind.PROGRESS:
             return self._progress(event)
-        return _WORDS[kind](data) if kind in _WORDS else None
+        return _FORMATTERS[kind](data) if kind in _FORMATTERS else None
 
     def _commit(self, event: Event) -> str | None:
         data = event.data
         step, again = data.get("step", "?"), data.get("again") is True
         if not data.get("committed"):
-            # Not yet lost: the same work may be tried again. Of the further tries only the one that succeeds is news.
-            return None if again else f"step {step} was not committed ({plural(_count(data, 'lost'), 'training step')})"
+            # The work is not lost yet, because it may be retried. Failed retries are not shown.
+            pending = plural(_count(data, "lost"), "training step")
+            return None if again else f"sync step {step} was not committed ({pending})"
         key = (event.replica, data.get("attempt"))
         first = key not in self._committed
         self._committed.add(key)
         if again:
-            return f"step {step} was committed at another try: nothing is lost"
+            return f"sync step {step} was committed on a retry: no work was lost"
         if not first:
             return None
-        return f"committed step {step}, the first of attempt {data.get('attempt', '?')}"
+        training = f" (training step {data['train_step']})" if isinstance(data.get("train_step"), int) else ""
+        return f"committed sync step {step}{training}, the first of attempt {data.get('attempt', '?')}"
 
-    def _quorum_words(self, data: Data) -> str | None:
+    def _quorum_change(self, data: Data) -> str | None:
         if data.get("quorum_id") == self._quorum:
             return None
         self._quorum = data.get("quorum_id")
-        return f"quorum {self._quorum} at step {data.get('step', '?')}"
+        return f"quorum {self._quorum} formed at sync step {data.get('step', '?')}"
 
     def _progress(self, event: Event) -> str | None:
-        replica = -1 if event.replica is None else event.replica
-        if event.t - self._told.get(replica, float("-inf")) < PROGRESS_SECONDS:
+        if not self._is_due(event, event.replica if self._verbose else None):
             return None
-        self._told[replica] = event.t
         loss = event.data.get("loss")
         tail = f", loss {loss:.4f}" if isinstance(loss, int | float) else ""
         return f"training step {event.data.get('step', '?')}{tail}"
 
 
-def _not_committed(replicas: Sequence[int], told: Commits) -> str:
-    whose = f"replica {replicas[0]}" if len(replicas) == 1 else f"{len(replicas)} replicas"
-    lost = plural(told.lost, "training step")
-    return f"step {told.last} was not committed by {whose} ({lost} each)" + (f": {told.error}" if told.error else "")
+def _not_committed(replicas: Sequence[int], commits: Commits) -> str:
+    subject = f"replica {replicas[0]}" if len(replicas) == 1 else f"{len(replicas)} replicas"
+    lost = plural(commits.lost, "training step")
+    return f"sync step {commits.last} was not committed by {subject} ({lost} each)" + (
+        f": {commits.error}" if commits.error else ""
+    )
 
 
 def _count(data: Data, name: str) -> int:
@@ -112,7 +156,7 @@ def _run_started(data: Data) -> str:
     groups = replicas if isinstance(replicas, list) else []
     hosts = sum(len(group) for group in groups if isinstance(group, list))
     job = f" in job {data['job_id']}" if data.get("job_id") else ""
-    size = f"{plural(len(groups), 'replica')} on {plural(hosts, 'host')}"
+    size = f"{plural(len(groups), 'replica')} on {plural(hosts, 'node')}"
     return f"run {data.get('name', '')}{job} started: {size}"
 
 
@@ -120,40 +164,41 @@ def _head_started(data: Data) -> str | None:
     if not data.get("silence"):
         return None
     silence = short(data["silence"]) if isinstance(data["silence"], int | float) else "some time"
-    return f"the head on {data.get('before', '?')} was not heard for {silence}: {data.get('host', '?')} takes over"
+    return f"no heartbeat from the head on {data.get('before', '?')} for {silence}: {data.get('host', '?')} takes over"
 
 
 def _controller(data: Data) -> str | None:
-    return f"the controller was started again on {data.get('host', '?')}" if data.get("adopted") else None
+    return f"the controller restarted on {data.get('host', '?')}" if data.get("adopted") else None
 
 
 def _step_launched(data: Data) -> str:
     hosts = data.get("hosts")
     where = f" on {hostlist(hosts)}" if isinstance(hosts, list) and hosts else ""
-    return f"step {data.get('step', '?')} launched{where}"
+    return f"job step {data.get('step', '?')} launched{where}"
 
 
 def _ranks_started(data: Data) -> str:
-    where = f", restarted {data['rung']}" if data.get("rung") else ""
+    level = str(data.get("rung") or "")
+    where = f", restarted {RESTART_LEVELS.get(level, level)}" if level else ""
     return f"attempt {data.get('attempt', '?')}: {plural(_count(data, 'ranks'), 'rank')} started{where}"
 
 
 def _rank_failed(data: Data) -> str:
     where = f" on {data['host']}" if data.get("host") else ""
     where += f", GPU {data['gpu']}" if data.get("gpu") else ""
-    asked = " (injected)" if data.get("injected") else ""
-    return f"{data.get('what', 'a rank failed')}{where}{asked}"
+    injected = " (injected)" if data.get("injected") else ""
+    return f"{data.get('what', 'a rank failed')}{where}{injected}"
 
 
 def _step_exited(data: Data) -> str:
     code = data.get("code")
-    why = f": {data['what']}" if code == EXIT_LAUNCH and data.get("what") else ""
-    return f"step {data.get('step', '?')} ended" + ("" if code in (0, None) else f" with exit code {code}{why}")
+    why = f": {data['what']}" if code in (EXIT_LAUNCH, None) and data.get("what") else ""
+    return f"job step {data.get('step', '?')} {'ended' if code is None else f'exited with code {code}'}{why}"
 
 
 def _injected(data: Data) -> str:
     if data.get("error"):
-        return f"inject {data.get('kind', '')}: {data['error']}"
+        return f"could not inject {data.get('kind', '')}: {data['error']}"
     kind = str(data.get("kind", ""))
     fault = FAULTS.get(kind.partition(":")[0])
     if fault is None or fault.target is Target.RANK:
@@ -162,20 +207,22 @@ def _injected(data: Data) -> str:
 
 
 SOURCES = {"live": "live memory", "snapshot": "a snapshot in memory",
-           "neighbour": "a neighbour's memory", "peer": "a peer", "disk": "disk",
-           "none": "nowhere: it began again at its first step, and loaded no checkpoint"}  # fmt: skip
+           "neighbour": "another node's memory", "peer": "a peer", "disk": "disk",
+           "none": "scratch: no checkpoint was loaded"}  # fmt: skip
 
 
 def describe_source(data: Data) -> str:
-    """Where a restarted replica has its state from; `source` and `source_step` of a phase."""
+    """Describes where a replica got its state, from an event's `source` and `source_step`."""
     source = str(data.get("source") or "peer")
     step = data.get("source_step")
-    return SOURCES.get(source, source) + (f" (step {step})" if isinstance(step, int) else "")
+    # Healing reports torchft's counter. The keeper and checkpoints count training steps.
+    unit = "sync step" if source == "peer" else "training step"
+    return SOURCES.get(source, source) + (f" ({unit} {step})" if isinstance(step, int) else "")
 
 
 def _progressed(data: Data) -> str:
-    state = f", with its state from {describe_source(data)}" if data.get("source") else ""
-    return f"attempt {data.get('attempt', '?')} trains{state}"
+    state = f", starting from {describe_source(data)}" if data.get("source") else ""
+    return f"attempt {data.get('attempt', '?')} is training{state}"
 
 
 def _keeper(data: Data) -> str | None:
@@ -198,48 +245,48 @@ def _time_of_day(t: Any) -> str:
 
 def _save_ended(data: Data) -> str:
     if not data.get("complete"):
-        return f"nothing complete was saved: {data.get('why', NO_REASON)}"
-    where = f" in {data['path']}" if data.get("path") else ""
-    return f"step {data.get('step', '?')} is saved{where}, {data.get('why', '')}"
+        return f"no complete checkpoint was saved: {data.get('why', NO_REASON)}"
+    where = f" to {data['path']}" if data.get("path") else ""
+    return f"training step {data.get('step', '?')} saved{where}, {data.get('why', '')}"
 
 
 def _checkpoint_ended(data: Data) -> str | None:
-    what = f"{'final ' if data.get('final') else ''}checkpoint of step {data.get('step', '?')}"
+    what = f"{'final ' if data.get('final') else ''}checkpoint of training step {data.get('step', '?')}"
     if data.get("requested") and not data.get("final"):
-        return None  # the end of the request says it
+        return None  # SAVE_ENDED reports it
     if data.get("complete"):
         return f"{what} written" + (f" to {data['path']}" if data.get("path") else "")
     return f"{what} failed: {data['error']}" if data.get("error") else None
 
 
-_WORDS: dict[Kind, Callable[[Data], str | None]] = {
+_FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.RUN_STARTED: _run_started,
     Kind.HEAD_STARTED: _head_started,
     Kind.CONTROLLER_STARTED: _controller,
-    Kind.ADOPTED: lambda data: f"{plural(_count(data, 'agents'), 'agent')} reported to the new controller",
+    Kind.ADOPTED: lambda data: f"{plural(_count(data, 'agents'), 'agent')} reconnected to the new controller",
     Kind.STEP_LAUNCHED: _step_launched,
     Kind.RANKS_STARTED: _ranks_started,
     Kind.PHASE: lambda data: f"healed from {describe_source(data)}" if data.get("phase") == "healed" else None,
     Kind.PROGRESSED: _progressed,
     Kind.TORCHFT_ERROR: lambda data: f"rank {data.get('rank', '?')}: torchft reports {data.get('error', '?')}",
     Kind.RANK_FAILED: _rank_failed,
-    Kind.RANK_DONE: lambda data: f"rank {data.get('rank', '?')} ended well",
+    Kind.RANK_DONE: lambda data: f"rank {data.get('rank', '?')} exited with code 0",
     Kind.AGENT_LOST: lambda data: f"the agent on {data.get('host', '?')} is lost: {data.get('what', NO_REASON)}",
     Kind.AGENT_UNREACHABLE: lambda data: f"{data.get('host', '?')} is unreachable",
     Kind.AGENT_RECONNECTED: lambda data: f"{data.get('host', '?')} has reconnected and keeps its ranks",
     Kind.HOST_REMOVED: lambda data: f"Slurm has removed {data.get('host', '?')} from the job",
-    Kind.QUORUM_LOWERED: lambda _: "the remaining replicas may form a quorum in order to save",
-    Kind.STEP_ENDING: lambda data: f"its step is being ended: {data.get('why', NO_REASON)}",
+    Kind.QUORUM_LOWERED: lambda _: "the remaining replicas may form a quorum to save a checkpoint",
+    Kind.STEP_ENDING: lambda data: f"stopping the job step: {data.get('why', NO_REASON)}",
     Kind.STEP_EXITED: _step_exited,
-    Kind.HOST_REPLACED: lambda data: f"the spare {data.get('spare', '?')} takes the place of {data.get('bad', '?')}",
-    Kind.PARKED: lambda data: f"it waits for {hostlist(data.get('hosts', []))}: {data.get('why', '')}",
-    Kind.DELAYED: lambda data: f"its repair waits until {_time_of_day(data.get('until'))}: {data.get('why', '')}",
-    Kind.HOST_UNFIT: lambda data: f"{data.get('host', '?')} failed its check: {data.get('what', '?')}",
-    Kind.HOST_FIT: lambda data: f"{data.get('host', '?')} passes its check again",
+    Kind.HOST_REPLACED: lambda data: f"spare node {data.get('spare', '?')} replaces {data.get('bad', '?')}",
+    Kind.PARKED: lambda data: f"waiting for {hostlist(data.get('hosts', []))}: {data.get('why', '')}",
+    Kind.DELAYED: lambda data: f"restart delayed until {_time_of_day(data.get('until'))}: {data.get('why', '')}",
+    Kind.HOST_UNFIT: lambda data: f"{data.get('host', '?')} failed its health check: {data.get('what', '?')}",
+    Kind.HOST_FIT: lambda data: f"{data.get('host', '?')} passes its health check again",
     Kind.HOST_SLOW: lambda data: str(data.get("what", "")),
-    Kind.HOST_STEADY: lambda data: f"{data.get('host', '?')} is as fast as its peers again",
-    Kind.STOP_REQUESTED: lambda data: f"the run is being stopped: {data.get('why', NO_REASON)}",
-    Kind.SAVE_REQUESTED: lambda data: f"the ranks are asked to save: {data.get('why', NO_REASON)}",
+    Kind.HOST_STEADY: lambda data: f"{data.get('host', '?')} is no longer a straggler",
+    Kind.STOP_REQUESTED: lambda data: f"stopping the run: {data.get('why', NO_REASON)}",
+    Kind.SAVE_REQUESTED: lambda data: f"checkpoint requested: {data.get('why', NO_REASON)}",
     Kind.SAVE_ENDED: _save_ended,
     Kind.CHECKPOINT_ENDED: _checkpoint_ended,
     Kind.INJECTED: _injected,

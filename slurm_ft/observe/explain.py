@@ -1,7 +1,6 @@
-"""Explains a run: why each replica is where it is, what comes next, what failed first, what the policy allows.
+"""`slurm-ft explain`: why each replica is in its state, what happens next, and what the policy allows.
 
-The reasons are the controller's own: those it stored in `state.json`, else those that the same `decide` gives
-for the state that the events lead to. Nothing is guessed here.
+Reasons come from `state.json`, or else from running the controller's `decide` on the state in the event log.
 """
 
 from __future__ import annotations
@@ -23,26 +22,26 @@ from slurm_ft.observe.text import exit_meaning
 TRACEBACK_LINES = 40
 
 TIMES = {
-    "launch_timeout": "from the start of a step until its agents have reported",
-    "agent_timeout": "an agent that is silent for so long is lost",
-    "reconnect_timeout": "an unreachable host keeps its ranks for so long if no spare can replace it",
-    "outage_timeout": "a run that has trained waits so long for storage, the network or missing hosts",
-    "kill_grace": "between TERM and KILL when a broken replica is cleared",
-    "save_within": "for ranks that can save, before the run is stopped",
-    "stop_grace": "between TERM and KILL when the run is stopped",
-    "finish_grace": "for the others, once the first replica has finished",
-    "head_timeout": "agents that hear no controller for so long choose a new head among them",
-    "orphan_timeout": "an agent without a controller ends its ranks and the job after so long",
-    "hang_after": "a replica that stands still so long while its peers move has failed; 0: never",
-    "slow_after": "a host that is slower than its peers for so long is named; 0: never",
-    "backoff": "the wait before the second repair without progress; it doubles",
-    "backoff_max": "the longest wait before a repair",
+    "launch_timeout": "time for the agents of a new job step to connect",
+    "agent_timeout": "time without a heartbeat before an agent counts as lost",
+    "reconnect_timeout": "how long an unreachable node keeps its ranks if no spare node can replace it",
+    "outage_timeout": "how long a run that has trained waits for storage, the network or missing nodes",
+    "kill_grace": "time between SIGTERM and SIGKILL for the remaining ranks of a failed replica",
+    "save_within": "time for ranks to save a checkpoint before the run stops",
+    "stop_grace": "time between SIGTERM and SIGKILL when the run stops",
+    "finish_grace": "time for the other replicas to exit after the first one finishes",
+    "head_timeout": "time without a controller heartbeat before the agents elect a new head",
+    "orphan_timeout": "time without a controller before an agent ends its ranks and the job",
+    "hang_after": "time without progress, while its peers advance, before a replica counts as hung; 0 disables",
+    "slow_after": "how long a node must be slower than its peers to be reported as a straggler; 0 disables",
+    "backoff": "delay before the second restart without progress; doubles with each further restart",
+    "backoff_max": "maximum delay before a restart",
 }
 
 
 @dataclass(frozen=True)
 class Explained:
-    """One replica: where it is, why, what comes next, and what failed first in it."""
+    """The state of one replica, with the reason, the next action and its first failure."""
 
     replica: int
     state: str
@@ -54,125 +53,128 @@ class Explained:
 def explain(
     snapshot: Snapshot, ledger: Ledger, now: float, policy: Policy, alive: bool | None = None
 ) -> list[Explained]:
-    """The replicas of a snapshot explained. Nothing comes next in a run that nobody looks after (`alive`)."""
-    over = snapshot.ended is not None or alive is False
+    """Explains each replica in `snapshot`. There is no next action if the run has ended or `alive` is False."""
+    ended = snapshot.ended is not None or alive is False
     states = {replica.id: replica for replica in ledger.state.replicas}
     reasons = explain_all(ledger, now, policy)
     explained = []
     for row in snapshot.replicas:
         replica = states.get(row.id)
-        after = what_next(now, replica, policy, ledger.state) if replica and not over else ""
+        next_action = what_next(now, replica, policy, ledger.state) if replica and not ended else ""
         first = replica.first_failure if replica else None
-        reason = row.reason or reasons.get(row.id) or "no reason is known"
-        explained.append(Explained(row.id, row.state, reason, after, first))
+        reason = row.reason or reasons.get(row.id) or "reason unknown"
+        explained.append(Explained(row.id, row.state, reason, next_action, first))
     return explained
 
 
 def what_next(now: float, r: Replica, policy: Policy, state: RunState) -> str:
-    """What will happen to a replica if nothing, or the next failure, comes; '' when nothing will."""
+    """Describes the next action for a replica; for a running one, what a failure would trigger. Empty in final
+    states."""
     if r.state in FINAL:
         return ""
     if r.state in RANKS_RUN:
-        return f"if a rank fails, {_repair(now, r, policy, state)}"
+        return f"if a rank fails, {_next_restart(now, r, policy, state)}"
     return {
-        State.PENDING: "its step is launched on the same hosts",
-        State.PARKED: "its step is started again when its host is back, or a spare is free",
-        State.LAUNCHING: f"its ranks start when all agents have reported, within {policy.launch_timeout:g} s",
+        State.PENDING: "its job step launches on the same nodes",
+        State.PARKED: "a new job step launches when its node returns or a spare node is available",
+        State.LAUNCHING: f"its ranks start when all agents have connected, within {policy.launch_timeout:g} s",
         State.READY: "its ranks start",
-        State.BROKEN: "what is left of it is ended, then its ranks start again",
-        State.CLEARING: f"its ranks start again once it is cleared, which takes {policy.kill_grace:g} s at most",
-        State.LOST: "what is left of its step is ended, then the step is started again",
-        State.FINISHED: "its step is ended",
-        State.ENDING: f"when its step has ended, it is {r.then}",
+        State.BROKEN: "its remaining processes are killed, then its ranks restart",
+        State.CLEARING: f"its ranks restart once the old processes have exited, within {policy.kill_grace:g} s",
+        State.LOST: "its job step is terminated, then a new one launches",
+        State.FINISHED: "its job step is terminated",
+        State.ENDING: f"it becomes {r.then} when its job step exits",
     }.get(r.state, "")
 
 
-def _repair(now: float, r: Replica, policy: Policy, state: RunState) -> str:
-    for rung, budget, words in (
-        (IN_PLACE, policy.in_place, "its ranks are restarted in place"),
-        (BY_STEP, policy.step, "its step is started again"),
+def _next_restart(now: float, r: Replica, policy: Policy, state: RunState) -> str:
+    for level, budget, description in (
+        (IN_PLACE, policy.in_place, "the replica restarts in place"),
+        (BY_STEP, policy.step, "the replica restarts in a new job step"),
     ):
-        count = used(now, r.restarts, rung, budget, r.progressed)
+        count = used(now, r.restarts, level, budget, r.progressed)
         if count < budget.restarts:
-            return f"{words} ({count} of {budget.restarts} used in the last {budget.seconds:g} s)"
-    spared = r.ever_joined and any(host not in state.unhealthy for host in state.spares)
-    return f"{'a spare takes the place of its host' if spared else 'it is given up'}: all restarts are used up"
+            return f"{description} ({count} of {budget.restarts} used in the last {budget.seconds:g} s)"
+    has_spare = r.ever_joined and any(host not in state.unhealthy for host in state.spares)
+    return f"{'a spare node replaces its node' if has_spare else 'the replica is given up'}: all restarts are used up"
 
 
 def failure_lines(replica: int, failure: Failure) -> list[str]:
-    """The first failure of a replica: what, where, the log, and the traceback."""
+    """Formats a replica's first failure, with its node, log path and traceback."""
     where = f" on {failure.host}" if failure.host else ""
     lines = [text.clean(f"first failure of replica {replica}: {failure.what}{where}, attempt {failure.attempt}")]
     if failure.log:
         lines.append(f"  log: {text.clean(failure.log)}")
     traceback = failure.traceback.rstrip().splitlines()
     if len(traceback) > TRACEBACK_LINES:
-        lines.append(f"  ... {len(traceback) - TRACEBACK_LINES} lines are left out")
+        lines.append(f"  ... {len(traceback) - TRACEBACK_LINES} lines omitted")
     return lines + ["  " + text.clean(line.replace("\t", "    ")) for line in traceback[-TRACEBACK_LINES:]]
 
 
 def lines(
     explained: list[Explained], snapshot: Snapshot, policy: Policy, alive: bool | None = None, queue: str = ""
 ) -> list[str]:
-    """The whole explanation below the headline. `queue` is what Slurm says of a job that has not started."""
-    shown = note_lines(snapshot)
+    """Formats the explanation below the headline. `queue` describes the Slurm state of a job that has not started."""
+    output = note_lines(snapshot)
     if snapshot.started is None:
-        shown.append(text.clean(f"the run has not started yet{f': {queue}' if queue else ''}"))
+        output.append(text.clean(f"the run has not started yet{f': {queue}' if queue else ''}"))
     elif snapshot.ended is None and alive is False:
-        shown.append("nobody looks after this run any more: its job ended, or its head was killed; what follows is")
-        shown.append("how it was left. Submit it again with the same --run-dir to go on")
+        output.append("the run is dead: its job ended, or its head process was killed")
+        output.append("its last known state follows; to resume, submit it again with the same --run-dir")
     for item in explained:
-        after = f"; next: {item.next}" if item.next else ""
-        shown.append(text.clean(f"replica {item.replica} is {item.state}: {item.reason}{after}"))
+        next_action = f"; next: {item.next}" if item.next else ""
+        output.append(text.clean(f"replica {item.replica} is {item.state}: {item.reason}{next_action}"))
     if snapshot.weights_equal_at is not None:
-        shown.append(f"all replicas had the same weights at step {snapshot.weights_equal_at}")
+        output.append(f"all replicas had the same weights at sync step {snapshot.weights_equal_at}")
     for item in explained:
         if item.failure is not None:
-            shown += ["", *failure_lines(item.replica, item.failure)]
+            output += ["", *failure_lines(item.replica, item.failure)]
     if snapshot.ended is not None:
-        shown += ["", f"exit code {snapshot.ended}: {exit_meaning(snapshot.ended)}"]
-    return [*shown, "", *policy_lines(policy)]
+        output += ["", f"exit code {snapshot.ended}: {exit_meaning(snapshot.ended)}"]
+    return [*output, "", *policy_lines(policy)]
 
 
 def policy_lines(policy: Policy) -> list[str]:
-    inside, step = policy.in_place, policy.step
+    in_place, step = policy.in_place, policy.step
     return [
         "policy:",
-        f"  min_replicas    {policy.min_replicas}: with fewer the run pauses, then saves and ends",
-        f"  in_place        {inside.restarts} in {inside.seconds:g} s: restarts of a replica's ranks on their hosts",
-        f"  step            {step.restarts} in {step.seconds:g} s: restarts of a replica's step",
-        *(f"  {name:<15} {getattr(policy, name):g} s: {words}" for name, words in TIMES.items()),
+        f"  min_replicas    {policy.min_replicas}: with fewer replicas, the run pauses, then saves and ends",
+        f"  in_place        {in_place.restarts} in {in_place.seconds:g} s: in-place restarts per replica",
+        f"  step            {step.restarts} in {step.seconds:g} s: restarts in a new job step per replica",
+        *(f"  {name:<15} {getattr(policy, name):g} s: {description}" for name, description in TIMES.items()),
     ]
 
 
-def timeout_rungs(policy: Policy, ledger: Ledger) -> tuple[list[timeouts.Timeout], list[str]]:
-    """The time-outs in the order in which they must come, and a sentence for each that breaks it.
+def ordered_timeouts(policy: Policy, ledger: Ledger) -> tuple[list[timeouts.Timeout], list[str]]:
+    """Returns the timeouts in the order in which they must expire, and a warning for each violation of that order.
 
-    Where the replicas' programs have told their own values (they all run the same), those stand.
+    Values that the program reported override the defaults. All replicas run the same program, so any replica's will do.
     """
-    own = next((known.timeouts for known in ledger.training.replicas.values() if known.timeouts), None)
-    rungs = timeouts.hierarchy(policy, own, in_a_job=ledger.run_info.get("cluster") != "local")
-    return rungs, timeouts.order_warnings(rungs)
+    reported = next((progress.timeouts for progress in ledger.training.replicas.values() if progress.timeouts), None)
+    ordered = timeouts.hierarchy(policy, reported, in_a_job=ledger.run_info.get("cluster") != "local")
+    return ordered, timeouts.order_warnings(ordered)
 
 
 def timeout_lines(policy: Policy, ledger: Ledger) -> list[str]:
-    rungs, troubles = timeout_rungs(policy, ledger)
-    shown = [f"  {rung.name:<15} {rung.seconds:g} s: {rung.description} ({rung.setting})" for rung in rungs]
-    return ["time-outs, each shorter than the next:", *shown, *(f"warning: {trouble}" for trouble in troubles)]
+    ordered, warnings = ordered_timeouts(policy, ledger)
+    output = [
+        f"  {timeout.name:<15} {timeout.seconds:g} s: {timeout.description} ({timeout.setting})" for timeout in ordered
+    ]
+    return ["timeouts, each shorter than the next:", *output, *(f"warning: {warning}" for warning in warnings)]
 
 
 def lost_host_lines(lost: Mapping[str, LostHost]) -> list[str]:
     return [
         text.clean(
-            f"{host} is not used since {text.iso(about.t)}: {about.why}"
-            + ("; it is looked at again, and is a spare when it works" if about.away else "")
+            f"{host} has been out of use since {text.iso(loss.t)}: {loss.why}"
+            + ("; it is probed periodically and becomes a spare node if it recovers" if loss.away else "")
         )
-        for host, about in sorted(lost.items())
+        for host, loss in sorted(lost.items())
     ]
 
 
 def to_json(explained: list[Explained], policy: Policy) -> dict[str, Any]:
-    """The part of `slurm-ft explain --json` that is beside `run`."""
+    """Returns the `replicas` and `policy` keys of `slurm-ft explain --json`."""
     return {
         "replicas": [
             {
@@ -194,11 +196,11 @@ def to_json(explained: list[Explained], policy: Policy) -> dict[str, Any]:
 
 
 def timeouts_json(policy: Policy, ledger: Ledger) -> dict[str, Any]:
-    """Time-outs and lost hosts, for `slurm-ft explain --json`."""
-    rungs, troubles = timeout_rungs(policy, ledger)
+    """Returns the timeouts and lost nodes for `slurm-ft explain --json`."""
+    ordered, warnings = ordered_timeouts(policy, ledger)
     return {
-        "timeouts": [{"name": r.name, "seconds": r.seconds, "setting": r.setting} for r in rungs],
-        "warnings": troubles,
+        "timeouts": [{"name": r.name, "seconds": r.seconds, "setting": r.setting} for r in ordered],
+        "warnings": warnings,
         "lost_hosts": {host: {"since": text.iso(x.t), "why": x.why} for host, x in ledger.state.lost.items()},
     }
 
@@ -217,14 +219,13 @@ def failure_json(failure: Failure | None) -> dict[str, Any] | None:
     }
 
 
-def unhealthy_node_lines(unfit: Mapping[str, str]) -> list[str]:
-    """Nothing, or a block about hosts that are unfit as far as the run knows. The command that drains one is shown and
-    never run: only administrators may."""
-    shown = ["", "unfit hosts; tell your administrators, who may want to drain them:"] if unfit else []
-    for host, what in sorted(unfit.items()):
-        reason = shlex.quote(text.clean(f"slurm-ft: {what}"))  # an administrator sees whose finding it is
-        shown += [
+def unhealthy_node_lines(unhealthy: Mapping[str, str]) -> list[str]:
+    """Lists the unhealthy nodes, each with the command to drain it. Only administrators may run that command."""
+    output = ["", "unhealthy nodes; ask your administrators to check or drain them:"] if unhealthy else []
+    for host, what in sorted(unhealthy.items()):
+        reason = shlex.quote(text.clean(f"slurm-ft: {what}"))  # the prefix shows administrators the source
+        output += [
             f"  {text.clean(f'{host}: {what}')}",
             f"      scontrol update NodeName={host} State=DRAIN Reason={reason}",
         ]
-    return shown
+    return output

@@ -1,4 +1,8 @@
-"""Part of a split module."""
+"""Extracts the data series for figures from a run's event log.
+
+Replicas count as participating from their first commit until they fail, except while their peers commit without them.
+Without torchft, a replica participates while its ranks train.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +23,23 @@ from slurm_ft.observe.ledger import Attempt, Ledger, SessionLedger
 from slurm_ft.paths import RunPaths
 
 MAX_POINTS = 1000
-"""Of a line: more cannot be seen at this width."""
+"""The maximum number of points per line. More are not visible at the figure's width."""
 
 Points = list[tuple[float, float]]
 BREAK = (math.nan, math.nan)
 Sample = tuple[float, float, float, int]
-"""A time, a training step, its loss, and how many replicas' it is."""
+"""Time, training step, mean loss and the number of replicas in the mean."""
 
 
 @dataclass
 class Run:
-    """What the figures need of a run. `votes` are those of each session. torchft's own names for the replicas are in
-    `members`, and in `donors` for each replica and attempt that got its state from a peer."""
+    """The data of one run for figures.
+
+    Attributes:
+        votes: The votes of each session.
+        members: Maps torchft replica IDs to replica numbers.
+        donors: Maps (replica, attempt) to the torchft replica ID of the peer that it healed from.
+    """
 
     ledger: Ledger = field(default_factory=Ledger)
     votes: list[list[Group]] = field(default_factory=list)
@@ -39,20 +48,20 @@ class Run:
     members: dict[str, int] = field(default_factory=dict)
     donors: dict[tuple[int, int], str] = field(default_factory=dict)
     _healed: set[int] = field(default_factory=set)
-    """Replicas that have got a state since their last vote: the loss that they tell with the next is of another one."""
+    """Replicas that healed since their last vote. Their next loss was computed with the old weights and is dropped."""
 
     def follow(self, events: Iterable[Event]) -> Iterator[Event]:
-        """Take these events in, and hand them on."""
+        """Records each event and yields it unchanged."""
         for event in events:
             if event.kind is Kind.RUN_STARTED:
                 self.votes.append([])
             elif event.kind is Kind.COMMITS and self.votes:
                 self.votes[-1] += from_record(event)
             elif isinstance(event.replica, int) and self.votes:
-                self._of_a_replica(event.replica, event)
+                self._record_replica(event.replica, event)
             yield event
 
-    def _of_a_replica(self, replica: int, event: Event) -> None:
+    def _record_replica(self, replica: int, event: Event) -> None:
         data, step, loss = event.data, get_int(event.data, "step"), get_float(event.data, "loss")
         attempt, quorum = get_int(data, "attempt") or 1, get_int(data, "quorum_id")
         if event.kind is Kind.COMMIT and step is not None:
@@ -69,12 +78,12 @@ class Run:
             self.donors |= {(replica, attempt): str(data["donor"])} if data.get("donor") else {}
 
     def _commit(self, replica: int, event: Event, step: int, loss: float | None) -> None:
-        told = replace(from_event(event), loss=loss)  # or that of another state
-        self.votes[-1].append(((replica,), told))
+        batch = replace(from_event(event), loss=loss)
+        self.votes[-1].append(((replica,), batch))
 
 
 def read_run(paths: RunPaths) -> Run:
-    """All that the figures need, in one reading of the log. Raises UsageError for a run that has not begun."""
+    """Reads the event log in one pass. Raises UsageError if the run has not started."""
     run = Run()
     run.ledger.take(run.follow(read(paths.events)))
     if not run.ledger.sessions:
@@ -83,40 +92,40 @@ def read_run(paths: RunPaths) -> Run:
 
 
 def participants(run: Run) -> Points:
-    """How many replicas took part, against seconds since the start."""
-    found: Points = []
+    """Returns (seconds since the start, participating replicas) points."""
+    points: Points = []
     for session in run.ledger.sessions:
         last = session.last if session.last_progress is None else session.last_progress
         changes = Counter[float]()
         for begin, end in _spans(session):
             changes[begin] += 1
             changes[end] -= 1
-        there, gap = 0, [BREAK] if found else []
+        active, gap = 0, [BREAK] if points else []
         for t in sorted(t for t in changes if t <= last):
-            found += gap if there == 0 else [(t, there)]
-            there, gap = there + changes[t], []
-            found.append((t, there))
-        found += [(last, there)] if there else []
+            points += gap if active == 0 else [(t, active)]
+            active, gap = active + changes[t], []
+            points.append((t, active))
+        points += [(last, active)] if active else []
     began = run.ledger.began or 0.0
-    return [(t - began, count) for t, count in found]
+    return [(t - began, count) for t, count in points]
 
 
 def _spans(session: SessionLedger) -> Iterator[tuple[float, float]]:
-    """From when to when each replica took part, as often as it did. One that has ended well did so to the end."""
-    told = {name: _committed(attempt) for name, attempt in session.attempts.items()}
-    firsts = [(commits[0].first, commits[0].began) for commits in told.values() if commits]
+    """Yields the intervals in which each replica participated. Those of successful attempts have no end."""
+    by_attempt = {name: _committed(attempt) for name, attempt in session.attempts.items()}
+    firsts = [(commits[0].first, commits[0].began) for commits in by_attempt.values() if commits]
     step, start = min(firsts, default=(0, 0.0))
     for name, attempt in session.attempts.items():
-        end = math.inf if attempt.end is None or attempt.ended_well else attempt.end
-        commits = told[name]
+        end = math.inf if attempt.end is None or attempt.succeeded else attempt.end
+        commits = by_attempt[name]
         if not firsts and attempt.first is not None:
             yield attempt.first, end
         if commits:
-            together = commits[0].first == step and attempt.started < start  # those of the first step begin as one
+            together = commits[0].first == step and attempt.started < start  # in the first quorum
             begin = start if together else commits[0].began
-            for one, after in pairwise(commits):
-                if after.first > one.last + 1:
-                    yield begin, one.ended
+            for before, after in pairwise(commits):
+                if after.first > before.last + 1:
+                    yield begin, before.ended
                     begin = after.began
             yield begin, end
 
@@ -126,52 +135,56 @@ def _committed(attempt: Attempt) -> list[Commits]:
 
 
 def losses(run: Run) -> Points:
-    """The replicas' mean loss against the training step. Of steps that were done again the last time counts, unless a
-    few replicas did them by themselves."""
-    told = sorted(point for votes in run.votes for point in _means(votes))
-    most = max((count for *_, count in told), default=0)
-    found: Points = []
-    for _, step, loss, count in told or next(iter(run.samples.values()), []):
-        if found and found[-1][0] >= step and 2 * count < most:
+    """Returns (training step, mean loss) points.
+
+    For repeated steps the last value wins, unless only a minority of the replicas repeated them.
+    """
+    means = sorted(point for votes in run.votes for point in _means(votes))
+    max_count = max((count for *_, count in means), default=0)
+    points: Points = []
+    for _, step, loss, count in means or next(iter(run.samples.values()), []):
+        if points and points[-1][0] >= step and 2 * count < max_count:
             continue
-        while found and found[-1][0] >= step:
-            found.pop()
-        found.append((step, loss if math.isfinite(loss) else math.nan))
-    return found
+        while points and points[-1][0] >= step:
+            points.pop()
+        points.append((step, loss if math.isfinite(loss) else math.nan))
+    return points
 
 
 def _means(votes: Iterable[Group]) -> Iterator[Sample]:
-    """The mean losses of steps that were told as one. What a replica tells by itself after its repair is left out:
-    among the others' means it would look like a jump."""
-    alike: dict[int | None, dict[tuple[int, int], list[Group]]] = defaultdict(lambda: defaultdict(list))
-    for replicas, told in votes:
-        if told.committed and told.loss is not None:
-            alike[told.quorum_id][told.first, told.last].append((replicas, told))
-    for quorum in alike.values():
+    """Yields the mean loss of each batch of commits.
+
+    Skips batches of only a few replicas, as just after a restart: among the means of all replicas they would be spikes.
+    """
+    by_quorum: dict[int | None, dict[tuple[int, int], list[Group]]] = defaultdict(lambda: defaultdict(list))
+    for replicas, batch in votes:
+        if batch.committed and batch.loss is not None:
+            by_quorum[batch.quorum_id][batch.first, batch.last].append((replicas, batch))
+    for quorum in by_quorum.values():
         counts = {steps: sum(len(replicas) for replicas, _ in groups) for steps, groups in quorum.items()}
         for steps, groups in quorum.items():
             if 2 * counts[steps] > max(counts.values()):
-                train = next((told.train for _, told in groups if told.train), steps)
-                loss = mean((told.loss, len(replicas)) for replicas, told in groups)
+                train = next((batch.train for _, batch in groups if batch.train), steps)
+                loss = mean((batch.loss, len(replicas)) for replicas, batch in groups)
                 yield groups[0][1].ended, sum(train) / 2, loss or 0.0, counts[steps]
 
 
-def thin(points: Points, most: int = MAX_POINTS) -> Points:
-    """At most about so many of these points, among them the lowest and the highest of each part."""
-    size = max(1, math.ceil(4 * len(points) / most))
-    if len(points) <= most:
+def thin(points: Points, limit: int = MAX_POINTS) -> Points:
+    """Downsamples to about `limit` points, preserving gaps and each bucket's minimum and maximum."""
+    size = max(1, math.ceil(4 * len(points) / limit))
+    if len(points) <= limit:
         return points
-    kept: Points = []
+    result: Points = []
     for start in range(0, len(points), size):
-        part = range(start, min(start + size, len(points)))
-        ranked = sorted(part, key=lambda place: points[place][1])
-        gaps = {place for place in part if math.isnan(points[place][1])}
-        kept += [points[place] for place in sorted({part[0], ranked[0], ranked[-1], part[-1]} | gaps)]
-    return kept
+        bucket = range(start, min(start + size, len(points)))
+        ranked = sorted(bucket, key=lambda index: points[index][1])
+        gaps = {index for index in bucket if math.isnan(points[index][1])}
+        result += [points[index] for index in sorted({bucket[0], ranked[0], ranked[-1], bucket[-1]} | gaps)]
+    return result
 
 
 class Quorum(NamedTuple):
-    """A quorum as seen from a failure: when it was seen first, in seconds since then, and how many committed in it."""
+    """One torchft quorum: its start in seconds since the failure, its ID, and how many replicas committed in it."""
 
     began: float
     number: int
@@ -180,7 +193,7 @@ class Quorum(NamedTuple):
 
 @dataclass(frozen=True)
 class Recovery:
-    """One repair and what the others did meanwhile, from `start` to `end`. Times are in seconds since the failure."""
+    """One recovery and all replicas' commits from `start` to `end`. Times are in seconds since the failure."""
 
     incident: Incident
     start: float
@@ -191,50 +204,58 @@ class Recovery:
 
 
 def recovery(run: Run) -> Recovery:
-    """A usual repair. Raises UsageError where nothing was repaired."""
-    incident = _usual(run)
-    start, end = _before(run, incident), 1.3 * _end(incident)
+    """Returns a typical recovery of the run. Raises UsageError if there was none."""
+    incident = _median_incident(run)
+    start, end = _timeline_start(run, incident), 1.3 * _recovery_time(incident)
     near = [
-        (replicas, told, [told.at(step)[0] - incident.failed for step in range(told.first, told.last + 1)])
+        (replicas, batch, [batch.at(step)[0] - incident.failed for step in range(batch.first, batch.last + 1)])
         for votes in run.votes
-        for replicas, told in votes
-        if told.committed and incident.failed + start <= told.ended and told.began <= incident.failed + end
+        for replicas, batch in votes
+        if batch.committed and incident.failed + start <= batch.ended and batch.began <= incident.failed + end
     ]
     commits: dict[int, list[float]] = defaultdict(list)
     seen, members = dict[int, float](), defaultdict[int, set[int]](set)
-    for replicas, told, times in near:
+    for replicas, batch, times in near:
         for replica in replicas:
             commits[replica] += [t for t in times if start <= t <= end]
-        if told.quorum_id is not None:
-            seen[told.quorum_id] = min(seen.get(told.quorum_id, math.inf), times[0])
-            members[told.quorum_id] |= set(replicas)
-    for t, quorum in run.quorums:  # it was there before its first commit
+        if batch.quorum_id is not None:
+            seen[batch.quorum_id] = min(seen.get(batch.quorum_id, math.inf), times[0])
+            members[batch.quorum_id] |= set(replicas)
+    for t, quorum in run.quorums:  # a quorum forms before its first commit
         if quorum in seen:
             seen[quorum] = min(seen[quorum], t - incident.failed)
     quorums = (Quorum(t, quorum, len(members[quorum])) for quorum, t in seen.items())
     return Recovery(incident, start, end, commits, tuple(sorted(quorums)), _donor(run, incident))
 
 
-def _usual(run: Run) -> Incident:
-    """The repair that took the median time, of those in which a peer gave the state if there are any."""
-    healed = [one for one in run.ledger.incidents.all if one.replica >= 0 and one.outcome == "healed" and _end(one)]
-    ranked = sorted([one for one in healed if _donor(run, one) is not None] or healed, key=_end)
+def _median_incident(run: Run) -> Incident:
+    """Returns the incident with the median recovery time, among those that healed from a peer if there are any."""
+    healed = [
+        incident
+        for incident in run.ledger.incidents.all
+        if incident.replica >= 0 and incident.outcome == "healed" and _recovery_time(incident)
+    ]
+    ranked = sorted(
+        [incident for incident in healed if _donor(run, incident) is not None] or healed, key=_recovery_time
+    )
     if not ranked:
-        raise UsageError("no replica of this run was lost and repaired: there is no recovery to draw")
+        raise UsageError("no replica of this run failed and recovered: there is no recovery to draw")
     return ranked[len(ranked) // 2]
 
 
-def _before(run: Run, incident: Incident) -> float:
-    """Where the time line begins: before the last commit that came before the failure, if that is not long ago."""
-    ends = (told.ended - incident.failed for votes in run.votes for _, told in votes if told.committed)
-    return 1.2 * min(max((t for t in ends if -_end(incident) < t < 0), default=0.0), -0.3 * _end(incident))
+def _timeline_start(run: Run, incident: Incident) -> float:
+    """Returns the start of the timeline, which includes the last commit before the failure if it was recent."""
+    ends = (batch.ended - incident.failed for votes in run.votes for _, batch in votes if batch.committed)
+    return 1.2 * min(
+        max((t for t in ends if -_recovery_time(incident) < t < 0), default=0.0), -0.3 * _recovery_time(incident)
+    )
 
 
-def _end(incident: Incident) -> float:
-    """Seconds after which a replica had got on again; 0 where that is not known."""
-    return incident.repaired_after or 0.0
+def _recovery_time(incident: Incident) -> float:
+    """Returns the recovery time in seconds, or 0 if it is unknown."""
+    return incident.recovery_seconds or 0.0
 
 
 def _donor(run: Run, incident: Incident) -> int | None:
-    """Who gave the replica its state."""
+    """Returns the replica from which the failed replica healed."""
     return run.members.get(run.donors.get((incident.replica, incident.relaunched_attempt or 0), ""))

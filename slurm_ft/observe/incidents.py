@@ -1,4 +1,9 @@
-"""Part of a split module."""
+"""Derives incidents, with their recovery timelines, from a run's events.
+
+An incident is a replica failure, a head failover or a divergence of weights. Ranks that were stopped deliberately do
+not count. Timelines contain only observed stages: a script without torchft joins no quorum and has recovered at its
+first progress.
+"""
 
 from __future__ import annotations
 
@@ -14,31 +19,57 @@ from slurm_ft.core.progress import LONGEST_INTERVAL
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, SPARE, Replica, RunState, State
 from slurm_ft.core.transitions import NODE_FAILURE
-from slurm_ft.observe.event_text import describe_source
+from slurm_ft.observe.event_text import RESTART_LEVELS, describe_source
 
 HEAD = -1
-"""Stands for a replica's number in the incident of a head that was lost."""
+"""The value of `Incident.replica` for a head failover."""
 WEIGHTS = -2
-"""The same where weights differ that must be equal, and nobody was restarted for it."""
+"""The value of `Incident.replica` when weights diverged and no replica was restarted for it."""
 
 FAILOVER_STAGES = ("head", "controller", "adopted")
 STAGES = ("detected", *FAILOVER_STAGES, "relaunched", "imported", "joined", "healed", "committed", "progressed")
-"""The parts of a repair, in their order. Those of a lost head: another one is there, its controller writes, all
-agents obey it; then the first commit counts. `progressed` stands in for `committed` where nothing commits."""
+"""The stages of a recovery, in order. In a failover, `head` and `controller` are when the new processes started, and
+`adopted` is when all agents reconnected. Programs without torchft have `progressed` instead of `committed`."""
 
-STRUCK_SECONDS = 600.0
-"""A failure this soon after a fault on purpose is taken for its effect."""
+INJECTION_WINDOW = 600.0
+"""The first failure within this many seconds of an injected fault is attributed to that fault."""
 
-REMEMBERED = 20_000
-"""Votes that are kept for a failure that shows late: of 8 replicas with 8 a second each, those of five minutes."""
+MAX_RECENT_VOTES = 20_000
+"""Votes to retain for failures that are detected late. Covers five minutes of 8 replicas at 8 votes per second."""
 
-TOLD_WITHIN = 2 * LONGEST_INTERVAL
-"""Seconds after an incident in which survivors tell what they did meanwhile."""
+MAX_COMMIT_LAG = 2 * LONGEST_INTERVAL
+"""Seconds by which the commits of surviving replicas may lag in the event log."""
 
 
 @dataclass
 class Incident:
-    """One failure. `stages` holds seconds since `failed`; `outcome` is a word of OUTCOMES."""
+    """One failure and the recovery from it.
+
+    Attributes:
+        replica: The replica that failed; -1 for a head failover, -2 for diverged weights.
+        attempt: The attempt that failed.
+        failed: When the failure occurred, as a Unix time.
+        what: The failure message.
+        cause: The stable category, such as `SIGKILL`, `exit 1`, `hang` or `host lost`.
+        rank: The rank that failed, or None if the failure was not of one rank.
+        host: The node on which it occurred.
+        injected: Whether `slurm-ft inject` caused it.
+        log: The path of the failed rank's log.
+        traceback: The traceback or last output of the failed rank.
+        stages: Seconds from the failure to each observed stage of the recovery, such as `detected`, `relaunched`,
+            `joined`, `healed` and `committed`.
+        relaunched_attempt: The attempt that replaced the failed one, if any.
+        rung: Same as `restart_level`.
+        outcome: `open`, `healed` (recovered), `failed again`, `given up`, `stopped`, `finished` (the other replicas
+            finished first), `interrupted` (the job ended) or `parted` (the weights still differ).
+        why: The reason for the outcome, if the replica did not recover.
+        source: Where the restarted ranks got their state: `live`, `snapshot`, `neighbour`, `peer`, `disk` or `none`.
+            Empty if they did not report it.
+        source_step: The step of that state: a sync step for `peer`, otherwise a training step.
+        survivor_commits: Sync steps that the other replicas committed during the incident, summed over them.
+        survivor_lost: Training steps that each other replica had to discard.
+        closed: When the replica committed again, as a Unix time. Infinity if it has not.
+    """
 
     replica: int
     attempt: int
@@ -56,7 +87,6 @@ class Incident:
     outcome: str = "open"
     why: str = ""
     source: str = ""
-    """Where the restarted ranks got their state: live, snapshot, peer, disk or none. Empty when they did not say."""
     source_step: int | None = None
     survivor_commits: int = 0
     survivor_lost: dict[int, int] = field(default_factory=dict)
@@ -64,147 +94,182 @@ class Incident:
 
     @property
     def label(self) -> str:
-        """The replica and, where one rank failed, that rank: `2-0`."""
+        """Identifies what failed: `2-0` (replica 2, rank 0), `2`, `head` or `weights`."""
         if self.replica < 0:
             return "head" if self.replica == HEAD else "weights"
         return str(self.replica) if self.rank is None else f"{self.replica}-{self.rank}"
 
     @property
-    def state_words(self) -> str:
-        """Where its state came from, in words; empty when that was not said."""
+    def source_description(self) -> str:
+        """Where the restarted ranks got their state, for display. Empty if they did not report it."""
         return describe_source({"source": self.source, "source_step": self.source_step}) if self.source else ""
 
     @property
     def lost(self) -> int:
-        """The most training steps that any one survivor had to throw away."""
+        """The largest number of training steps that any surviving replica discarded."""
         return max(self.survivor_lost.values(), default=0)
 
     @property
-    def repaired_after(self) -> float | None:
-        """Seconds until the first commit after it, or until the first progress where nothing commits."""
+    def recovery_seconds(self) -> float | None:
+        """Seconds from the failure to the next commit (without torchft: the next progress), or None if there was
+        none."""
         return self.stages.get("committed", self.stages.get("progressed"))
 
-    def mark(self, stage: str, t: float) -> None:
+    @property
+    def restart_level(self) -> str:
+        """`in place`, `by step` (in a new job step) or `spare`; for a failover, `to NODE`. Empty before the restart."""
+        return self.rung
+
+    @property
+    def restart_description(self) -> str:
+        """The restart level, for display."""
+        return RESTART_LEVELS.get(self.rung, self.rung)
+
+    @property
+    def cause_description(self) -> str:
+        """The cause, for display."""
+        return CAUSES.get(self.cause, self.cause)
+
+    def record_stage(self, stage: str, t: float) -> None:
+        """Records that `stage` was reached at the Unix time `t`, unless it was reached before."""
         self.stages.setdefault(stage, max(0.0, t - self.failed))
 
-    def survived(self, vote: Vote) -> None:
-        """Count what other replicas did between the failure and its repair."""
-        told = vote.commits
-        if told.ended < self.failed or told.began > self.closed:
+    def count_vote(self, vote: Vote) -> None:
+        """Counts a vote of the other replicas if it falls between the failure and the recovery."""
+        commits = vote.commits
+        if commits.ended < self.failed or commits.began > self.closed:
             return
         others = [replica for replica in vote.replicas if replica != self.replica]
-        if told.committed:
-            self.survivor_commits += len(others) * told.within(self.failed, self.closed)
-        for replica in others if vote.again or not told.committed else ():
-            lost = self.survivor_lost.get(replica, 0) - (told.lost if vote.again else 0)
-            self.survivor_lost[replica] = max(0, lost + (0 if told.committed else told.lost))
+        if commits.committed:
+            self.survivor_commits += len(others) * commits.within(self.failed, self.closed)
+        for replica in others if vote.again or not commits.committed else ():
+            lost = self.survivor_lost.get(replica, 0) - (commits.lost if vote.again else 0)
+            self.survivor_lost[replica] = max(0, lost + (0 if commits.committed else commits.lost))
 
+    # Aliases for names in earlier releases.
+    state_words = source_description
+    repaired_after = recovery_seconds
+    mark = record_stage
+    survived = count_vote
+
+
+CAUSES = {
+    "step ended": "job step exited",
+    "no start": "launch failed",
+    "host lost": "node lost",
+    "slow host": "straggler",
+    "other weights": "diverged",
+    "differ": "diverged",
+}
+"""Display names for the values of `Incident.cause` that do not explain themselves."""
 
 OUTCOMES = {
-    "open": "not repaired yet",
-    "healed": "repaired",
-    "failed again": "failed again before it got on",
+    "open": "recovering",
+    "healed": "recovered",
+    "failed again": "failed again before making progress",
     "given up": "given up",
-    "stopped": "stopped before it was repaired",
-    "finished": "finished by its peers",
-    "interrupted": "cut short: the job ended",
-    "parted": "not repaired",
+    "stopped": "stopped before it recovered",
+    "finished": "the other replicas finished first",
+    "interrupted": "interrupted by the end of the job",
+    "parted": "unresolved",
 }
 
 
 class IncidentTracker:
-    """All incidents of a run, in the order of their failures. Fed by the ledger, one event at a time."""
+    """Collects a run's incidents in `all`, in the order of their detection. The ledger passes it every event."""
 
     def __init__(self) -> None:
         self.all: list[Incident] = []
         self._open: dict[int, Incident] = {}
-        self._recent: deque[Vote] = deque(maxlen=REMEMBERED)
+        self._recent: deque[Vote] = deque(maxlen=MAX_RECENT_VOTES)
         self._collective = False
-        self._struck: dict[int, float] = {}
+        self._injected_at: dict[int, float] = {}
         self._closed: list[Incident] = []
-        """Of replicas that were given up: the others train on without them. And those of which survivors may still tell
-        what they did meanwhile."""
+        """Closed incidents that still count votes: recent ones, since commits are logged late, and those of replicas
+        that were given up, since the others keep training."""
 
     def add(self, before: RunState, event: Event, after: RunState, t: float, votes: Sequence[Vote]) -> None:
-        """Take in an event that happened at `t` and led from one state to the other."""
+        """Applies an event that occurred at `t` and changed the run's state from `before` to `after`."""
         self._collective = after.collective
         self._votes(votes, event)
         commit = votes[0].commits if votes else None
         if event.kind is Kind.RUN_ENDED:
             self._run_ended(event)
-        self._follow_head(event, t, commit)
+        self._track_failover(event, t, commit)
         if event.kind is Kind.WEIGHTS:
-            self._weights(event, after)
+            self._track_divergence(event, after)
         if event.replica is None or not 0 <= event.replica < len(before.replicas):
             return
         incident = self._open.get(event.replica)
         if incident is not None:
             self._advance(incident, event, t, commit)
         if event.kind is Kind.INJECTED and not event.data.get("error"):
-            self._struck[event.replica] = t
-        was, now = before.replicas[event.replica], after.replicas[event.replica]
-        if now.failure is not None and now.failure is not was.failure:
-            self._begin(event, now)
-        elif now.state in FINAL and was.state not in FINAL:
-            self._close(event.replica, *_how_it_ended(now))
+            self._injected_at[event.replica] = t
+        previous, current = before.replicas[event.replica], after.replicas[event.replica]
+        if current.failure is not None and current.failure is not previous.failure:
+            self._begin(event, current)
+        elif current.state in FINAL and previous.state not in FINAL:
+            self._close(event.replica, *_outcome_of(current))
 
     def _votes(self, votes: Sequence[Vote], event: Event) -> None:
         self._recent.extend(votes)
-        old = event.t - TOLD_WITHIN
-        self._closed = [one for one in self._closed if one.outcome == "given up" or one.closed > old]
+        cutoff = event.t - MAX_COMMIT_LAG
+        self._closed = [closed for closed in self._closed if closed.outcome == "given up" or closed.closed > cutoff]
         for incident in (*self._open.values(), *self._closed):
             for vote in votes:
-                incident.survived(vote)
+                incident.count_vote(vote)
         for incident in list(self._open.values()) if event.kind is Kind.COMMITS else ():
-            begun = incident.failed + incident.stages.get("relaunched", math.inf)
-            mine = (vote.commits for vote in votes if incident.replica in vote.replicas)
-            if first := next((told.began for told in mine if told.committed and told.began >= begun), None):
-                incident.mark("committed", first)
+            relaunched = incident.failed + incident.stages.get("relaunched", math.inf)
+            own = (vote.commits for vote in votes if incident.replica in vote.replicas)
+            if first := next(
+                (commits.began for commits in own if commits.committed and commits.began >= relaunched), None
+            ):
+                incident.record_stage("committed", first)
                 self._close(incident.replica, "healed", "", first)
 
-    def _follow_head(self, event: Event, t: float, commit: Commits | None) -> None:
-        """The incident of a head that was lost: it begins when its successor's controller says so."""
+    def _track_failover(self, event: Event, t: float, commit: Commits | None) -> None:
+        """Tracks a head failover. The incident opens when the new controller records HEAD_STARTED."""
         data, silence = event.data, get_number(event.data, "silence")
         if event.kind is Kind.HEAD_STARTED and silence:
             self._close(HEAD, "failed again", "")
             host = str(data.get("before", ""))
             incident = Incident(
-                HEAD, event.epoch, t - silence, f"the head host {host} was lost", "head lost", host=host
+                HEAD, event.epoch, t - silence, f"the head node {host} was lost", "head lost", host=host
             )
             incident.rung = f"to {data.get('host', '?')}"
-            incident.mark("detected", t)
-            incident.mark("head", t + (get_number(data, "up") or 0.0))
-            incident.mark("controller", event.t)
-            self._open_now(incident)
-        open_one = self._open.get(HEAD)
-        if open_one is None:
+            incident.record_stage("detected", t)
+            incident.record_stage("head", t + (get_number(data, "up") or 0.0))
+            incident.record_stage("controller", event.t)
+            self._open_incident(incident)
+        failover = self._open.get(HEAD)
+        if failover is None:
             return
         if event.kind is Kind.ADOPTED:
-            open_one.mark("adopted", event.t)
+            failover.record_stage("adopted", event.t)
         elif commit is not None and commit.committed:
-            open_one.mark("committed", commit.began)
+            failover.record_stage("committed", commit.began)
         elif event.kind is Kind.PROGRESS and not self._collective:
-            open_one.mark("progressed", event.t)
-        if "adopted" in open_one.stages and open_one.stages.keys() & {"committed", "progressed"}:
+            failover.record_stage("progressed", event.t)
+        if "adopted" in failover.stages and failover.stages.keys() & {"committed", "progressed"}:
             self._close(HEAD, "healed", "")
 
-    def _weights(self, event: Event, after: RunState) -> None:
-        """Weights that differ stay an incident until they are equal again. Where the odd replica is restarted for it,
-        that is the incident."""
-        parted = after.divergence
-        known = self._open.get(WEIGHTS)
-        if parted is None:
-            if known is not None:
-                known.rung = f"{known.what}; they are equal again at step {event.data['step']}"
+    def _track_divergence(self, event: Event, after: RunState) -> None:
+        """Keeps an incident open while weights differ. If the outlier is restarted, its failure is the incident
+        instead."""
+        divergence = after.divergence
+        incident = self._open.get(WEIGHTS)
+        if divergence is None:
+            if incident is not None:
+                incident.rung = f"{incident.what}; they are equal again at sync step {event.data['step']}"
             self._close(WEIGHTS, "healed", "")
-        elif known is not None:
-            known.what = known.why = parted.what
+        elif incident is not None:
+            incident.what = incident.why = divergence.what
         elif event.data.get("then") != "heal":
-            what = parted.what
-            self._open_now(Incident(WEIGHTS, 0, event.t, what, "differ", outcome="parted", why=what))
+            what = divergence.what
+            self._open_incident(Incident(WEIGHTS, 0, event.t, what, "differ", outcome="parted", why=what))
 
     def session_ended(self, t: float) -> None:
-        """A new session begins: what was open in the last one was cut short."""
+        """Marks the open incidents as interrupted when a new job starts."""
         self._open.pop(WEIGHTS, None)
         for replica in list(self._open):
             self._close(replica, "interrupted", "")
@@ -215,7 +280,7 @@ class IncidentTracker:
         self._close(replica.id, "failed again", "")
         failure = replica.failure
         assert failure is not None
-        struck = event.t - self._struck.pop(replica.id, -math.inf) < STRUCK_SECONDS  # the first failure since
+        injected = event.t - self._injected_at.pop(replica.id, -math.inf) < INJECTION_WINDOW
         incident = Incident(
             replica=replica.id,
             attempt=replica.attempt,
@@ -224,24 +289,24 @@ class IncidentTracker:
             cause=_cause(event, failure.launch),
             rank=failure.rank if event.kind is Kind.RANK_FAILED else None,
             host=failure.host,
-            injected=event.data.get("injected") is True or struck,
+            injected=event.data.get("injected") is True or injected,
             log=failure.log,
             traceback=failure.traceback,
         )
-        incident.mark("detected", event.t)
-        self._open_now(incident)
+        incident.record_stage("detected", event.t)
+        self._open_incident(incident)
 
-    def _open_now(self, incident: Incident) -> None:
-        """A hang shows minutes after it began: what the others did meanwhile is part of the incident."""
+    def _open_incident(self, incident: Incident) -> None:
+        """Opens an incident and counts the votes since its failure. Hangs are detected minutes after they begin."""
         self.all.append(incident)
         self._open[incident.replica] = incident
         for vote in reversed(self._recent):
-            if vote.commits.ended < incident.failed - TOLD_WITHIN:
+            if vote.commits.ended < incident.failed - MAX_COMMIT_LAG:
                 break
-            incident.survived(vote)
+            incident.count_vote(vote)
 
     def _close(self, replica: int, outcome: str, why: str, t: float = math.inf) -> None:
-        """An incident is over, at `t` where that is known: what survivors do after that is no part of it."""
+        """Closes a replica's open incident. Votes after `t` do not count toward it."""
         incident = self._open.pop(replica, None)
         if incident is not None:
             incident.outcome, incident.why, incident.closed = outcome, why, t
@@ -251,7 +316,7 @@ class IncidentTracker:
     def _run_ended(self, event: Event) -> None:
         head = self._open.get(HEAD)
         if head is not None and "adopted" in head.stages:
-            self._close(HEAD, "healed", "")  # nothing was committed after it, or nothing ever is
+            self._close(HEAD, "healed", "")  # the run ended before the next commit, or never commits
         self._open.pop(WEIGHTS, None)
         for replica in list(self._open):
             self._close(replica, "interrupted", str(event.data.get("why", "")))
@@ -260,45 +325,45 @@ class IncidentTracker:
         kind, data = event.kind, event.data
         lost = _lost_host(event)
         if lost and incident.rank is not None and incident.relaunched_attempt is None:
-            # A rank on another host was the first to notice.
+            # A rank on another node failed first, but the lost node is the root cause.
             incident.rank, incident.host, incident.cause, incident.what = None, lost, "host lost", f"{lost} was lost"
         if kind is Kind.HOST_REPLACED:
-            incident.rung = SPARE if data.get("bad") != data.get("spare") else ""  # its own host is back
+            incident.rung = SPARE if data.get("bad") != data.get("spare") else ""  # equal if its own node returned
         elif kind is Kind.STEP_LAUNCHED:
             incident.rung = SPARE if incident.rung == SPARE else BY_STEP
         elif kind is Kind.RANKS_STARTED and incident.relaunched_attempt is None:
             incident.relaunched_attempt = data.get("attempt")
             incident.rung = incident.rung or (IN_PLACE if data.get("rung") == IN_PLACE else "")
-            incident.mark("relaunched", t)
+            incident.record_stage("relaunched", t)
         if incident.relaunched_attempt is None or data.get("attempt") != incident.relaunched_attempt:
             return
         if kind is Kind.PHASE and data.get("phase") in ("imported", "joined", "healed"):
-            incident.mark(str(data["phase"]), t)
-            if data.get("source"):  # the last word counts: a kept state that peers have passed is healed once more
+            incident.record_stage(str(data["phase"]), t)
+            if data.get("source"):  # the last source wins: outdated state from the keeper is replaced by a peer's
                 incident.source, incident.source_step = str(data["source"]), data.get("source_step")
         elif kind is Kind.QUORUM:
-            incident.mark("joined", t)
+            incident.record_stage("joined", t)
         elif commit is not None and commit.committed:
-            incident.mark("committed", t)
+            incident.record_stage("committed", t)
             self._close(incident.replica, "healed", "", t)
         elif kind is Kind.PROGRESSED:
             incident.source = incident.source or str(data.get("source") or "")
-            incident.mark("progressed", t)
+            incident.record_stage("progressed", t)
             if "joined" not in incident.stages:  # without a quorum there will be no commit
                 self._close(incident.replica, "healed", "")
 
 
 def _lost_host(event: Event) -> str:
-    """The host that this event says is gone, or ''."""
+    """Returns the node that the event reports as lost, or ""."""
     if event.kind is Kind.AGENT_LOST:
         return str(event.data.get("host", ""))
     if event.kind is Kind.PARKED:
         return str(next(iter(event.data.get("hosts", ())), ""))
-    found = NODE_FAILURE.search(str(event.data.get("what", ""))) if event.kind is Kind.STEP_EXITED else None
-    return found[1] if found else ""
+    match = NODE_FAILURE.search(str(event.data.get("what", ""))) if event.kind is Kind.STEP_EXITED else None
+    return match[1] if match else ""
 
 
-def _how_it_ended(replica: Replica) -> tuple[str, str]:
+def _outcome_of(replica: Replica) -> tuple[str, str]:
     if replica.state is State.FAILED:
         return "given up", replica.why
     if replica.state is State.DONE:
@@ -307,7 +372,7 @@ def _how_it_ended(replica: Replica) -> tuple[str, str]:
 
 
 def _cause(event: Event, launch: bool) -> str:
-    """Two or three words: the signal, the exit code, or what was lost."""
+    """Returns the category of a failure. The values appear in JSON and metric labels, and must not change."""
     data: Any = event.data
     if event.kind is Kind.AGENT_LOST:
         return "agent lost"
@@ -328,8 +393,10 @@ def _cause(event: Event, launch: bool) -> str:
 
 @dataclass(frozen=True, eq=False)
 class Vote:
-    """Steps that torchft tried to commit, as these replicas saw it; each has this very object. `again`: the work of the
-    one before, which was not committed, once more."""
+    """One or more consecutive sync steps that `replicas` tried to commit. The replicas share this object.
+
+    `again` marks a retry of the previous vote's uncommitted work.
+    """
 
     replicas: tuple[int, ...]
     commits: Commits

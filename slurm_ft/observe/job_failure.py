@@ -34,11 +34,11 @@ def _cause(slurm: SlurmClient, job_id: str) -> str:
     if isinstance(view, JobView):
         state = f"{view.state.state.name} on {view.nodelist}" if view.nodelist else view.state.state.name
         return f"{state} ({view.end_reason})" if view.end_reason else state
-    why = "no longer lists it" if isinstance(view, Unknown) else f"does not answer ({view.reason})"
+    why = "no longer lists it" if isinstance(view, Unknown) else f"did not respond ({view.reason})"
     return f"Slurm {why}; `sacct -j {job_id}` shows its state"
 
 
 def _excerpt(log: Path) -> list[str]:
     if lines := tail(log).splitlines():
         return [f"log: {log}", *(f"    {text.clean(line)}" for line in lines)]
-    return [f"log: {log} ({'empty' if os.path.exists(log) else 'not created, or not visible from this host'})"]
+    return [f"log: {log} ({'empty' if os.path.exists(log) else 'not created, or not visible from this node'})"]

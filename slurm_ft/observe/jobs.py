@@ -1,4 +1,4 @@
-"""Part of a split module."""
+"""Queries Slurm about the job of a run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from slurm_ft.slurm.reasons import explain_pending
 
 
 def job_of(paths: RunPaths, snapshot: Snapshot) -> str:
-    """The Slurm job of a run, or '' where it has none or it is not known."""
+    """Returns the run's Slurm job ID, or "" if it has none or it is unknown."""
     holder = liveness.holder(paths)
     job = snapshot.job_id or (holder.job_id if holder else "") or runs.job_in_name(paths.root)
     job = job or next(iter(requeue.links(paths)), "")
@@ -26,83 +26,84 @@ def job_of(paths: RunPaths, snapshot: Snapshot) -> str:
 
 
 def describe_job(paths: RunPaths, snapshot: Snapshot) -> str:
-    """What Slurm says of the job of a run that has not started; '' where there is no job to ask about."""
+    """Returns the Slurm state and pending reason of the run's job as text, or "" if the run has no job."""
     job = job_of(paths, snapshot)
     if not job:
         return ""
-    answer = SlurmClient(cluster=cluster_of(os.environ)).job(job)
-    if isinstance(answer, JobView):
-        why = f" ({explain_pending(answer.reason, job)})" if answer.reason not in ("", "None") else ""
-        return f"its job {job}: {answer.state.description}{why}"
-    if isinstance(answer, Unknown):
-        return f"Slurm does not know its job {job} any more"
-    return f"Slurm gave no answer about its job {job}: {answer.reason}"
+    response = SlurmClient(cluster=cluster_of(os.environ)).job(job)
+    if isinstance(response, JobView):
+        why = f" ({explain_pending(response.reason, job)})" if response.reason not in ("", "None") else ""
+        return f"job {job}: {response.state.description}{why}"
+    if isinstance(response, Unknown):
+        return f"Slurm no longer lists job {job}"
+    return f"Slurm did not respond to a query for job {job}: {response.reason}"
 
 
 class JobWatch:
-    """Callable for the live view's `until`: has the job left Slurm without the run's last word?
+    """Callable that returns True once a Slurm job has ended. Detects jobs that die before their run records an exit
+    code.
 
-    Slurm is asked only while this job's run gives no news. Most jobs that fail do so at once, so the interval starts at
-    FIRST_ASK seconds with each change of the job's state and grows to ASK_INTERVAL. Why a job waits is printed when it
-    changes. A query that Slurm does not answer changes nothing.
+    Queries Slurm only while the run is not renewing its lease. Most jobs that fail do so immediately, so the poll
+    interval restarts at MIN_INTERVAL on each change of the job's state and grows to MAX_INTERVAL. Changes of the
+    pending reason are passed to `notify`. Failed queries are ignored.
     """
 
-    FIRST_ASK = 2.0
-    ASK_INTERVAL = 10.0
+    MIN_INTERVAL = 2.0
+    MAX_INTERVAL = 10.0
 
     def __init__(
         self,
         paths: RunPaths,
         job_id: str,
-        say: Callable[[str], None],
+        notify: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
         cluster: str = "",
     ) -> None:
         self._slurm = SlurmClient(cluster=cluster)
-        self._paths, self._job_id, self._say, self._clock = paths, job_id, say, clock
-        self._interval, self._state, self._over = self.FIRST_ASK, "", False
+        self._paths, self._job_id, self._notify, self._clock = paths, job_id, notify, clock
+        self._interval, self._state, self._ended = self.MIN_INTERVAL, "", False
         self._restarts, self._nodes = 0, ""
-        self._ask_at = clock() + self.FIRST_ASK
-        self._said = ""
+        self._next_query = clock() + self.MIN_INTERVAL
+        self._last_reason = ""
 
     def __call__(self) -> bool:
-        if not self._over and self._clock() >= self._ask_at:
-            self._over = not self._has_news() and self._ask()
-            self._ask_at = self._clock() + self._interval
-        return self._over
+        if not self._ended and self._clock() >= self._next_query:
+            self._ended = not self._run_is_alive() and self._query()
+            self._next_query = self._clock() + self._interval
+        return self._ended
 
-    def _has_news(self) -> bool:
-        """Whether the run is alive in this job, or in a later job of its chain."""
+    def _run_is_alive(self) -> bool:
+        """Returns whether the run is alive in this job or in a later job of its chain."""
         claim = holder(self._paths)
         if claim is None or claim.ended is not None:
             return False
-        ours = claim.job_id == self._job_id or claim.job_id in links_after(self._paths, self._job_id)
+        same_chain = claim.job_id == self._job_id or claim.job_id in links_after(self._paths, self._job_id)
         with contextlib.suppress(OSError):
-            return ours and time.time() - (self._paths.lease / str(claim.epoch)).stat().st_mtime <= STALE_SECONDS
+            return same_chain and time.time() - (self._paths.lease / str(claim.epoch)).stat().st_mtime <= STALE_SECONDS
         return False
 
     def _report_requeue(self, view: JobView) -> None:
-        """A job that loses its node before its run starts does not end: Slurm puts it back into the queue."""
+        """Reports that Slurm requeued the job before its run started, for example after a node failure."""
         claim = holder(self._paths)
         if view.restarts > self._restarts and (claim is None or claim.job_id != self._job_id):
             where = f" on {self._nodes}" if self._nodes else ""
             log = "".join(f"; log: {path}" for path in self._slurm.log_files(self._job_id)[-1:])
-            self._say(
+            self._notify(
                 f"job {self._job_id} was requeued before its run started{where}, "
-                f"as after a node failure or a preemption{log}"
+                f"probably after a node failure or a preemption{log}"
             )
         self._restarts, self._nodes = view.restarts, view.nodelist
 
-    def _ask(self) -> bool:
-        self._interval = min(1.25 * self._interval, self.ASK_INTERVAL)
+    def _query(self) -> bool:
+        self._interval = min(1.25 * self._interval, self.MAX_INTERVAL)
         match self._slurm.job(self._job_id):
             case JobView(state=field, reason=reason) as view:
                 self._report_requeue(view)
                 if field.state.name != self._state:
-                    self._state, self._interval = field.state.name, self.FIRST_ASK
-                if field.state.pending and reason != self._said:
-                    self._said = reason
-                    self._say(f"job {self._job_id} waits: {explain_pending(reason, self._job_id)}")
+                    self._state, self._interval = field.state.name, self.MIN_INTERVAL
+                if field.state.pending and reason != self._last_reason:
+                    self._last_reason = reason
+                    self._notify(f"job {self._job_id} is pending: {explain_pending(reason, self._job_id)}")
                 return field.state.final
             case Unknown():
                 return True

@@ -1,11 +1,7 @@
-"""What the events of a run say about every session, attempt, step and incident.
+"""Accumulates a run's events into sessions (one per job), attempts, commits and incidents.
 
-All that is shown about a run is computed from its `Ledger`, which takes one event after the other. States come from
-the controller's own `observe`, so that a reader and the controller never disagree. An event with missing or odd fields
-is passed over: a damaged line, or one of a newer slurm-ft, must not end a reader.
-
-An `Incident` is one failure of one replica, where `observe` counts one: ranks that were stopped on purpose have none.
-Only what was measured is in it: a script without torchft has no quorum to join, and is well with its first progress.
+All views of a run are computed from its `Ledger`. It uses the controller's own transition function, so the two always
+agree on the state. Malformed events are skipped: a damaged line, or one from a newer slurm-ft, must not crash a reader.
 """
 
 from __future__ import annotations
@@ -28,8 +24,8 @@ from slurm_ft.paths import RunPaths
 
 @dataclass
 class Attempt:
-    """One start of a replica's ranks. `first` and `newest` are its first and newest signs of progress, `end` is
-    when it failed or ended."""
+    """One start of a replica's ranks. `first` and `newest` are the times of its first and latest progress; `end` is
+    when it failed or exited. `samples` holds (time, training step) pairs."""
 
     replica: int
     number: int
@@ -38,13 +34,13 @@ class Attempt:
     first: float | None = None
     newest: float | None = None
     end: float | None = None
-    ended_well: bool = False
-    kept_until: float | None = None
-    """What it did until then lasts: the next attempt went on from a checkpoint of this age."""
+    succeeded: bool = False
+    checkpointed_at: float | None = None
+    """When the checkpoint that the next attempt resumed from was written. Work before this time was not lost."""
     votes: list[Vote] = field(default_factory=list)
     samples: list[tuple[float, int]] = field(default_factory=list)
 
-    def saw_progress(self, began: float, ended: float | None = None) -> None:
+    def record_progress(self, began: float, ended: float | None = None) -> None:
         ended = began if ended is None else ended
         if self.first is None or began < self.first:
             self.first = began
@@ -54,14 +50,14 @@ class Attempt:
 
 @dataclass
 class SessionLedger:
-    """One Slurm job's share of a run. `last` is the time of its newest event."""
+    """The part of a run that took place in one Slurm job. `last` is the time of its latest event."""
 
     started: float
     last: float
     replicas: int
     attempts: dict[tuple[int, int], Attempt] = field(default_factory=dict)
     running: dict[int, Attempt] = field(default_factory=dict)
-    """The newest attempt of each replica."""
+    """The latest attempt of each replica."""
     ended: float | None = None
     code: int | None = None
     job_id: str = ""
@@ -73,7 +69,7 @@ class SessionLedger:
 
 
 class Ledger:
-    """Everything the events of a run tell, and the state that they lead to."""
+    """The history and current state of a run, computed from its events."""
 
     def __init__(self, events: Iterable[Event] = ()) -> None:
         self.state = RunState()
@@ -90,22 +86,23 @@ class Ledger:
         self.take(events)
 
     def catch_up(self, log: Follower) -> None:
-        """Take in what the log has more by now."""
+        """Applies the events that were appended to the log since the last read."""
         self.take(log.stream())
 
     def take(self, events: Iterable[Event]) -> None:
-        """Take in these events, in order."""
-        for event in join_records(join_commits(map(self.loss.observe, events))):  # joined, a calm week has one mean
+        """Applies events in order, merging consecutive commits."""
+        # The loss curve must see events before merging, which reduces a week without failures to one mean.
+        for event in join_records(join_commits(map(self.loss.observe, events))):
             self.add(event)
 
-    def begun_before(self, t: float) -> list[tuple[int, int]]:
-        """The attempts of the last session that had begun by then: replica and number."""
+    def attempts_before(self, t: float) -> list[tuple[int, int]]:
+        """Returns (replica, attempt) for each attempt of the latest session that started before `t`."""
         return [name for name, attempt in self.sessions[-1].attempts.items() if attempt.started < t]
 
     def add(self, event: Event) -> None:
         before = self.state
         try:
-            if event.kind is not Kind.QUORUM or not before.collective:  # much of a long log, and changes nothing
+            if event.kind is not Kind.QUORUM or not before.collective:  # skip frequent events that have no effect
                 self.state = observe(before, event)
             if event.kind in Index.KINDS:
                 self.checkpoints.observe(event)
@@ -119,7 +116,7 @@ class Ledger:
         elif event.kind is Kind.RUN_ENDED:
             self.end_reason = str(event.data.get("why", ""))
         if self.sessions:
-            self._note(before, event)
+            self._record(before, event)
 
     def _new_session(self, event: Event) -> None:
         self.incidents.session_ended(event.t)
@@ -130,7 +127,7 @@ class Ledger:
         self.sessions.append(SessionLedger(event.t, event.t, len(self.state.replicas), job_id=job_id))
         self.training = RunProgress()
 
-    def _note(self, before: RunState, event: Event) -> None:
+    def _record(self, before: RunState, event: Event) -> None:
         session = self.sessions[-1]
         session.last = max(session.last, event.t)
         if event.kind is Kind.RUN_ENDED:
@@ -141,38 +138,38 @@ class Ledger:
         if event.kind is Kind.COMMITS:
             votes = self._commits(session, event)
         elif event.replica in range(len(self.state.replicas)):
-            votes = self._note_replica(session, before, event)
+            votes = self._record_replica(session, before, event)
         elif event.kind is Kind.NOTE:
             self.training.replay(event)
         self.incidents.add(before, event, self.state, occurred_at(event), votes)
 
     def _commits(self, session: SessionLedger, event: Event) -> list[Vote]:
-        """What replicas did while all went well."""
+        """Records a COMMITS event, which summarizes many sync steps of many replicas."""
         self.training.replay(event)
-        votes = [Vote(replicas, told) for replicas, told in from_record(event)]
+        votes = [Vote(replicas, commits) for replicas, commits in from_record(event)]
         for vote in votes:
             began, ended, tokens = vote.commits.began, vote.commits.ended, vote.commits.tokens or 0
             for replica in vote.replicas:
                 if tokens > self.tokens.get(replica, 0):
                     self.tokens[replica] = tokens
                 if attempt := session.running.get(replica):
-                    attempt.saw_progress(began, ended)
+                    attempt.record_progress(began, ended)
                     attempt.votes.append(vote)
         return votes
 
-    def _note_replica(self, session: SessionLedger, before: RunState, event: Event) -> Sequence[Vote]:
+    def _record_replica(self, session: SessionLedger, before: RunState, event: Event) -> Sequence[Vote]:
         assert event.replica is not None
         data, kind = event.data, event.kind
         self.training.replay(event)
         self.tokens[event.replica] = max(get_int(data, "tokens") or 0, self.tokens.get(event.replica, 0))
         attempt = self._attempt(session, event)
         if kind is Kind.PROGRESSED and attempt:
-            attempt.saw_progress(occurred_at(event))
-            before_it = session.attempts.get((event.replica, attempt.number - 1))
-            if before_it is not None:
-                before_it.kept_until = get_number(data, "saved")
+            attempt.record_progress(occurred_at(event))
+            previous = session.attempts.get((event.replica, attempt.number - 1))
+            if previous is not None:
+                previous.checkpointed_at = get_number(data, "saved")
         elif kind is Kind.PROGRESS and attempt:
-            attempt.saw_progress(occurred_at(event))
+            attempt.record_progress(occurred_at(event))
             if (step := get_int(data, "step")) is not None:
                 attempt.samples.append((occurred_at(event), step))
         elif kind is Kind.COMMIT:
@@ -181,39 +178,39 @@ class Ledger:
         return ()
 
     def _attempt(self, session: SessionLedger, event: Event) -> Attempt | None:
-        """The attempt that an event speaks of; `ranks_started` begins it."""
+        """Returns the attempt that an event refers to, creating it on RANKS_STARTED."""
         assert event.replica is not None
-        which = get_int(event.data, "attempt")
-        if which is None:
+        number = get_int(event.data, "attempt")
+        if number is None:
             return None
-        key = (event.replica, which)
+        key = (event.replica, number)
         if event.kind is Kind.RANKS_STARTED and key not in session.attempts:
-            begun = Attempt(event.replica, which, event.t, str(event.data.get("rung", "")))
-            session.attempts[key] = session.running[event.replica] = begun
+            attempt = Attempt(event.replica, number, event.t, str(event.data.get("rung", "")))
+            session.attempts[key] = session.running[event.replica] = attempt
         return session.attempts.get(key)
 
     def _commit(self, attempt: Attempt | None, event: Event) -> Vote:
         assert event.replica is not None
-        told = from_event(event)
-        vote = Vote((event.replica,), told, event.data.get("again") is True)
+        commits = from_event(event)
+        vote = Vote((event.replica,), commits, event.data.get("again") is True)
         if attempt is not None:
-            attempt.saw_progress(told.began)
+            attempt.record_progress(commits.began)
             attempt.votes.append(vote)
         return vote
 
     def _end_attempt(self, session: SessionLedger, before: RunState, event: Event) -> None:
-        """An attempt ends when its replica stops running ranks, however that came."""
+        """Ends the replica's attempt if its ranks stopped running with this event, for any reason."""
         assert event.replica is not None
-        was, now = before.replicas[event.replica], self.state.replicas[event.replica]
-        if was.state in RANKS_RUN and now.state not in RANKS_RUN:
-            attempt = session.attempts.get((was.id, was.attempt))
+        old, new = before.replicas[event.replica], self.state.replicas[event.replica]
+        if old.state in RANKS_RUN and new.state not in RANKS_RUN:
+            attempt = session.attempts.get((old.id, old.attempt))
             if attempt is not None and attempt.end is None:
                 attempt.end = occurred_at(event)
-                attempt.ended_well = now.state is State.FINISHED
+                attempt.succeeded = new.state is State.FINISHED
 
 
 def read(paths: RunPaths) -> tuple[Ledger, Follower]:
-    """The ledger of a run so far, and what reads on."""
+    """Returns the run's ledger and a follower positioned after the last event read."""
     return fold_cached(Ledger(), paths.events, paths.ledger)
 
 

@@ -1,4 +1,4 @@
-"""Part of a split module."""
+"""The table and JSON of `slurm-ft list`."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from slurm_ft.observe.runs import all_runs, job_in_name, read
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.paths import RunPaths
 
-COLUMNS = ("NAME", "JOB", "STATE", "REPLICAS", "RESTARTS", "STEP", "STARTED", "ELAPSED")
-RIGHT = ("REPLICAS", "RESTARTS", "STEP", "ELAPSED")
+COLUMNS = ("NAME", "JOB", "STATE", "REPLICAS", "RESTARTS", "TRAIN_STEP", "STARTED", "ELAPSED")
+RIGHT = ("REPLICAS", "RESTARTS", "TRAIN_STEP", "ELAPSED")
 
 
 @dataclass(frozen=True)
 class ListedRun:
-    """One run of the list. `state` is as in `Snapshot.state`."""
+    """One row of the list. `state` is the result of `Snapshot.state`."""
 
     folder: Path
     snapshot: Snapshot
@@ -35,18 +35,18 @@ class ListedRun:
 
 
 def entries(folder: Path, now: float) -> list[ListedRun]:
-    """The runs in a folder. A run that cannot be read is listed with what is known of it."""
-    found = []
+    """Returns the runs in a directory, newest first. Runs with damaged files are included, with warnings."""
+    listed = []
     for root in all_runs(folder):
         paths = RunPaths(root)
         reading = read(paths, now)
         alive = is_alive(paths, reading.snapshot, now)
-        found.append(ListedRun(root, reading.snapshot, reading.snapshot.state(alive), reading.warnings))
-    return found
+        listed.append(ListedRun(root, reading.snapshot, reading.snapshot.state(alive), reading.warnings))
+    return listed
 
 
-def lines(found: list[ListedRun], now: float, header: bool = True) -> list[str]:
-    return text.table(COLUMNS, [_cells(entry, now) for entry in found], RIGHT, header)
+def lines(listed: list[ListedRun], now: float, header: bool = True) -> list[str]:
+    return text.table(COLUMNS, [_cells(entry, now) for entry in listed], RIGHT, header)
 
 
 def _cells(entry: ListedRun, now: float) -> list[str]:
@@ -64,9 +64,9 @@ def _cells(entry: ListedRun, now: float) -> list[str]:
     ]
 
 
-def to_json(found: list[ListedRun], now: float) -> dict[str, Any]:
-    """The form of `slurm-ft list --json`, schema 1."""
-    return {"schema": 1, "runs": [_json(entry, now) for entry in found]}
+def to_json(listed: list[ListedRun], now: float) -> dict[str, Any]:
+    """Returns the output of `slurm-ft list --json`, schema 1."""
+    return {"schema": 1, "runs": [_json(entry, now) for entry in listed]}
 
 
 def _json(entry: ListedRun, now: float) -> dict[str, Any]:

@@ -1,4 +1,8 @@
-"""Part of a split module."""
+"""Follows a run: prints one line per event and, on a terminal, keeps the status table below them.
+
+To print events, the view moves the cursor up over the table, erases it and redraws it. Table lines are truncated to the
+terminal width, because a wrapped line would make the line count wrong.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +24,11 @@ from slurm_ft.paths import RunPaths
 
 POLL_SECONDS = 0.2
 INDENT = 14
-"""Columns before the words of a line: its time and its replica."""
+"""Width of the time and replica columns that precede an event's message."""
 REDRAW_SECONDS = 1.0
 UP_AND_CLEAR = "\x1b[{}A\x1b[J"
 
-CALM = ("TRAINING", "RUNNING", "DONE")
+HEALTHY_STATES = ("TRAINING", "RUNNING", "DONE")
 
 
 def follow(
@@ -41,15 +45,16 @@ def follow(
     since: int = 0,
     verbose: bool = False,
 ) -> int | None:
-    """Show a run until it ends and return its exit code, or None once `until` says so.
+    """Prints a run's events until it ends, and returns its exit code. Returns None if `until` returns True first.
 
-    A log that does not exist yet is waited for. `history` bounds how many of the events that are already
-    there are told; None tells them all. What stands before the byte `since` is of earlier sessions: it is passed over.
+    Waits for the event log if it does not exist yet. `history` limits the number of lines for past events; None prints
+    all. Events before byte `since` belong to earlier jobs and are skipped. `verbose` adds routine events to the
+    milestones and incidents.
     """
     view = View(paths, out, is_tty, now, size, policy, verbose)
     source = Follower(paths.events, since) if history is None or since else view.catch_up(history)
     while True:
-        # Asked before reading: what was written up to the moment it said yes is still shown.
+        # Check before reading, so that no final event is missed.
         last = until is not None and until()
         view.show(source.poll())
         if view.ended is not None or last:
@@ -58,7 +63,7 @@ def follow(
 
 
 class View:
-    """What is on the screen: the events told so far and, on a terminal, the table below them."""
+    """Writes event lines and, on a terminal, the status table below them."""
 
     def __init__(
         self,
@@ -71,44 +76,44 @@ class View:
         verbose: bool,
     ) -> None:
         self._paths, self._out, self._is_tty = paths, out, is_tty
-        self._colour = is_tty and not os.environ.get("NO_COLOR")
+        self._use_color = is_tty and not os.environ.get("NO_COLOR")
         self._now, self._size, self._policy = now, size, policy
-        self._ledger, self._narrator = Ledger(), EventFormatter(verbose)
+        self._ledger, self._formatter = Ledger(), EventFormatter(verbose)
         self._drawn, self._drawn_at = 0, float("-inf")
         self.ended: int | None = None
 
     def catch_up(self, history: int) -> Follower:
-        """Tell the last so many of the events that are there already; gives what reads on."""
+        """Prints the last `history` lines for past events, and returns a follower positioned after them."""
         self._ledger, source = read(self._paths)
         recent = read_before(self._paths.events, source.position)
         if recent and self._ledger.sessions:
-            self._narrator.go_on(self._ledger.sessions[-1].started, self._ledger.begun_before(recent[0].t))
+            self._formatter.resume(self._ledger.sessions[-1].started, self._ledger.attempts_before(recent[0].t))
         lines = self._lines(recent)
-        self._tell(lines[-history:] if history else [], bool(recent))
+        self._print(lines[-history:] if history else [], bool(recent))
         return source
 
     def show(self, events: Sequence[Event]) -> None:
-        """Tell these events, and draw the table again when there is something new or a second has passed."""
-        if self._is_tty:  # elsewhere nobody sees it, and it grows with the run
+        """Prints events. Redraws the table if there are any, or after REDRAW_SECONDS."""
+        if self._is_tty:  # only the table needs the ledger, whose memory grows with the run
             self._ledger.take(events)
-        self._tell(self._lines(events), bool(events))
+        self._print(self._lines(events), bool(events))
 
     def _lines(self, events: Sequence[Event]) -> list[str]:
         for event in events:
             if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
                 self.ended = get_int(event.data, "code")
-        return [line for event in events if (line := self._narrator.line(event)) is not None]
+        return [line for event in events if (line := self._formatter.line(event)) is not None]
 
-    def _tell(self, lines: list[str], news: bool) -> None:
+    def _print(self, lines: list[str], changed: bool) -> None:
         if self._is_tty:
-            self._redraw(lines, news)
+            self._redraw(lines, changed)
         elif lines:
             self._out.write("\n".join(lines) + "\n")
             self._out.flush()
 
-    def _redraw(self, lines: list[str], news: bool) -> None:
+    def _redraw(self, lines: list[str], changed: bool) -> None:
         now = self._now()
-        if not news and now - self._drawn_at < REDRAW_SECONDS:
+        if not changed and now - self._drawn_at < REDRAW_SECONDS:
             return
         self._drawn_at = now
         columns, rows = self._size()
@@ -120,25 +125,25 @@ class View:
         self._drawn = len(drawing)
 
     def _table(self, now: float, columns: int, rows: int) -> list[str]:
-        """A blank line, the headline and as many replicas as there is room for."""
+        """Returns a blank line, the headline and as many replica rows as fit."""
         snapshot = with_newest(from_ledger(self._ledger, now, self._policy), self._paths)
         if not snapshot.replicas:
             return [text.fit("waiting for the run to start", columns - 1)]
         shown = choose(snapshot, max(1, rows - 5))
         lines = table(shown, now, COLUMNS)
-        top = text.paint(text.fit(headline(snapshot, now), columns - 1), color(snapshot.state()), self._colour)
+        top = text.paint(text.fit(headline(snapshot, now), columns - 1), color(snapshot.state()), self._use_color)
         body = [
-            text.paint(text.fit(line, columns - 1), "" if row is None else color(row.state), self._colour)
+            text.paint(text.fit(line, columns - 1), "" if row is None else color(row.state), self._use_color)
             for line, row in zip(lines, [None, *shown], strict=True)
         ]
         if hidden := len(snapshot.replicas) - len(shown):
             counts = sorted(Counter(row.state for row in snapshot.replicas).items())
-            rest = f"and {hidden} more; in all " + ", ".join(f"{count} {state}" for state, count in counts)
+            rest = f"and {hidden} more; total: " + ", ".join(f"{count} {state}" for state, count in counts)
             body.append(text.fit(rest, columns - 1))
         return ["", top, *body]
 
 
 def choose(snapshot: Snapshot, room: int) -> list[ReplicaRow]:
-    """As many replicas as fit, those in trouble first to be kept, in the order of their numbers."""
-    ranked = sorted(snapshot.replicas, key=lambda row: (row.state in CALM, row.id))
+    """Returns at most `room` replicas in numerical order, preferring those that are not healthy."""
+    ranked = sorted(snapshot.replicas, key=lambda row: (row.state in HEALTHY_STATES, row.id))
     return sorted(ranked[:room], key=lambda row: row.id)

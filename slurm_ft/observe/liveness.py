@@ -1,4 +1,4 @@
-"""Part of a split module."""
+"""Determines whether a run is alive, has ended, or died without recording an exit code."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from slurm_ft.observe.status import STALE_SECONDS, Snapshot
 from slurm_ft.paths import RunPaths
 
 FAILOVER_SECONDS = 40.0
-"""Seconds after a head's last renewal in which another one may still take over: the policy's usual `head_timeout`
-of 10 s, the agents' turns, and the start of a head."""
+"""How long after the last lease renewal a new head may still take over. Covers the default `head_timeout` of 10 s,
+the election among the agents and the new head's startup."""
 
 
 FULL_BYTES = 64 << 10
-"""With less room than this a file system is full: an event or a state may not fit."""
+"""With less free space than this, a file system counts as full: an event or `state.json` may not fit."""
 
 
 def stale_warning(paths: RunPaths, snapshot: Snapshot, now: float, alive: bool | None) -> str:
-    """Why the newest state of a run that is looked after is old, or ''."""
+    """Returns a warning if the run is alive but its status is out of date, otherwise ""."""
     age = snapshot.age(now)
     if snapshot.ended is not None or not alive or age is None or age <= STALE_SECONDS:
         return ""
@@ -32,12 +32,14 @@ def stale_warning(paths: RunPaths, snapshot: Snapshot, now: float, alive: bool |
         full = space.f_bavail * space.f_frsize < FULL_BYTES or (space.f_files > 0 and space.f_favail == 0)
     except OSError:
         full = False
-    why = "the file system of the run folder is full" if full else "does its head host still write to the run folder?"
-    return f"the last news are {age:.0f} s old and the run is looked after: {why}"
+    hint = (
+        "the file system of the run folder is full" if full else "check that the head node can write to the run folder"
+    )
+    return f"the run is alive, but its status is {age:.0f} s old: {hint}"
 
 
 def holder(paths: RunPaths) -> Claim | None:
-    """Who looks after a run, or did last."""
+    """Returns the lease claim of the run's current or most recent head."""
     try:
         claim = lease.newest(paths.lease)
     except OSError:
@@ -46,8 +48,10 @@ def holder(paths: RunPaths) -> Claim | None:
 
 
 def is_held(paths: RunPaths, now: float) -> bool:
-    """Does a head look after the run, or may one take over soon? Where that cannot be told, the answer is yes:
-    the careful one. A head on another machine is judged by the age of its last renewal."""
+    """Returns whether a head holds the run's lease, or a failover may still be in progress.
+
+    For a head on another node, checks the time of the last renewal. Returns True, the safe answer, on I/O errors.
+    """
     try:
         claim = lease.newest(paths.lease)
         if claim is None or claim.ended is not None:
@@ -60,7 +64,7 @@ def is_held(paths: RunPaths, now: float) -> bool:
 
 
 def is_alive(paths: RunPaths, snapshot: Snapshot, now: float) -> bool | None:
-    """Whether somebody looks after a run. None where fresh news make the test needless."""
+    """Returns whether the run has a live head, or None if no check is needed: it has ended or its status is recent."""
     if snapshot.ended is not None:
         return None
     age = snapshot.age(now)
@@ -70,9 +74,9 @@ def is_alive(paths: RunPaths, snapshot: Snapshot, now: float) -> bool | None:
 
 
 class AbandonedCheck:
-    """Callable: has a run been left by everybody without ending? For `until` of the live view.
+    """Callable that returns True once a run has stopped writing and has no live head.
 
-    One without a log has not begun, or its head came and went before it could write one: its lease tells.
+    Without an event log, the lease tells a run that has not started from one whose head exited before its first event.
     """
 
     def __init__(self, paths: RunPaths, now: Callable[[], float] = time.time) -> None:
@@ -80,17 +84,19 @@ class AbandonedCheck:
 
     def __call__(self) -> bool:
         try:
-            quiet = self._now() - self._paths.events.stat().st_mtime
+            idle = self._now() - self._paths.events.stat().st_mtime
         except OSError:
             return holder(self._paths) is not None and not is_held(self._paths, self._now())
         with contextlib.suppress(OSError):
-            quiet = min(quiet, self._now() - self._paths.state.stat().st_mtime)
-        return quiet > STALE_SECONDS and not is_held(self._paths, self._now())
+            idle = min(idle, self._now() - self._paths.state.stat().st_mtime)
+        return idle > STALE_SECONDS and not is_held(self._paths, self._now())
 
 
 def session_start(paths: RunPaths, since: int) -> int | None:
-    """Returns the offset of the first `run_started` event from byte `since` on, if there is one. What precedes it is
-    from the previous job, which may still have been stopping when the new one was submitted."""
+    """Returns the offset of the first `run_started` event at or after byte `since`, or None.
+
+    Earlier events belong to the previous job, which may still have been stopping when the new one was submitted.
+    """
     with contextlib.suppress(OSError), open(paths.events, "rb") as file:
         file.seek(since)
         for line in file:
@@ -101,26 +107,27 @@ def session_start(paths: RunPaths, since: int) -> int | None:
 
 
 class ExitWatch:
-    """Follows a run's events, from the byte `since` on. `code` is the exit code once the newest session has ended."""
+    """Follows the event log from byte `since`. `code` is the exit code of the latest job, or None while it runs."""
 
     def __init__(self, paths: RunPaths, since: int = 0) -> None:
         self._events = event_log.Follower(paths.events, since)
         self.code: int | None = None
 
-    def news(self) -> list[events.Event]:
-        news = self._events.poll()
-        for event in news:
+    def poll(self) -> list[events.Event]:
+        new_events = self._events.poll()
+        for event in new_events:
             if event.kind in (events.Kind.RUN_STARTED, events.Kind.RUN_ENDED):
                 self.code = event.data.get("code")
-        return news
+        return new_events
 
 
 class EndedCheck:
-    """Callable: is a run over, in order or not? For readers that follow something else than its events."""
+    """Callable that returns True once a run has ended or died. For callers that do not read the event log
+    themselves."""
 
     def __init__(self, paths: RunPaths, now: Callable[[], float] = time.time) -> None:
-        self._ending, self._gone = ExitWatch(paths), AbandonedCheck(paths, now)
+        self._exit_watch, self._abandoned = ExitWatch(paths), AbandonedCheck(paths, now)
 
     def __call__(self) -> bool:
-        self._ending.news()
-        return self._ending.code is not None or self._gone()
+        self._exit_watch.poll()
+        return self._exit_watch.code is not None or self._abandoned()

@@ -1,11 +1,8 @@
-"""Finds the logs of a run and prints or follows them, as bytes.
+"""Finds, prints and follows the logs of ranks.
 
-A rank writes what it likes: bytes that are no UTF-8, lines without end, nothing for hours. So nothing is
-decoded here. Text is cut at newlines only, a line of one rank is never woven into one of another, and the
-part of a line that is still being written waits until it is whole, or until the log is done. Where several
-logs are shown, each line is labelled `2/0 |` with its replica and rank.
-
-Following looks for new attempts too: their logs are in new folders.
+Logs are handled as bytes because ranks may write invalid UTF-8. Only complete lines are printed until a log ends, so
+the output of different ranks never mixes within a line. When several logs are shown, each line starts with its replica
+and rank: `2/0 |`.
 """
 
 from __future__ import annotations
@@ -24,13 +21,13 @@ from slurm_ft.paths import RunPaths
 TARGET = re.compile(r"(?P<replicas>[\d,-]+)(?:/(?P<rank>\d{1,6}))?")
 POLL_SECONDS = 0.2
 BLOCK = 1 << 16
-LONGEST_LINE = 1 << 20
-"""A line longer than this is shown in pieces: a progress bar may never end its line."""
+MAX_LINE_BYTES = 1 << 20
+"""Longer lines are split, because a progress bar may never write a newline."""
 
 
 @dataclass(frozen=True)
 class LogTarget:
-    """Which logs: of these replicas (None: all), of this rank (None: all), of this attempt (None: the last)."""
+    """Selects logs. None means all replicas, all ranks and the latest attempt, respectively."""
 
     replicas: frozenset[int] | None = None
     rank: int | None = None
@@ -38,19 +35,19 @@ class LogTarget:
 
     @staticmethod
     def parse(text: str | None, attempt: int | None = None) -> LogTarget:
-        """The target in `2`, `2/0`, `1,3-5` or `1-3/0`. Raises UsageError."""
+        """Parses `2`, `2/0`, `1,3-5` or `1-3/0`. Raises UsageError for anything else."""
         if text is None:
             return LogTarget(attempt=attempt)
         match = TARGET.fullmatch(text)
         if match is None:
-            raise UsageError(f"`{text}` names no replica and rank", "write it like 2, 2/0 or 1,3-5/0")
+            raise UsageError(f"invalid log selector `{text}`", "use REPLICA[/RANK], such as 2, 2/0 or 1,3-5/0")
         rank = match["rank"]
         return LogTarget(selected(match["replicas"]), None if rank is None else int(rank), attempt)
 
 
 @dataclass(frozen=True, order=True)
 class Log:
-    """One rank's log of one attempt."""
+    """The log file of one rank in one attempt."""
 
     replica: int
     attempt: int
@@ -63,17 +60,17 @@ class Log:
 
 
 def available(paths: RunPaths) -> list[Log]:
-    """All rank logs of a run."""
-    found = []
+    """Returns all rank logs of a run, sorted by replica, attempt and rank."""
+    logs = []
     for path in (paths.root / "replicas").glob("*/attempt_*/*.log"):
         replica, attempt, rank = path.parent.parent.name, path.parent.name.removeprefix("attempt_"), path.stem
         if replica.isdigit() and attempt.isdigit() and rank.isdigit():
-            found.append(Log(int(replica), int(attempt), int(rank), path))
-    return sorted(found)
+            logs.append(Log(int(replica), int(attempt), int(rank), path))
+    return sorted(logs)
 
 
 def choose(logs: list[Log], target: LogTarget) -> list[Log]:
-    """The logs of a target: of each replica its last attempt, unless the target names one."""
+    """Returns the logs that match `target`, by default from each replica's latest attempt."""
     wanted = [log for log in logs if target.replicas is None or log.replica in target.replicas]
     wanted = [log for log in wanted if target.rank is None or log.rank == target.rank]
     newest = {log.replica: log.attempt for log in sorted(wanted)}
@@ -81,93 +78,95 @@ def choose(logs: list[Log], target: LogTarget) -> list[Log]:
 
 
 def find(paths: RunPaths, target: LogTarget) -> list[Log]:
-    """The logs of a target. Raises RunFolderError, saying what there is, when there are none."""
+    """Returns the logs that match `target`. Raises RunFolderError, listing the available logs, if none does."""
     logs = available(paths)
     chosen = choose(logs, target)
     if not chosen:
-        raise RunFolderError(f"there is no log of {_target_words(target)} in `{paths.root}`", _what_there_is(logs))
+        raise RunFolderError(
+            f"there is no log of {_describe_target(target)} in `{paths.root}`", _describe_available(logs)
+        )
     return chosen
 
 
-def _target_words(target: LogTarget) -> str:
-    words = "any replica" if target.replicas is None else f"replica {','.join(map(str, sorted(target.replicas)))}"
+def _describe_target(target: LogTarget) -> str:
+    message = "any replica" if target.replicas is None else f"replica {','.join(map(str, sorted(target.replicas)))}"
     if target.rank is not None:
-        words += f", rank {target.rank}"
-    return words + (f", attempt {target.attempt}" if target.attempt is not None else "")
+        message += f", rank {target.rank}"
+    return message + (f", attempt {target.attempt}" if target.attempt is not None else "")
 
 
-def _what_there_is(logs: list[Log]) -> str:
+def _describe_available(logs: list[Log]) -> str:
     if not logs:
         return "no rank has started yet; see `slurm-ft explain`"
     attempts = {log.replica: log.attempt for log in logs}
     listed = ", ".join(f"{replica} (attempt 1 to {last})" for replica, last in list(attempts.items())[:8])
-    return f"there are logs of replica {listed}" + (" and more" if len(attempts) > 8 else "")
+    return f"logs exist for replica {listed}" + (" and more" if len(attempts) > 8 else "")
 
 
 # --- reading -------------------------------------------------------------------------------------------------
 
 
 def tail_position(file: BinaryIO, lines: int | None) -> int:
-    """Where the last `lines` lines of a file begin; 0 for all of them."""
+    """Returns the offset of the last `lines` lines of a file, or 0 if `lines` is None."""
     if lines is None:
         return 0
     position = end = file.seek(0, 2)
     if lines <= 0:
         return end
-    left = lines
+    remaining = lines
     while position > 0:
         start = max(0, position - BLOCK)
         file.seek(start)
         block = file.read(position - start)
         at = len(block) - 1 if position == end and block.endswith(b"\n") else len(block)
         while (at := block.rfind(b"\n", 0, at)) >= 0:
-            left -= 1
-            if left == 0:
+            remaining -= 1
+            if remaining == 0:
                 return start + at + 1
         position = start
     return 0
 
 
 class LogReader:
-    """Reads the whole lines that were added to one log since the last look."""
+    """Reads a growing log line by line."""
 
     def __init__(self, log: Log, lines: int | None = None) -> None:
         self.log = log
         self._lines = lines
         self._position: int | None = None
-        self._rest = b""
+        self._partial = b""
 
-    def news(self, last: bool = False) -> Iterator[bytes]:
-        """New lines, each with its newline. With `last`, also what stands after the last newline."""
+    def poll(self, last: bool = False) -> Iterator[bytes]:
+        """Yields the new complete lines. With `last`, also yields an unterminated final line."""
         try:
             with open(self.log.path, "rb") as file:
                 if self._position is None:
                     self._position = tail_position(file, self._lines)
-                elif file.seek(0, 2) < self._position:  # the file was cut or replaced: begin again
-                    self._position, self._rest = 0, b""
+                elif file.seek(0, 2) < self._position:  # truncated or replaced: read from the start
+                    self._position, self._partial = 0, b""
                 file.seek(self._position)
                 while block := file.read(BLOCK):
                     self._position += len(block)
-                    yield from self._whole_lines(block)
+                    yield from self._complete_lines(block)
         except OSError:
             pass
-        if last and self._rest:
-            yield self._rest + b"\n"
-            self._rest = b""
+        if last and self._partial:
+            yield self._partial + b"\n"
+            self._partial = b""
 
-    def _whole_lines(self, block: bytes) -> Iterator[bytes]:
-        *whole, self._rest = (self._rest + block).split(b"\n")
-        for line in whole:
+    def _complete_lines(self, block: bytes) -> Iterator[bytes]:
+        *complete, self._partial = (self._partial + block).split(b"\n")
+        for line in complete:
             yield line + b"\n"
-        if len(self._rest) > LONGEST_LINE:
-            yield self._rest + b"\n"
-            self._rest = b""
+        if len(self._partial) > MAX_LINE_BYTES:
+            yield self._partial + b"\n"
+            self._partial = b""
 
 
 def show(logs: list[Log], out: BinaryIO, lines: int | None = None) -> None:
-    """Print logs one after the other, each line labelled where there are several."""
+    """Prints logs one after another, labeling each line if there are several logs."""
     for log in logs:
-        for line in LogReader(log, lines).news(last=True):
+        for line in LogReader(log, lines).poll(last=True):
             out.write((log.label if len(logs) > 1 else b"") + line)
     out.flush()
 
@@ -180,15 +179,15 @@ def follow(
     *,
     lines: int | None = None,
     wait: Callable[[float], None] = time.sleep,
-    say: Callable[[str], None] = lambda words: None,
+    notify: Callable[[str], None] = lambda message: None,
 ) -> None:
-    """Print what is added to the logs of a target until `until` says so, new attempts included.
+    """Prints new log lines, switching to new attempts as they start, until `until` returns True.
 
-    `lines` bounds what is shown of logs that are there already. Lines are labelled from the start, since a
-    log that comes later could not be told from the first.
+    `lines` limits the initial output from existing logs. If `target` can match several ranks, lines are labeled from
+    the start, since more logs may appear later.
     """
     readers: dict[Path, LogReader] = {}
-    labelled = target.rank is None or target.replicas is None or len(target.replicas) != 1
+    labeled = target.rank is None or target.replicas is None or len(target.replicas) != 1
     first = True
     while True:
         last = until()
@@ -196,13 +195,13 @@ def follow(
         for log in chosen:
             if log.path not in readers:
                 readers[log.path] = LogReader(log, lines if first else None)
-                say(f"following replica {log.replica} rank {log.rank}, attempt {log.attempt}")
+                notify(f"following replica {log.replica} rank {log.rank}, attempt {log.attempt}")
         current = {log.path for log in chosen}
         for reader in list(readers.values()):
-            over = reader.log.path not in current  # a newer attempt has begun
-            for line in reader.news(last or over):
-                out.write((reader.log.label if labelled else b"") + line)
-            if over:
+            superseded = reader.log.path not in current  # by a newer attempt
+            for line in reader.poll(last or superseded):
+                out.write((reader.log.label if labeled else b"") + line)
+            if superseded:
                 del readers[reader.log.path]
         out.flush()
         first = False

@@ -1,8 +1,8 @@
-"""The figures of a run for Prometheus: as text, and for prometheus-client.
+"""Exports a run's metrics to Prometheus, as text or over HTTP.
 
-`METRICS` is the contract: every name, its type and its meaning. Values come from the run folder alone. Counters are
-counted over all jobs of a run, but for `slurm_ft_committed_steps_total`. A moment is given as a moment and not as an
-age, which would stand still in a file that nobody writes any more.
+The names and types in `METRICS` are a stable interface. All values come from the run folder. Counters cover all jobs of
+a run, except `slurm_ft_committed_steps_total`. Times are timestamps, because an age would freeze in a file that is no
+longer updated.
 """
 
 from __future__ import annotations
@@ -31,41 +31,49 @@ if TYPE_CHECKING:
     from wsgiref.simple_server import WSGIServer
 
 
-class Meaning(NamedTuple):
+class Definition(NamedTuple):
     kind: str
-    words: str
+    help: str
 
 
 METRICS = {
-    "slurm_ft_run_info": Meaning("gauge", "1, with the run's name, its newest job and its cluster"),
-    "slurm_ft_run_well": Meaning(
-        "gauge", "1 while there are news and all replicas train, and after a run that has ended with 0"
+    "slurm_ft_run_info": Definition("gauge", "Always 1. The labels give the run's name, latest job ID and cluster"),
+    "slurm_ft_run_well": Definition(
+        "gauge", "1 if the run is healthy: its status is recent and all replicas train, or it exited with code 0"
     ),
-    "slurm_ft_run_state": Meaning("gauge", "1 for the state that the run is in"),
-    "slurm_ft_replicas": Meaning("gauge", "Replicas in each state"),
-    "slurm_ft_replica_training": Meaning("gauge", "1 while the replica's ranks run"),
-    "slurm_ft_training_step": Meaning("gauge", "The highest training step that a replica is at"),
-    "slurm_ft_training_loss": Meaning("gauge", "The mean loss of the replicas at that step"),
-    "slurm_ft_training_tokens_total": Meaning("counter", "Tokens that all replicas have trained on"),
-    "slurm_ft_committed_steps_total": Meaning("counter", "torchft steps that were committed in the newest job"),
-    "slurm_ft_incidents_total": Meaning("counter", "Failures, by what was seen of them"),
-    "slurm_ft_restarts_total": Meaning("counter", "Repairs of replicas, by their rung"),
-    "slurm_ft_recovery_seconds": Meaning("histogram", "From a failure to the first step after its repair"),
-    "slurm_ft_goodput_ratio": Meaning("gauge", "The share of the replicas' time that went into work that lasts"),
-    "slurm_ft_replica_seconds": Meaning("gauge", "What the replicas' time went into"),
-    "slurm_ft_spares": Meaning("gauge", "Hosts that are held back for repairs and are fit"),
-    "slurm_ft_last_news_timestamp_seconds": Meaning("gauge", "When the run was last heard of"),
-    "slurm_ft_time_limit_timestamp_seconds": Meaning("gauge", "When the job reaches its time limit"),
+    "slurm_ft_run_state": Definition("gauge", "1 for the run's current state, 0 for all other states"),
+    "slurm_ft_replicas": Definition("gauge", "Number of replicas in each state"),
+    "slurm_ft_replica_training": Definition("gauge", "1 while the replica's ranks are running"),
+    "slurm_ft_training_step": Definition("gauge", "Highest training step of any replica"),
+    "slurm_ft_training_loss": Definition("gauge", "Mean loss of the replicas that are at the highest training step"),
+    "slurm_ft_training_tokens_total": Definition("counter", "Tokens trained on, summed over all replicas"),
+    "slurm_ft_committed_steps_total": Definition("counter", "Sync steps (torchft steps) committed in the latest job"),
+    "slurm_ft_incidents_total": Definition("counter", "Failures, by cause"),
+    "slurm_ft_restarts_total": Definition(
+        "counter", "Replica restarts, by restart level (label rung): in place, in a new job step or on a spare node"
+    ),
+    "slurm_ft_recovery_seconds": Definition(
+        "histogram", "Time from a failure to the next committed sync step, or without torchft the next training step"
+    ),
+    "slurm_ft_goodput_ratio": Definition(
+        "gauge", "Fraction of replica time spent on training steps that were not lost"
+    ),
+    "slurm_ft_replica_seconds": Definition(
+        "gauge", "Replica time by category: useful, waiting, lost, finished or away (down)"
+    ),
+    "slurm_ft_spares": Definition("gauge", "Number of healthy spare nodes"),
+    "slurm_ft_last_news_timestamp_seconds": Definition("gauge", "Unix time of the run's last status update"),
+    "slurm_ft_time_limit_timestamp_seconds": Definition("gauge", "Unix time at which the job reaches its time limit"),
 }
 
 BUCKETS = (0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, math.inf)
-"""Seconds of a recovery."""
+"""Upper bounds of the recovery time histogram, in seconds."""
 RUN_STATES = ("WAITING", "RUNNING", "STOPPING", "DONE", "STOPPED", "FAILED", "DEAD")
 PARTS = ("useful", "waiting", "lost", "finished", "away")
 
 
 class Sample(NamedTuple):
-    """One value. `name` is that of the metric, but for the parts of a histogram."""
+    """One metric value. For histograms, `name` includes the `_bucket`, `_sum` or `_count` suffix."""
 
     name: str
     labels: Mapping[str, str]
@@ -73,27 +81,27 @@ class Sample(NamedTuple):
 
 
 class RunMetrics:
-    """The metrics of one run. Each reading goes on where the last one ended, so that it is quick in a long run."""
+    """The metrics of one run. Reads the event log incrementally, so scrapes stay fast in long runs."""
 
     def __init__(self, paths: RunPaths) -> None:
         self._paths = paths
         self._policy = runs.policy_of(paths)[0]
         self._ledger, self._log = ledger.read(paths)
-        self._one_at_a_time = threading.Lock()
+        self._lock = threading.Lock()
 
     def read(self, now: float) -> dict[str, list[Sample]]:
-        """The samples of each metric for which there are any."""
-        with self._one_at_a_time:
+        """Returns the samples by metric name, omitting metrics without samples."""
+        with self._lock:
             self._ledger.catch_up(self._log)
-            found: dict[str, list[Sample]] = {}
+            by_name: dict[str, list[Sample]] = {}
             for metric, sample in self._samples(now):
                 labels = {"run": self._paths.root.name, **sample.labels}
-                found.setdefault(metric, []).append(sample._replace(labels={k: _utf8(v) for k, v in labels.items()}))
-            return found
+                by_name.setdefault(metric, []).append(sample._replace(labels={k: _utf8(v) for k, v in labels.items()}))
+            return by_name
 
     @property
     def ended(self) -> bool:
-        """Had the run ended by the last reading?"""
+        """Whether the run had ended at the last `read`."""
         return self._ledger.state.ended is not None
 
     def _samples(self, now: float) -> Iterator[tuple[str, Sample]]:
@@ -115,7 +123,7 @@ class RunMetrics:
             yield from _plain([Sample("slurm_ft_time_limit_timestamp_seconds", {}, ends)])
 
     def _snapshot(self, now: float, state: Snapshot) -> Snapshot:
-        """The run as its events tell it, with the newer figures of `state.json`."""
+        """Returns the status from the event log, updated with the newer progress in `state.json`."""
         if not self._ledger.sessions:
             return runs.read(self._paths, now).snapshot
         snapshot = status.with_measured(status.from_ledger(self._ledger, now, self._policy), state)
@@ -123,7 +131,7 @@ class RunMetrics:
 
 
 def _utf8(text: str) -> str:
-    """A text that can be written: a folder's name may hold any bytes."""
+    """Replaces characters that UTF-8 cannot encode. Directory names may contain arbitrary bytes."""
     return text.encode("utf-8", "replace").decode()
 
 
@@ -132,8 +140,10 @@ def _plain(samples: Iterable[Sample]) -> Iterator[tuple[str, Sample]]:
 
 
 def is_healthy(snapshot: Snapshot, alive: bool | None) -> bool:
-    """Is there nothing to see to? `alive` is None as long as there are fresh news (runs.is_alive). A run that has ended
-    was well when it ended with 0 and a finite loss."""
+    """Returns whether all replicas train without warnings, or the run exited with code 0 and a finite loss.
+
+    `alive` comes from `liveness.is_alive`, and is None while the status is recent.
+    """
     if snapshot.ended is not None:
         return snapshot.ended == 0 and not snapshot.bad_loss
     replicas = all(status.color(row.state) == "good" for row in snapshot.replicas)
@@ -141,18 +151,18 @@ def is_healthy(snapshot: Snapshot, alive: bool | None) -> bool:
 
 
 def _of_run(snapshot: Snapshot, alive: bool | None) -> Iterator[Sample]:
-    about = {"name": snapshot.name, "job_id": snapshot.job_id, "cluster": snapshot.cluster}
-    yield Sample("slurm_ft_run_info", about, 1)
+    labels = {"name": snapshot.name, "job_id": snapshot.job_id, "cluster": snapshot.cluster}
+    yield Sample("slurm_ft_run_info", labels, 1)
     yield Sample("slurm_ft_run_well", {}, is_healthy(snapshot, alive))
-    now_in = snapshot.state(alive).partition(":")[0]
-    yield from (Sample("slurm_ft_run_state", {"state": state}, state == now_in) for state in RUN_STATES)
+    current = snapshot.state(alive).partition(":")[0]
+    yield from (Sample("slurm_ft_run_state", {"state": state}, state == current) for state in RUN_STATES)
     if snapshot.t is not None:
         yield Sample("slurm_ft_last_news_timestamp_seconds", {}, snapshot.t)
     count = Counter(row.state for row in snapshot.replicas)
     yield from (Sample("slurm_ft_replicas", {"state": state}, count[state]) for state in State)
-    goes_on = snapshot.ended is None and alive is not False
+    active = snapshot.ended is None and alive is not False
     for row in snapshot.replicas:
-        yield Sample("slurm_ft_replica_training", {"replica": str(row.id)}, goes_on and row.state in RANKS_RUN)
+        yield Sample("slurm_ft_replica_training", {"replica": str(row.id)}, active and row.state in RANKS_RUN)
 
 
 def _of_training(snapshot: Snapshot, ledger: Ledger) -> Iterator[Sample]:
@@ -161,7 +171,7 @@ def _of_training(snapshot: Snapshot, ledger: Ledger) -> Iterator[Sample]:
         yield Sample("slurm_ft_training_step", {}, step)
     if losses := [row.loss for row in rows if row.step == step and row.loss is not None]:
         yield Sample("slurm_ft_training_loss", {}, fmean(losses))
-    tokens = Counter(ledger.tokens) | Counter({row.id: row.tokens or 0 for row in rows})  # the higher of both
+    tokens = Counter(ledger.tokens) | Counter({row.id: row.tokens or 0 for row in rows})  # the maximum per replica
     if tokens:
         yield Sample("slurm_ft_training_tokens_total", {}, tokens.total())
     if committed := max((row.committed or 0 for row in rows), default=0):
@@ -171,19 +181,21 @@ def _of_training(snapshot: Snapshot, ledger: Ledger) -> Iterator[Sample]:
 def _of_incidents(incidents: Sequence[Incident]) -> Iterator[Sample]:
     for cause, count in sorted(Counter(incident.cause for incident in incidents).items()):
         yield Sample("slurm_ft_incidents_total", {"cause": cause}, count)
-    rungs = Counter(incident.rung for incident in incidents if incident.relaunched_attempt is not None)
-    yield from (Sample("slurm_ft_restarts_total", {"rung": rung}, rungs[rung]) for rung in (IN_PLACE, BY_STEP, SPARE))
+    levels = Counter(incident.restart_level for incident in incidents if incident.relaunched_attempt is not None)
+    yield from (
+        Sample("slurm_ft_restarts_total", {"rung": level}, levels[level]) for level in (IN_PLACE, BY_STEP, SPARE)
+    )
 
 
 def _recoveries(incidents: Sequence[Incident]) -> Iterator[Sample]:
     name = "slurm_ft_recovery_seconds"
-    ends = (one.repaired_after for one in incidents if one.outcome == "healed")
-    took = [seconds for seconds in ends if seconds is not None]
-    first = Counter(next(bucket for bucket in BUCKETS if seconds <= bucket) for seconds in took)
+    ends = (incident.recovery_seconds for incident in incidents if incident.outcome == "healed")
+    durations = [seconds for seconds in ends if seconds is not None]
+    first = Counter(next(bucket for bucket in BUCKETS if seconds <= bucket) for seconds in durations)
     for bucket, count in zip(BUCKETS, accumulate(first[bucket] for bucket in BUCKETS), strict=True):
-        yield Sample(f"{name}_bucket", {"le": written(bucket)}, count)
-    yield Sample(f"{name}_sum", {}, math.fsum(took))
-    yield Sample(f"{name}_count", {}, len(took))
+        yield Sample(f"{name}_bucket", {"le": format_number(bucket)}, count)
+    yield Sample(f"{name}_sum", {}, math.fsum(durations))
+    yield Sample(f"{name}_count", {}, len(durations))
 
 
 def _of_goodput(ledger: Ledger) -> Iterator[Sample]:
@@ -196,8 +208,8 @@ def _of_goodput(ledger: Ledger) -> Iterator[Sample]:
 # --- the text form ---------------------------------------------------------------------------------------------------
 
 
-def written(value: float) -> str:
-    """A number as Prometheus reads it."""
+def format_number(value: float) -> str:
+    """Formats a number for the Prometheus text format."""
     if math.isfinite(value):
         return repr(float(value))
     return "NaN" if math.isnan(value) else "+Inf" if value > 0 else "-Inf"
@@ -207,15 +219,15 @@ def _quoted(text: str) -> str:
     return '"' + text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n") + '"'
 
 
-def text(found: Mapping[str, Sequence[Sample]]) -> str:
-    """Prometheus' text form, which node exporter reads from files too."""
+def text(by_name: Mapping[str, Sequence[Sample]]) -> str:
+    """Formats samples in the Prometheus text format, which node exporter's textfile collector also reads."""
     lines = []
-    for name, meaning in METRICS.items():
-        if samples := found.get(name):
-            lines += [f"# HELP {name} {meaning.words}", f"# TYPE {name} {meaning.kind}"]
+    for name, definition in METRICS.items():
+        if samples := by_name.get(name):
+            lines += [f"# HELP {name} {definition.help}", f"# TYPE {name} {definition.kind}"]
         for sample in samples or ():
             labels = ",".join(f"{label}={_quoted(value)}" for label, value in sample.labels.items())
-            lines.append(f"{sample.name}{{{labels}}} {written(sample.value)}")
+            lines.append(f"{sample.name}{{{labels}}} {format_number(sample.value)}")
     return "".join(f"{line}\n" for line in lines)
 
 
@@ -223,7 +235,7 @@ def text(found: Mapping[str, Sequence[Sample]]) -> str:
 
 
 class Endpoint(NamedTuple):
-    """Where the metrics are served, the server, and the thread that it is in."""
+    """The URL, server and thread of a running metrics endpoint."""
 
     url: str
     server: WSGIServer
@@ -231,7 +243,7 @@ class Endpoint(NamedTuple):
 
 
 def serve(metrics: RunMetrics, address: str, port: int, clock: Callable[[], float]) -> Endpoint:
-    """Serve them until the process ends. Raises UsageError without prometheus-client, and for a port that is taken."""
+    """Serves metrics in a background thread. Raises UsageError if prometheus-client or the port is unavailable."""
     try:
         from prometheus_client import CollectorRegistry, start_http_server
         from prometheus_client.core import Metric
@@ -241,20 +253,20 @@ def serve(metrics: RunMetrics, address: str, port: int, clock: Callable[[], floa
             "--serve needs prometheus-client, which is not installed", 'pip install "slurm-ft[metrics]"'
         ) from None
 
-    class OfRun(Collector):
+    class RunCollector(Collector):
         def collect(self) -> Iterator[Metric]:
             for name, samples in metrics.read(clock()).items():
-                meaning = METRICS[name]
-                family = Metric(name.removesuffix("_total"), meaning.words, meaning.kind)
+                definition = METRICS[name]
+                family = Metric(name.removesuffix("_total"), definition.help, definition.kind)
                 for sample in samples:
                     family.add_sample(sample.name, dict(sample.labels), float(sample.value))
                 yield family
 
     registry = CollectorRegistry()
-    registry.register(OfRun())
+    registry.register(RunCollector())
     try:
         server, thread = start_http_server(port, address, registry)
     except OSError as error:
-        raise UsageError(f"{address}:{port} cannot be listened on: {error.strerror}", "name another port") from None
+        raise UsageError(f"cannot listen on {address}:{port}: {error.strerror}", "choose another port") from None
     host = f"[{address}]" if ":" in address else address
     return Endpoint(f"http://{host}:{server.server_port}/metrics", server, thread)

@@ -1,4 +1,4 @@
-"""Part of a split module."""
+"""Computes the SVG charts of the report page."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.text import span
 
 COLUMNS = 1000
-"""The width of a chart in its own units. No curve has more points than a few for each."""
+"""The width of a chart in SVG units. Curves have at most a few points per unit."""
 
 
 @dataclass(frozen=True)
 class Axis:
-    """The time of a run, from left to right."""
+    """The horizontal time axis, between two Unix times."""
 
     start: float
     end: float
 
     def x(self, t: float) -> float:
-        """In units of a chart."""
+        """Converts a Unix time to an x coordinate between 0 and COLUMNS."""
         part = (t - self.start) / (self.end - self.start) if self.end > self.start else 0.0
         return round(COLUMNS * min(1.0, max(0.0, part)), 1)
 
     @property
     def ticks(self) -> list[tuple[float, str]]:
-        """Percent of the width, and the time since the start there."""
-        long = self.end - self.start
-        step = next((step for step in TICKS if long / step <= 8), math.ceil(long / 8 / TICKS[-1]) * TICKS[-1])
-        return [(self.x(self.start + n * step) / 10, _tick(n * step)) for n in range(int(long / step) + 1)]
+        """The position of each tick in percent of the width, with the time since the start as its label."""
+        duration = self.end - self.start
+        step = next((step for step in TICKS if duration / step <= 8), math.ceil(duration / 8 / TICKS[-1]) * TICKS[-1])
+        return [(self.x(self.start + n * step) / 10, _tick(n * step)) for n in range(int(duration / step) + 1)]
 
 
 def _tick(seconds: float) -> str:
@@ -44,7 +44,7 @@ TICKS = (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 30, *(60 * n for n in (1, 2, 5, 10, 20,
 
 @dataclass(frozen=True)
 class Chart:
-    """A curve in a box of COLUMNS x 100, and the values beside it: percent from the top, and words."""
+    """SVG paths in a box of COLUMNS x 100. `values` holds the y-axis ticks as (percent from the top, label)."""
 
     line: str
     area: str
@@ -52,7 +52,7 @@ class Chart:
 
 
 def participants(ledger: Ledger) -> list[tuple[float, int]]:
-    """How many replicas trained from when on."""
+    """Returns (time, number of training replicas) for each change of that number."""
     attempts = [(attempt, session) for session in ledger.sessions for attempt in session.attempts.values()]
     silent = all(attempt.first is None for attempt, _ in attempts)  # a program that reports nothing
     changes = Counter[float]()
@@ -64,69 +64,69 @@ def participants(ledger: Ledger) -> list[tuple[float, int]]:
         if began is not None and (ended is None or ended > began):
             changes[began] += 1
             changes[session.last if ended is None else ended] -= 1 if ended is not None else 0
-    count, found = 0, []
+    count, points = 0, []
     for t in sorted(changes):
         count += changes[t]
-        found.append((t, count))
-    return found
+        points.append((t, count))
+    return points
 
 
-def participants_chart(changes: Sequence[tuple[float, int]], axis: Axis, most: int) -> Chart:
-    """Where many changes fall on one column, their extremes and the last one stay."""
-    close = len(changes) > COLUMNS
+def participants_chart(changes: Sequence[tuple[float, int]], axis: Axis, total: int) -> Chart:
+    """Charts the number of training replicas. Of many changes at one x coordinate, keeps the extremes and the last."""
+    dense = len(changes) > COLUMNS
     columns: dict[float, list[int]] = {}
     for t, value in changes:
-        columns.setdefault(round(axis.x(t)) if close else axis.x(t), []).append(value)
-    base = _base([value for _, value in changes], most)
+        columns.setdefault(round(axis.x(t)) if dense else axis.x(t), []).append(value)
+    base = _base([value for _, value in changes], total)
 
     def y(value: int) -> float:
-        return round(100 * (most - value) / (most - base), 2)
+        return round(100 * (total - value) / (total - base), 2)
 
     path = [f"M0 {y(0):g}"]
     for x, values in columns.items():
-        kept = values if len(values) < 4 else [min(values), max(values), values[-1]]
-        path.append(f"H{x:g}" + "".join(f"V{y(value):g}" for value in kept))
-    line, step = "".join(path) + f"H{COLUMNS}", math.ceil((most - base) / 4)
+        visible = values if len(values) < 4 else [min(values), max(values), values[-1]]
+        path.append(f"H{x:g}" + "".join(f"V{y(value):g}" for value in visible))
+    line, step = "".join(path) + f"H{COLUMNS}", math.ceil((total - base) / 4)
     return Chart(
-        line, "" if base else f"{line}V100H0Z", [(y(value), str(value)) for value in range(most, base - 1, -step)]
+        line, "" if base else f"{line}V100H0Z", [(y(value), str(value)) for value in range(total, base - 1, -step)]
     )
 
 
-def _base(counts: Sequence[int], most: int) -> int:
-    """Where the axis begins: of 64 replicas one that is away must be seen. What was before all were there, and after,
-    does not count."""
-    full = [place for place, count in enumerate(counts) if count >= most]
+def _base(counts: Sequence[int], total: int) -> int:
+    """Returns the bottom of the y-axis, chosen so that losing 1 of 64 replicas is visible. Ignores startup and
+    shutdown."""
+    full = [index for index, count in enumerate(counts) if count >= total]
     lowest = min(counts[full[0] : full[-1] + 1]) if full else 0
-    return max(0, most - 4 * (most - lowest)) if lowest < most else 0
+    return max(0, total - 4 * (total - lowest)) if lowest < total else 0
 
 
 def loss_chart(ledger: Ledger, axis: Axis) -> Chart | None:
-    """None where no replica told a loss."""
+    """Charts the mean loss over time. Returns None if no replica reported a loss."""
     replicas = max((session.replicas for session in ledger.sessions), default=1)
     points = ledger.loss.points(axis.start, axis.end, int(min(COLUMNS, max(2, ledger.loss.steps / max(1, replicas)))))
     if not points:
         return None
-    low, high = _reach([loss for _, loss in points])
+    low, high = _y_range([loss for _, loss in points])
     begins = [session.started for session in ledger.sessions[1:]]
     path, before = list[str](), -math.inf
     for t, loss in points:
-        new = not path or any(before < begin <= t for begin in begins)  # nothing trained between two jobs
+        new = not path or any(before < begin <= t for begin in begins)  # leave a gap between jobs
         path.append(f"{'M' if new else 'L'}{axis.x(t):g} {100 * (high - loss) / (high - low):.1f}" + "h0" * new)
         before = t
     return Chart("".join(path), "", [(100 * (high - v) / (high - low), f"{v:g}") for v in _round_values(low, high)])
 
 
-def _reach(values: Sequence[float]) -> tuple[float, float]:
-    """From where to where a chart of these goes. A few that are far above all others leave it at the top."""
+def _y_range(values: Sequence[float]) -> tuple[float, float]:
+    """Returns the y-axis range for `values`. Rare spikes are clipped at the top."""
     ranked = sorted(values)
-    low, usual, high = ranked[0], ranked[int(0.97 * (len(ranked) - 1))], ranked[-1]
-    high = min(high, low + 4 * (usual - low)) if usual > low else high
-    space = 0.06 * (high - low) or abs(high) * 0.1 or 1.0
-    return low - space, high + space
+    low, p97, high = ranked[0], ranked[int(0.97 * (len(ranked) - 1))], ranked[-1]
+    high = min(high, low + 4 * (p97 - low)) if p97 > low else high
+    margin = 0.06 * (high - low) or abs(high) * 0.1 or 1.0
+    return low - margin, high + margin
 
 
 def _round_values(low: float, high: float) -> list[float]:
-    """Two to five round numbers between these."""
+    """Returns two to five round tick values between `low` and `high`."""
     size = 10 ** math.floor(math.log10((high - low) / 2))
     step = next(size * n for n in (1, 2, 5, 10) if (high - low) / (size * n) <= 5)
     return [float(f"{n * step:.6g}") for n in range(math.ceil(low / step), math.floor(high / step) + 1)]

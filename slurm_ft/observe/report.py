@@ -1,7 +1,6 @@
-"""The report of a run: how its replicas ended, every incident and its repair, goodput, and advice.
+"""The report of a run: final replica states, incidents, goodput and advice.
 
-It is computed from the events alone, as plain data first (`compute`) and then as text (`lines`) or JSON
-(`to_json`). What was not measured is not shown.
+`compute` derives it from the event log; `lines` and `to_json` format it. Values that were not measured are omitted.
 """
 
 from __future__ import annotations
@@ -25,17 +24,22 @@ from slurm_ft.observe.status import RIGHT, Snapshot, from_ledger, headline, note
 from slurm_ft.observe.text import exit_meaning
 from slurm_ft.paths import RunPaths
 
-COLUMNS = ("REPLICA", "STATE", "HOSTS", "ATTEMPT", "RESTARTS", "STEP", "LOSS", "COMMITTED", "TOKENS")
-OF_A_REPLICA = ("replica", "state", "hosts", "attempt", "restarts", "step", "loss", "committed", "tokens", "reason")
+COLUMNS = ("REPLICA", "STATE", "HOSTS", "ATTEMPT", "RESTARTS", "TRAIN_STEP", "LOSS", "COMMITTED", "TOKENS")
+REPLICA_KEYS = ("replica", "state", "hosts", "attempt", "restarts", "step", "loss", "committed", "tokens", "reason")
 SHARES = ("useful", "waiting", "lost", "finished", "away")
 TIMES = ("possible", *SHARES, "startup", "shutdown")
-MOST_ADVICE = 3
+MAX_ADVICE = 3
 
 
 @dataclass(frozen=True)
 class StepTotals:
-    """How many steps were committed of those that were tried: training steps, or torchft's own where a script does
-    not tell its training step."""
+    """Committed and attempted steps of a run.
+
+    Attributes:
+        committed: The number of steps that were committed.
+        tried: The number of steps that were attempted.
+        unit: `training` for training steps, or `torchft` for sync steps if the program reports no training step.
+    """
 
     committed: int
     tried: int
@@ -44,7 +48,24 @@ class StepTotals:
 
 @dataclass(frozen=True)
 class Report:
-    """All that the report shows."""
+    """The data behind `slurm-ft report`.
+
+    Attributes:
+        snapshot: The run's status as of its last event.
+        sessions: How many times the run was started, including each requeue and resume.
+        incidents: The failures in all of the run's jobs, in the order of their detection.
+        goodput: How the replicas' time was spent.
+        tokens: Tokens trained on, summed over all replicas.
+        steps: Committed and attempted steps, or None without torchft.
+        failures: The number and first failure of each replica that failed permanently.
+        end_reason: Why the run ended. Empty while it runs.
+        advice: Up to three suggestions, the most useful first.
+        unfit: Same as `unhealthy`.
+        slow_before: Same as `past_stragglers`.
+        damaged: The number of unreadable lines in the event log. Their events are missing from the report.
+        checkpoints: The final checkpoint, or else the latest. Independent replicas have one each, by replica number.
+        resumes: For each job that resumed the run, its ID and notes on where it started and what changed.
+    """
 
     snapshot: Snapshot
     sessions: int
@@ -57,28 +78,34 @@ class Report:
     advice: tuple[str, ...]
     unfit: Mapping[str, str]
     slow_before: tuple[str, ...] = ()
-    """Hosts that were slower than their peers, and are no more or were replaced. Those that are stand in the notes."""
     damaged: int = 0
-    """Lines of the log that cannot be read: what they told is missing in all of this."""
     checkpoints: Mapping[int, Checkpoint] = field(default_factory=dict)
-    """The final or else the newest checkpoint; one for each replica where they train independently."""
     resumes: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    """For each job that resumed the run: its id, and notes on where it started and what changed."""
+
+    @property
+    def unhealthy(self) -> Mapping[str, str]:
+        """The nodes that currently fail their health check, each with the check's message."""
+        return self.unfit
+
+    @property
+    def past_stragglers(self) -> tuple[str, ...]:
+        """Descriptions of stragglers that recovered or were replaced. Current ones are in `snapshot.notes`."""
+        return self.slow_before
 
     @property
     def final_model(self) -> str | None:
-        """The path of the final model; the first replica's where each has its own."""
+        """The path of the final model, or None. If each replica has its own model, the first replica's."""
         return next((checkpoint.model for checkpoint in self.checkpoints.values() if checkpoint.model), None)
 
 
 def of_run(paths: RunPaths) -> Report:
-    """The report of the run in this folder, so far or at its end."""
-    found, log = ledger.read(paths)
-    return of_ledger(found, paths, log.damaged)
+    """Computes the report of an active or finished run from its run folder."""
+    history, log = ledger.read(paths)
+    return of_ledger(history, paths, log.damaged)
 
 
 def of_ledger(ledger: Ledger, paths: RunPaths, damaged: int) -> Report:
-    """The same from what was read already; so many lines could not be."""
+    """Computes the report from a ledger that is already loaded. `damaged` counts the unreadable log lines."""
     computed = compute(ledger, runs.policy_of(paths)[0])
     return replace(computed, snapshot=runs.with_name(computed.snapshot, paths), damaged=damaged)
 
@@ -97,79 +124,84 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         steps=_steps(ledger.sessions),
         failures=tuple((r.id, r.first_failure) for r in failed if r.first_failure is not None),
         end_reason=ledger.end_reason,
-        advice=tuple(advise(incidents, goodput, snapshot))[:MOST_ADVICE],
+        advice=tuple(advise(incidents, goodput, snapshot))[:MAX_ADVICE],
         unfit=ledger.state.unhealthy,
         checkpoints=ledger.checkpoints.results(),
-        resumes=tuple((each.job_id, tuple(each.resume_notes)) for each in ledger.sessions if each.resume_notes),
+        resumes=tuple(
+            (session.job_id, tuple(session.resume_notes)) for session in ledger.sessions if session.resume_notes
+        ),
         slow_before=tuple(host.description for host in ledger.state.slow.values() if host.until is not None),
     )
 
 
 def _steps(sessions: Iterable[SessionLedger]) -> StepTotals | None:
     attempts = [attempt for session in sessions for attempt in session.attempts.values()]
-    votes = [vote.commits for vote in {vote for attempt in attempts for vote in attempt.votes}]  # most are of many
+    votes = [vote.commits for vote in {vote for attempt in attempts for vote in attempt.votes}]  # deduplicate
     if not votes:
         return None
-    trained = [told for told in votes if told.train]
+    trained = [commits for commits in votes if commits.train]
     if not trained:
         committed, tried = CommittedSteps(), CommittedSteps()
-        for told in sorted(votes, key=attrgetter("first")):
-            tried.add(told.first, told.last)
-            if told.committed:
-                committed.add(told.first, told.last)
+        for commits in sorted(votes, key=attrgetter("first")):
+            tried.add(commits.first, commits.last)
+            if commits.committed:
+                committed.add(commits.first, commits.last)
         return StepTotals(len(committed), len(tried), "torchft")
     samples = [step for attempt in attempts for _, step in attempt.samples]
-    newest = max((told.train[1] for told in trained if told.train and told.committed), default=0)
-    return StepTotals(newest, max(*samples, *(told.train[1] for told in trained if told.train), 0), "training")
+    newest = max((commits.train[1] for commits in trained if commits.train and commits.committed), default=0)
+    return StepTotals(newest, max(*samples, *(commits.train[1] for commits in trained if commits.train), 0), "training")
 
 
 def lines(report: Report, alive: bool | None = None) -> list[str]:
-    """The report as text. `alive` is as in `Snapshot.state`."""
+    """Formats the report as text. See `Snapshot.state` for `alive`."""
     snapshot = report.snapshot
     now = snapshot.t or 0.0
-    shown = [headline(snapshot, now, alive)]
+    output = [headline(snapshot, now, alive)]
     if snapshot.ended is not None:
         why = f": {report.end_reason}" if report.end_reason else ""
-        shown.append(text.clean(f"exit code {snapshot.ended}, {exit_meaning(snapshot.ended)}{why}"))
-    shown += results.lines(report.checkpoints)
-    shown += note_lines(snapshot)
-    shown += [f"slow host: {text.clean(words)}" for words in report.slow_before]
+        output.append(text.clean(f"exit code {snapshot.ended}, {exit_meaning(snapshot.ended)}{why}"))
+    output += results.lines(report.checkpoints)
+    output += note_lines(snapshot)
+    output += [f"straggler: {text.clean(message)}" for message in report.past_stragglers]
     rows = [text.cells(COLUMNS, values(row, now)) for row in snapshot.replicas]
-    shown += ["", *text.table(COLUMNS, rows, RIGHT), ""]
+    output += ["", *text.table(COLUMNS, rows, RIGHT), ""]
     for job_id, notes in report.resumes:
-        shown += [f"resumed in job {text.clean(job_id)}:", *(f"  {text.clean(note)}" for note in notes), ""]
-    shown.append(f"incidents: {len(report.incidents)}")
+        output += [f"resumed in job {text.clean(job_id)}:", *(f"  {text.clean(note)}" for note in notes), ""]
+    output.append(f"incidents: {len(report.incidents)}")
     for incident in report.incidents:
-        together = len(snapshot.replicas) > 1 and report.goodput.basis == "commits"
-        shown += incident_lines(incident, together and incident.replica >= 0)
-    shown += [_goodput_line(report), *_time_lines(report.goodput, report.sessions)]
+        synchronized = len(snapshot.replicas) > 1 and report.goodput.basis == "commits"
+        output += incident_lines(incident, synchronized and incident.replica >= 0)
+    output += [_goodput_line(report), *_time_lines(report.goodput, report.sessions)]
     for replica, failure in report.failures:
-        shown += ["", *failure_lines(replica, failure)]
-    shown += unhealthy_node_lines(report.unfit)
+        output += ["", *failure_lines(replica, failure)]
+    output += unhealthy_node_lines(report.unhealthy)
     if report.damaged:
-        shown += ["", f"{text.plural(report.damaged, 'line')} of events.jsonl cannot be read: what it told is missing"]
+        output += [
+            "",
+            f"{text.plural(report.damaged, 'line')} of events.jsonl cannot be read: the report is incomplete",
+        ]
     if report.advice:
-        shown += ["", *(f"advice: {text.clean(words)}" for words in report.advice)]
-    return shown
+        output += ["", *(f"advice: {text.clean(message)}" for message in report.advice)]
+    return output
 
 
 def incident_lines(incident: Incident, survivors: bool) -> list[str]:
-    """An incident's time line and, where the replicas train together, what the others did meanwhile."""
+    """Formats an incident's timeline. With `survivors`, adds what the other replicas committed and lost meanwhile."""
     commits = incident.stages.keys() & {"joined", "committed"}
-    told = [name for name in STAGES if name in incident.stages and not (name == "progressed" and commits)]
-    stages = [f"{name} {text.short(incident.stages[name])}" for name in told]
-    line = "  ".join([f"{incident.label} {incident.cause}", *stages])
-    line += f"  ({incident.rung})" if incident.rung else ""
+    names = [name for name in STAGES if name in incident.stages and not (name == "progressed" and commits)]
+    stages = [f"{name} {text.short(incident.stages[name])}" for name in names]
+    line = "  ".join([f"{incident.label} {incident.cause_description}", *stages])
+    line += f"  ({incident.restart_description})" if incident.rung else ""
     if incident.outcome != "healed":
         line += f"  {OUTCOMES[incident.outcome]}" + (f": {incident.why}" if incident.why else "")
     line = f"  {text.clean(line)}"
-    state = [f"      state from: {text.clean(incident.state_words)}"] if incident.source else []
+    state = [f"      state from: {text.clean(incident.source_description)}"] if incident.source else []
     if not survivors:
         return [line, *state]
-    lost = f"up to {text.plural(incident.lost, 'step')} each" if incident.lost else "0 steps"
-    kept = f"survivors kept committing: {text.plural(incident.survivor_commits, 'commit')}"
-    kept = kept if incident.survivor_commits else "no survivor committed"
-    return [f"{line}   survivors lost {lost}", *state, f"      {kept} while replica {incident.replica} was away"]
+    lost = f"up to {text.plural(incident.lost, 'training step')} each" if incident.lost else "0 training steps"
+    activity = f"survivors kept committing: {text.plural(incident.survivor_commits, 'commit')}"
+    activity = activity if incident.survivor_commits else "no survivor committed"
+    return [f"{line}   survivors lost {lost}", *state, f"      {activity} while replica {incident.replica} was down"]
 
 
 def _goodput_line(report: Report) -> str:
@@ -178,8 +210,8 @@ def _goodput_line(report: Report) -> str:
     if report.tokens:
         parts.append(f"tokens {report.tokens}")
     if report.steps is not None:
-        unit = "" if report.steps.unit == "training" else f" ({report.steps.unit}'s)"
-        parts.append(f"committed steps {report.steps.committed}/{report.steps.tried}{unit}")
+        unit = "training" if report.steps.unit == "training" else "sync"
+        parts.append(f"committed {unit} steps {report.steps.committed}/{report.steps.tried}")
     return "   ".join(parts)
 
 
@@ -188,18 +220,18 @@ def _time_lines(goodput: Goodput, sessions: int) -> list[str]:
         return []
     shares = ((getattr(goodput, name), name) for name in SHARES)
     spent = "  ".join(f"{name} {seconds:.1f}" for seconds, name in shares)
-    edges = [
+    overheads = [
         f"{name} {text.short(seconds)}"
-        for name, seconds in (("start-up", goodput.startup), ("shut-down", goodput.shutdown))
+        for name, seconds in (("startup", goodput.startup), ("shutdown", goodput.shutdown))
         if seconds is not None
     ]
     if sessions > 1:
-        edges.append(f"sessions {sessions}")
-    return [f"replica-seconds: {spent}", "  ".join(edges)]
+        overheads.append(f"sessions {sessions}")
+    return [f"replica-seconds: {spent}", "  ".join(overheads)]
 
 
 def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
-    """The form of `slurm-ft report --json`, schema 1."""
+    """Returns the output of `slurm-ft report --json`, schema 1."""
     snapshot = report.snapshot
     return {
         "schema": 1,
@@ -219,9 +251,9 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
             "checkpoints": results.to_json(report.checkpoints),
         },
         "replicas": [
-            {name: told[name] for name in OF_A_REPLICA}
-            | {"first_failure": failure_json(dict(report.failures).get(told["replica"]))}
-            for told in map(row_json, snapshot.replicas)
+            {name: row[name] for name in REPLICA_KEYS}
+            | {"first_failure": failure_json(dict(report.failures).get(row["replica"]))}
+            for row in map(row_json, snapshot.replicas)
         ],
         "incidents": [incident_json(incident) for incident in report.incidents],
         "goodput": {
@@ -233,8 +265,8 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
         "steps": None if report.steps is None else vars(report.steps),
         "resumes": [{"job_id": job_id, "notes": list(notes)} for job_id, notes in report.resumes],
         "advice": list(report.advice),
-        "unfit_hosts": dict(report.unfit),
-        "slow_before": list(report.slow_before),
+        "unfit_hosts": dict(report.unhealthy),
+        "slow_before": list(report.past_stragglers),
         "damaged_lines": report.damaged,
     }
 
@@ -250,7 +282,7 @@ def incident_json(incident: Incident) -> dict[str, Any]:
         "injected": incident.injected,
         "failed": text.iso(incident.failed),
         "stages": {name: text.rounded(incident.stages[name]) for name in STAGES if name in incident.stages},
-        "rung": incident.rung,
+        "rung": incident.restart_level,
         "state": {"source": incident.source, "step": incident.source_step} if incident.source else None,
         "outcome": incident.outcome,
         "why": incident.why,

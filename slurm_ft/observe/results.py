@@ -1,4 +1,4 @@
-"""What a run leaves behind: its final model, or else its newest checkpoint."""
+"""Formats the output of a run: its final model, or else its latest checkpoint."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ MAX_LINES = 8
 
 
 def lines(results: Mapping[int, Checkpoint]) -> list[str]:
-    shown = []
+    output = []
     for owner, checkpoint in results.items():
-        what = "final model" if checkpoint.final else "last checkpoint"
-        whose = "" if owner == SHARED else f" of replica {owner}"
+        kind = "final model" if checkpoint.final else "last checkpoint"
+        suffix = "" if owner == SHARED else f" of replica {owner}"
         path = checkpoint.model or checkpoint.path or "the program did not report a path"
-        shown.append(text.clean(f"{what}{whose} (step {checkpoint.step}): {path}"))
-    more = len(shown) - MAX_LINES
-    return shown if more <= 0 else [*shown[:MAX_LINES], f"... and {more} more; see `slurm-ft report --json`"]
+        output.append(text.clean(f"{kind}{suffix} (training step {checkpoint.step}): {path}"))
+    omitted = len(output) - MAX_LINES
+    return output if omitted <= 0 else [*output[:MAX_LINES], f"... and {omitted} more; see `slurm-ft report --json`"]
 
 
 def to_json(results: Mapping[int, Checkpoint]) -> list[dict[str, Any]]:

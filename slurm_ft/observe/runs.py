@@ -1,8 +1,8 @@
-"""Finds runs and reads their folders, whatever state those are in. Nothing here writes.
+"""Finds run folders and reads their status, tolerating missing or damaged files.
 
-A run folder is one that holds `run.json`, `events.jsonl` or `state.json`. RUN on the command line is a folder,
-a run's name, a job id or `last`; without it $SLURM_FT_RUN, then $SLURM_JOB_ID, then `last` is meant. Of
-several runs that fit, the newest is taken.
+Run folders contain `run.json`, `events.jsonl` or `state.json`. The RUN argument of a command is a run folder, a run's
+name, a job ID or `last`. It defaults to $SLURM_FT_RUN, then $SLURM_JOB_ID, then `last`. If several runs match, the
+newest is used.
 """
 
 from __future__ import annotations
@@ -26,15 +26,18 @@ from slurm_ft.observe.text import SELECTOR
 from slurm_ft.paths import RunPaths
 
 LAST = "last"
-SHOWN = 5
+MAX_SUGGESTIONS = 5
 
 
 def is_run(folder: Path) -> bool:
-    """Has a run begun in this folder, or is one to? Within a job the second does not count: a script that asks for its
-    own run, to begin it where there is none, would wait for itself."""
+    """Returns whether a run has started in `folder` or has been submitted to it.
+
+    Inside a job, a run that is only submitted does not count. Otherwise a batch script that checks for its own run
+    before starting it would wait for itself.
+    """
     paths = RunPaths(folder)
-    to_come = () if "SLURM_JOB_ID" in os.environ else (paths.submitted,)
-    return any(_is_file(path) for path in (paths.spec, paths.events, paths.state, *to_come))
+    submitted = () if "SLURM_JOB_ID" in os.environ else (paths.submitted,)
+    return any(_is_file(path) for path in (paths.spec, paths.events, paths.state, *submitted))
 
 
 def _is_file(path: Path) -> bool:
@@ -44,9 +47,8 @@ def _is_file(path: Path) -> bool:
         return False
 
 
-def age_of(folder: Path) -> float:
-    """When a run was created, or last resumed with changes: `run.json` is written then. The script that is to start it
-    may have been submitted before that."""
+def _created_at(folder: Path) -> float:
+    """Returns when the run's script was submitted, or else when the run was created or last resumed with changes."""
     paths = RunPaths(folder)
     for path in (paths.submitted, paths.spec, paths.events, paths.state):
         with contextlib.suppress(OSError):
@@ -55,29 +57,29 @@ def age_of(folder: Path) -> float:
 
 
 def all_runs(runs: Path) -> list[Path]:
-    """The run folders in a folder, the newest first."""
+    """Returns the run folders in a directory, newest first."""
     try:
-        found = [item for item in runs.iterdir() if item.is_dir() and is_run(item)]
+        folders = [item for item in runs.iterdir() if item.is_dir() and is_run(item)]
     except OSError:
         return []
-    return sorted(found, key=lambda folder: (age_of(folder), folder.name), reverse=True)
+    return sorted(folders, key=lambda folder: (_created_at(folder), folder.name), reverse=True)
 
 
-def find(run: str | None, runs: str | Path, environment: Mapping[str, str] | None = None) -> RunPaths:
-    """The run that is meant. Raises RunFolderError, with a hint that lists close or recent ones."""
-    environment = os.environ if environment is None else environment
+def find(run: str | None, runs: str | Path, environ: Mapping[str, str] | None = None) -> RunPaths:
+    """Resolves a RUN argument. Raises RunFolderError, with similar or recent names as the hint, if no run matches."""
+    environ = os.environ if environ is None else environ
     folder = Path(runs)
     if run:
-        return RunPaths(_named(run, folder))
-    if environment.get(env.RUN):
-        return RunPaths(_named(environment[env.RUN], folder))
-    job = environment.get("SLURM_JOB_ID")
-    if job and (found := _search(job, all_runs(folder))) is not None:
-        return RunPaths(found)
-    return RunPaths(_named(LAST, folder))
+        return RunPaths(_resolve(run, folder))
+    if environ.get(env.RUN):
+        return RunPaths(_resolve(environ[env.RUN], folder))
+    job = environ.get("SLURM_JOB_ID")
+    if job and (match := _search(job, all_runs(folder))) is not None:
+        return RunPaths(match)
+    return RunPaths(_resolve(LAST, folder))
 
 
-def _named(run: str, runs: Path) -> Path:
+def _resolve(run: str, runs: Path) -> Path:
     direct = Path(run)
     if run != LAST and is_run(direct):
         return direct
@@ -86,34 +88,34 @@ def _named(run: str, runs: Path) -> Path:
         if known:
             return known[0]
         raise RunFolderError(f"there is no run in `{runs}`", _hint_for_none(runs))
-    found = _search(run, known)
-    if found is not None:
-        return found
+    match = _search(run, known)
+    if match is not None:
+        return match
     if direct.is_dir() and ("/" in run or not known):
-        raise RunFolderError(f"`{run}` is not the folder of a run: it holds no run.json", _hint(run, known, runs))
+        raise RunFolderError(f"`{run}` is not a run folder: it has no run.json", _hint(run, known, runs))
     raise RunFolderError(f"there is no run `{run}` in `{runs}`", _hint(run, known, runs))
 
 
 def _search(run: str, known: list[Path]) -> Path | None:
-    """A run by folder name or job id, then by the name it was given. `known` is sorted, the newest first."""
+    """Finds a run by directory name or job ID, then by run name. `known` must be sorted newest first."""
     by_job = _looks_like_job(run)
     by_folder = (folder for folder in known if folder.name == run or (by_job and folder.name.endswith(f"-{run}")))
     return next(by_folder, None) or next((folder for folder in known if run in _names(folder)), None)
 
 
 def _looks_like_job(run: str) -> bool:
-    """`123`, `123_4` of an array, or `L123` of a local run."""
+    """Matches `123`, the array task `123_4` and the local run `L123`."""
     return re.fullmatch(r"L?\d+(_\d+)?", run) is not None
 
 
 def job_in_name(folder: Path) -> str:
-    """The job id at the end of a run folder's name, or ''."""
+    """Returns the job ID at the end of a run folder's name, or ""."""
     tail = folder.name.rpartition("-")[2]
     return tail if tail != folder.name and _looks_like_job(tail) else ""
 
 
 def _names(folder: Path) -> set[str]:
-    """The name and the job that a run's own files give."""
+    """Returns the run names and job IDs recorded in a run folder."""
     paths, names = RunPaths(folder), set()
     for path in (paths.spec, paths.state, paths.submitted, paths.session):
         with contextlib.suppress(RunFolderError):
@@ -126,45 +128,49 @@ def _hint(run: str, known: list[Path], runs: Path) -> str:
     if not known:
         return _hint_for_none(runs)
     names = [folder.name for folder in known]
-    close = difflib.get_close_matches(run, names, SHOWN, 0.5)
-    return f"close: {', '.join(close)}" if close else f"the newest runs are: {', '.join(names[:SHOWN])}"
+    similar = difflib.get_close_matches(run, names, MAX_SUGGESTIONS, 0.5)
+    return (
+        f"similar names: {', '.join(similar)}"
+        if similar
+        else f"the newest runs are: {', '.join(names[:MAX_SUGGESTIONS])}"
+    )
 
 
 def _hint_for_none(runs: Path) -> str:
-    what = "it does not exist" if not runs.is_dir() else "it is empty of runs"
-    return f"{what}; name the folder of a run, or the folder of all runs with --runs or ${env.RUNS}"
+    what = "the directory contains no runs" if runs.is_dir() else "the directory does not exist"
+    return f"{what}; pass a run folder, or set the runs directory with --runs or ${env.RUNS}"
 
 
 @dataclass(frozen=True)
 class RunReading:
-    """What could be read of a run, and in `troubles` what could not."""
+    """The status of a run, with a warning for each file that could not be read."""
 
     snapshot: Snapshot
     warnings: tuple[str, ...] = ()
 
 
 def policy_of(paths: RunPaths) -> tuple[Policy, str]:
-    """The policy in a run's `run.json`, or the usual one and what is wrong with the file."""
+    """Returns the policy in `run.json` and "", or the default policy and a warning if the file is unreadable."""
     try:
         return RunSpec.from_json(read_json(paths.spec)).policy, ""
     except SlurmFTError as error:
-        return Policy(), f"{error.message.splitlines()[0]}: the usual policy is assumed"
+        return Policy(), f"{error.message.splitlines()[0]}: assuming the default policy"
 
 
 def read(paths: RunPaths, now: float) -> RunReading:
-    """The status of a run: from `state.json`, or from the events where that file is missing or damaged."""
+    """Reads a run's status from `state.json`, or from the event log if that file is missing or damaged."""
     try:
         snapshot = from_state(read_json(paths.state))
     except RunFolderError as error:
         if not _is_file(paths.events):
             return RunReading(with_name(Snapshot(t=None), paths), (error.message,) if paths.state.exists() else ())
-        words = (f"{error.message}: the status is computed from events.jsonl",) if paths.state.exists() else ()
-        return RunReading(_from_events(ledger_of(paths), paths, now), words)
-    return RunReading(with_srun_reasons(_with_reasons(_ended_by_log(snapshot, paths, now), paths, now), paths))
+        warnings = (f"{error.message}: the status is computed from events.jsonl",) if paths.state.exists() else ()
+        return RunReading(_from_events(ledger_of(paths), paths, now), warnings)
+    return RunReading(with_srun_reasons(_with_reasons(_refresh_from_log(snapshot, paths, now), paths, now), paths))
 
 
 def _with_reasons(snapshot: Snapshot, paths: RunPaths, now: float) -> Snapshot:
-    """A controller has no reason to give once its run has ended; the events still tell why."""
+    """Fills in each replica's reason from the event log. The final `state.json` of a run has no reasons."""
     if snapshot.ended is None or all(row.reason for row in snapshot.replicas) or not _is_file(paths.events):
         return snapshot
     reasons = {row.id: row.reason for row in _from_events(ledger_of(paths), paths, now).replicas}
@@ -173,13 +179,14 @@ def _with_reasons(snapshot: Snapshot, paths: RunPaths, now: float) -> Snapshot:
 
 
 def _from_events(ledger: Ledger, paths: RunPaths, now: float) -> Snapshot:
-    # Without fresh news the reasons are those of the last news: "it trains since" must not count on for ever.
+    # If the log is stale, use the time of its last event, so that the durations in the reasons stop growing.
     fresh = ledger.last is None or now - ledger.last <= STALE_SECONDS
-    moment = now if fresh or ledger.last is None else ledger.last
-    return with_name(from_ledger(ledger, moment, policy_of(paths)[0]), paths)
+    as_of = now if fresh or ledger.last is None else ledger.last
+    return with_name(from_ledger(ledger, as_of, policy_of(paths)[0]), paths)
 
 
 def with_name(snapshot: Snapshot, paths: RunPaths) -> Snapshot:
+    """Fills in a missing run name and cluster from `run.json` or `submitted.json`."""
     if snapshot.name:
         return snapshot
     with contextlib.suppress(RunFolderError):
@@ -191,9 +198,8 @@ def with_name(snapshot: Snapshot, paths: RunPaths) -> Snapshot:
     return snapshot
 
 
-def _ended_by_log(snapshot: Snapshot, paths: RunPaths, now: float) -> Snapshot:
-    """A controller that was killed between its last event and its last state leaves an old state: when the
-    state is old and says that the run goes on, the events decide."""
+def _refresh_from_log(snapshot: Snapshot, paths: RunPaths, now: float) -> Snapshot:
+    """Prefers the event log if `state.json` is stale, as when the controller was killed between writing the two."""
     age = snapshot.age(now)
     if snapshot.ended is not None or (age is not None and age <= STALE_SECONDS) or not _is_file(paths.events):
         return snapshot
@@ -209,8 +215,10 @@ def _ended_by_log(snapshot: Snapshot, paths: RunPaths, now: float) -> Snapshot:
 def split_arguments(
     run: str | None, selector: str | None, folder: str | Path, form: re.Pattern[str] = SELECTOR
 ) -> tuple[str | None, str | None]:
-    """RUN and REPLICA, where both may be left out. One argument alone is a RUN if there is such a run, else a
-    REPLICA if it has the form of one."""
+    """Returns the optional RUN and REPLICA arguments of a command.
+
+    If only one is given, it is REPLICA when it matches `form` and no run has that name.
+    """
     if run is not None and selector is None and form.fullmatch(run):
         try:
             find(run, folder, {})

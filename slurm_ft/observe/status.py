@@ -1,11 +1,7 @@
-"""The status of a run: a snapshot, its table, its JSON, and the live view.
+"""The status of a run, as data, table and JSON.
 
-A snapshot comes from `state.json`, which the controller replaces at most once a second, or from the events, where that
-file is missing or damaged. Every field may be missing: a reader shows `-` for what it does not know.
-
-`follow` is the live view. Off a terminal each event is one plain line. On a terminal a table is the last thing on the
-screen: to print events, it is erased (the cursor goes up as many lines as it has) and drawn again below them. So every
-line is cut to the terminal's width: a wrapped one would spoil the count.
+The status comes from `state.json`, which the controller rewrites at most once per second, or from the event log if that
+file is missing or damaged. Any field may be missing; unknown values are shown as `-`.
 """
 
 from __future__ import annotations
@@ -27,15 +23,31 @@ from slurm_ft.observe import text
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.paths import RunPaths
 
-COLUMNS = ("REPLICA", "STATE", "HOSTS", "STEP", "ATTEMPT", "RESTARTS", "COMMITTED", "LOSS", "REASON")
-RIGHT = ("REPLICA", "STEP", "ATTEMPT", "RESTARTS", "COMMITTED", "LOSS", "TOKENS", "QUORUM", "TIME")
+COLUMNS = ("REPLICA", "STATE", "HOSTS", "TRAIN_STEP", "ATTEMPT", "RESTARTS", "COMMITTED", "LOSS", "REASON")
+RIGHT = ("REPLICA", "TRAIN_STEP", "STEP", "ATTEMPT", "RESTARTS", "COMMITTED", "LOSS", "TOKENS", "QUORUM", "TIME")
 STALE_SECONDS = 10.0
-"""A running controller writes its state every second; after this long without news something is wrong."""
+"""An older status indicates a problem, because a live controller writes `state.json` every second."""
 
 
 @dataclass(frozen=True)
 class ReplicaRow:
-    """One replica, as far as it is known."""
+    """The status of one replica. Unknown values are None or empty.
+
+    Attributes:
+        id: The replica number, counting from 0.
+        state: The replica's state, such as `LAUNCHING`, `TRAINING` or `DONE`.
+        hosts: The replica's nodes.
+        step: The last training step that it reported.
+        attempt: The current attempt, counting from 1. Each start of the replica's ranks is an attempt.
+        restarts: The number of restarts.
+        committed: The number of sync steps (torchft steps) that it committed in the current job.
+        loss: The last loss that it reported. May be NaN or infinite.
+        tokens: The number of tokens that it has trained on.
+        phase: The phase that rank 0 last reported, such as `train` or `checkpoint`.
+        since: When it entered its current state, as a Unix time.
+        reason: Why it is in this state, for display.
+        quorum_id: The ID of its latest torchft quorum.
+    """
 
     id: int
     state: str = "?"
@@ -54,9 +66,22 @@ class ReplicaRow:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A run at the time `t`. `ended` is its exit code, None while it runs; `stop` says why it is stopped. `notes` are
-    what its owner must know of how the replicas train together; `weights_equal_at` is the newest step at which their
-    weights were compared and equal.
+    """The status of a run at one point in time.
+
+    Attributes:
+        t: When the status was last updated, as a Unix time. None if the run has not started.
+        name: The run's name.
+        job_id: The ID of the latest job.
+        cluster: `slurm`, `kubernetes` or `local`.
+        host: The head node, which runs the controller.
+        started: When the run started, as a Unix time.
+        ended: The run's exit code, or None if it has not ended.
+        stop: Why the run is stopping or was stopped. Empty if no stop was requested.
+        note: The controller's message for the headline of `slurm-ft status`.
+        notes: Warnings about diverged weights, replicas that do not synchronize, and stragglers.
+        weights_equal_at: The latest sync step at which the replicas' weights were verified to be equal.
+        replicas: The status of each replica.
+        stalls: Warnings that the run or a replica has stopped making progress.
     """
 
     t: float | None
@@ -75,40 +100,54 @@ class Snapshot:
 
     @property
     def bad_loss(self) -> tuple[str, ...]:
-        """A sentence if the last loss of a replica that is still part of the run is not finite."""
+        """One warning if the loss of an active replica is NaN or infinite; otherwise empty."""
         rows = (row for row in self.replicas if row.state not in (State.FAILED, State.PARKED))
         bad = next((row for row in rows if not math.isfinite(row.loss or 0.0)), None)
         return () if bad is None else (f"the loss of replica {bad.id} is {bad.loss}",)
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """Why the run is not healthy although its ranks run. Every view of a run goes by this."""
+        """All warnings that make a run unhealthy even though its ranks are running."""
         return *self.stalls, *self.bad_loss, *self.notes
 
     @property
     def restarts(self) -> int:
+        """The total number of restarts of all replicas."""
         return sum(row.restarts or 0 for row in self.replicas)
 
     @property
     def step(self) -> int | None:
+        """The highest training step of any replica, or None if none has been reported."""
         return max((row.step for row in self.replicas if row.step is not None), default=None)
 
     def age(self, now: float) -> float | None:
-        """Seconds since the last news."""
+        """Returns the seconds between the last update and the Unix time `now`, or None before the first update."""
         return None if self.t is None else max(0.0, now - self.t)
 
     def elapsed(self, now: float, alive: bool | None = None) -> float | None:
-        """Seconds since the start: until now, or until the last news of a run that has ended or was left."""
+        """Computes how long the run has been running.
+
+        Args:
+            now: The current Unix time.
+            alive: False if the run is known to have no live head.
+
+        Returns:
+            Seconds from the start to `now`, or to the last update if the run has ended or died. None before the start.
+        """
         if self.started is None:
             return None
-        over = self.ended is not None or alive is False
-        return max(0.0, (self.t if over and self.t is not None else now) - self.started)
+        finished = self.ended is not None or alive is False
+        return max(0.0, (self.t if finished and self.t is not None else now) - self.started)
 
     def state(self, alive: bool | None = None) -> str:
-        """One word, with the exit code of a run that has ended: `RUNNING`, `STOPPING`, `DONE:0`, `FAILED:1`.
+        """Summarizes the run's state in one word.
 
-        `alive` says whether somebody looks after the run, where that was tested; without it a run that has
-        not ended counts as running.
+        Args:
+            alive: False if the run is known to have no live head.
+
+        Returns:
+            `WAITING`, `RUNNING`, `STOPPING` or `DEAD`; after the end, `DONE`, `STOPPED` or `FAILED` with the exit code,
+                as in `FAILED:1`.
         """
         if self.ended is not None:
             stopped = self.stop and self.ended not in (EXIT_FAILED, EXIT_PERMANENT, EXIT_LAUNCH)
@@ -120,7 +159,7 @@ class Snapshot:
 
 
 def from_state(value: Mapping[str, Any]) -> Snapshot:
-    """The snapshot in a `state.json`."""
+    """Builds a snapshot from the contents of `state.json`."""
     return Snapshot(
         t=get_number(value, "t"),
         name=_text(value, "name"),
@@ -139,21 +178,21 @@ def from_state(value: Mapping[str, Any]) -> Snapshot:
 
 
 def _text(value: Mapping[str, Any], name: str) -> str:
-    found = value.get(name)
-    return "" if found is None else str(found)
+    item = value.get(name)
+    return "" if item is None else str(item)
 
 
 def _list(value: Mapping[str, Any], name: str) -> list[Any]:
-    found = value.get(name)
-    return found if isinstance(found, list) else []
+    item = value.get(name)
+    return item if isinstance(item, list) else []
 
 
 def _row(position: int, value: Any) -> ReplicaRow:
     if not isinstance(value, Mapping):
         return ReplicaRow(position)
-    identity = get_int(value, "id")
+    replica_id = get_int(value, "id")
     return ReplicaRow(
-        id=position if identity is None else identity,
+        id=position if replica_id is None else replica_id,
         state=_text(value, "state") or "?",
         hosts=tuple(map(str, _list(value, "hosts"))),
         step=get_int(value, "step"),
@@ -170,7 +209,7 @@ def _row(position: int, value: Any) -> ReplicaRow:
 
 
 def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> Snapshot:
-    """The snapshot that the events of a run lead to."""
+    """Builds a snapshot from the run's events."""
     reasons = explain_all(ledger, now, policy or Policy())
     return Snapshot(
         t=ledger.last,
@@ -188,78 +227,79 @@ def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> Sna
 
 
 def _row_of(replica: Replica, ledger: Ledger, reason: str) -> ReplicaRow:
-    known = ledger.training.of(replica.id)
+    progress = ledger.training.of(replica.id)
     return ReplicaRow(
         id=replica.id,
         state=str(replica.state),
         hosts=replica.hosts,
-        step=known.step,
+        step=progress.step,
         attempt=replica.attempt,
         restarts=len(replica.restarts),
-        committed=len(known.committed),
-        loss=known.loss,
-        tokens=known.tokens,
+        committed=len(progress.committed),
+        loss=progress.loss,
+        tokens=progress.tokens,
         phase=replica.phases.get(0, ""),
         since=replica.since,
         reason=reason,
-        quorum_id=known.quorum_id,
+        quorum_id=progress.quorum_id,
     )
 
 
 def explain_all(ledger: Ledger, now: float, policy: Policy) -> dict[int, str]:
-    """Why each replica is where it is: the controller's own reasons, or what the end of the run left."""
+    """Returns why each replica is in its state, using the controller's decision logic while the run is active."""
     if ledger.state.ended is not None:
-        return {r.id: _after_the_end(r, ledger.end_reason) for r in ledger.state.replicas}
+        return {r.id: _final_reason(r, ledger.end_reason) for r in ledger.state.replicas}
     reasons = explain(now, ledger.state, decide(now, ledger.state, policy)[1])
-    return {n: ledger.training.reason(ledger.state, ledger.state.replicas[n], words) for n, words in reasons.items()}
+    return {
+        n: ledger.training.reason(ledger.state, ledger.state.replicas[n], message) for n, message in reasons.items()
+    }
 
 
-def _after_the_end(replica: Replica, end_reason: str) -> str:
+def _final_reason(replica: Replica, end_reason: str) -> str:
     if replica.state in FINAL:
-        return replica.why or ("all ranks exited with code 0" if replica.state is State.DONE else "it was stopped")
-    return f"the run ended while it was {replica.state}" + (f": {end_reason}" if end_reason else "")
+        return replica.why or ("all ranks exited with code 0" if replica.state is State.DONE else "stopped")
+    return f"the run ended while the replica was {replica.state}" + (f": {end_reason}" if end_reason else "")
 
 
 def select(snapshot: Snapshot, selector: str | None) -> Snapshot:
-    """The snapshot with the replicas of a selector only. Raises UsageError for one that there is not."""
+    """Keeps only the selected replicas. Raises UsageError if one of them does not exist."""
     if selector is None:
         return snapshot
     wanted = text.selected(selector)
     missing = sorted(wanted - {row.id for row in snapshot.replicas})
     if missing:
-        there = f"0 to {len(snapshot.replicas) - 1}" if snapshot.replicas else "none yet"
-        raise UsageError(
-            f"there is no replica {missing[0]}", f"the replicas are {there}; and no run has this name or job id"
-        )
+        valid = f"the replicas are 0 to {len(snapshot.replicas) - 1}" if snapshot.replicas else "it has not started"
+        raise UsageError(f"the run has no replica {missing[0]}", f"{valid}, and no run has this name or job ID")
     return replace(snapshot, replicas=tuple(row for row in snapshot.replicas if row.id in wanted))
 
 
 def headline(snapshot: Snapshot, now: float, alive: bool | None = None) -> str:
-    """The line above the table."""
+    """Returns the summary line above the table."""
     parts = [snapshot.name or "run", *([f"job {snapshot.job_id}"] if snapshot.job_id else []), snapshot.state(alive)]
     if snapshot.started is not None:
         parts.append(f"elapsed {text.elapsed(snapshot.elapsed(now, alive))}")
     parts.append(text.plural(snapshot.restarts, "restart"))
     age = snapshot.age(now)
     if snapshot.ended is None and age is not None and age > STALE_SECONDS:
-        parts.append(f"no news for {age:.0f} s" if age < 600 else f"no news for {text.elapsed(age)}")
+        parts.append(f"no update for {age:.0f} s" if age < 600 else f"no update for {text.elapsed(age)}")
     parts += [snapshot.stop if snapshot.ended is None else "", snapshot.note]
     return text.clean("  ".join(filter(None, parts)))
 
 
 def note_lines(snapshot: Snapshot) -> list[str]:
-    """What stands below the headline."""
-    return [f"note: {text.clean(words)}" for words in snapshot.problems]
+    """Returns the warnings to print below the headline."""
+    return [f"note: {text.clean(message)}" for message in snapshot.problems]
 
 
 def values(row: ReplicaRow, now: float | None = None) -> dict[str, str]:
-    """All columns of a replica. The first ones are COLUMNS; `--format` can ask for the others."""
+    """Returns all of a replica's cells by column name, including those that only `--format` shows."""
     since = None if row.since is None or now is None else max(0.0, now - row.since)
     return {
         "REPLICA": str(row.id),
         "STATE": row.state,
         "HOSTS": text.hostlist(row.hosts),
-        "STEP": text.number(row.step, 0),
+        "TRAIN_STEP": text.number(row.step, 0),
+        "STEP": text.number(row.step, 0),  # short alias
         "ATTEMPT": text.number(row.attempt, 0),
         "RESTARTS": text.number(row.restarts, 0),
         "COMMITTED": text.number(row.committed, 0),
@@ -275,7 +315,7 @@ def values(row: ReplicaRow, now: float | None = None) -> dict[str, str]:
 def table(
     rows: Iterable[ReplicaRow], now: float | None = None, columns: Sequence[str] = COLUMNS, header: bool = True
 ) -> list[str]:
-    """The table of these replicas. Raises UsageError for an unknown column."""
+    """Formats the replica table. Raises UsageError for an unknown column."""
     body = [text.cells(columns, values(row, now)) for row in rows]
     if not body:
         text.cells(columns, values(ReplicaRow(0)))
@@ -283,7 +323,7 @@ def table(
 
 
 def color(state: str) -> str:
-    """Which colour a state may have, beside its word."""
+    """Returns the display color of a run or replica state: `good`, `warn` or `bad`."""
     if state in (State.FAILED, State.LOST, State.BROKEN) or state.startswith(("FAILED", "DEAD")):
         return "bad"
     if state in RANKS_RUN or state in (State.DONE, State.FINISHED) or state.startswith(("RUNNING", "DONE")):
@@ -292,7 +332,7 @@ def color(state: str) -> str:
 
 
 def to_json(snapshot: Snapshot, now: float, alive: bool | None = None, folder: str = "") -> dict[str, Any]:
-    """The form of `slurm-ft status --json`, schema 1."""
+    """Returns the output of `slurm-ft status --json`, schema 1."""
     return {
         "schema": 1,
         "run": {
@@ -304,7 +344,7 @@ def to_json(snapshot: Snapshot, now: float, alive: bool | None = None, folder: s
             "state": snapshot.state(alive).partition(":")[0],
             "started": text.iso(snapshot.started),
             "elapsed": text.rounded(snapshot.elapsed(now, alive)),
-            "news_age": text.rounded(snapshot.age(now)),
+            "news_age": text.rounded(snapshot.age(now)),  # seconds since the last update
             "exit_code": snapshot.ended,
             "stop": snapshot.stop,
             "restarts": snapshot.restarts,
@@ -334,16 +374,18 @@ def row_json(row: ReplicaRow) -> dict[str, Any]:
 
 
 def with_newest(snapshot: Snapshot, paths: RunPaths) -> Snapshot:
-    """The snapshot with what `state.json` measured, where that can be read."""
+    """Updates a snapshot with the progress in `state.json`, if that file is readable."""
     with contextlib.suppress(RunFolderError):
         return with_measured(snapshot, from_state(read_json(paths.state)))
     return snapshot
 
 
 def with_measured(snapshot: Snapshot, state: Snapshot) -> Snapshot:
-    """The snapshot with the figures of `state.json`, which are newer than the events' samples, where they are of the
-    same attempt, and its time: while all goes well there is an event a minute. What happened, such as a replica's
-    state, stays as the events tell it."""
+    """Copies the timestamp, and each replica's training step, loss and tokens, from `state` where they are newer.
+
+    In steady state, events are written only once a minute, so `state.json` is more recent. Values from a different
+    attempt are ignored, and replica states always come from `snapshot`.
+    """
     rows = {row.id: row for row in state.replicas}
     newest = max((t for t in (snapshot.t, state.t) if t is not None), default=None)
     return replace(snapshot, t=newest, replicas=tuple(_newer(row, rows.get(row.id)) for row in snapshot.replicas))

@@ -1,4 +1,4 @@
-"""Part of a split module."""
+"""Reads from srun's output why Slurm has not created a job step yet."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ from slurm_ft.observe.status import Snapshot
 from slurm_ft.paths import RunPaths
 
 LAUNCHING = "LAUNCHING"
-SAYS = re.compile(
+SRUN_MESSAGE = re.compile(
     r"^srun: (?:Job \d+ step creation (?:temporarily|still) disabled, retrying \((.+)\)|Step created)", re.M
 )
 LOG_BYTES = 1 << 16
 
 
 def with_srun_reasons(snapshot: Snapshot, paths: RunPaths) -> Snapshot:
-    """The snapshot with srun's own words for each replica whose step is awaited."""
+    """Uses srun's message as the reason of each replica that is waiting for its job step."""
     rows = tuple(
-        replace(row, reason=f"Slurm does not create its step yet: {words}")
-        if row.state == LAUNCHING and (words := step_waits(paths, row.id))
+        replace(row, reason=f"waiting for Slurm to create the job step: {reason}")
+        if row.state == LAUNCHING and (reason := _retry_reason(paths, row.id))
         else row
         for row in snapshot.replicas
     )
     return replace(snapshot, replicas=rows)
 
 
-def step_waits(paths: RunPaths, replica: int) -> str:
-    """What the srun of the replica's newest step says last; '' when it waits for nothing."""
+def _retry_reason(paths: RunPaths, replica: int) -> str:
+    """Returns why srun is retrying to create the replica's latest job step, or "" if it is not retrying."""
     steps = list(paths.step_log(replica, 0).parent.glob("step_*.log"))
     newest = max(steps, key=lambda path: int(path.stem.partition("_")[2] or 0), default=None)
     with contextlib.suppress(OSError):
         if newest is not None:
             with newest.open("rb") as file:
                 file.seek(max(0, newest.stat().st_size - LOG_BYTES))
-                found = SAYS.findall(file.read().decode(errors="replace"))
-                return str(found[-1]) if found else ""
+                matches = SRUN_MESSAGE.findall(file.read().decode(errors="replace"))
+                return str(matches[-1]) if matches else ""
     return ""

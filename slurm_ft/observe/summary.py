@@ -1,4 +1,4 @@
-"""Part of a split module."""
+"""The summary that is printed when a run ends."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ from slurm_ft.observe.explain import failure_lines
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.paths import RunPaths
 
-MOST_REPLICAS = 3
+MAX_REPLICAS = 3
 LOG_LINES = 12
 
 
 def exit_summary(paths: RunPaths, code: int) -> list[str]:
-    """The lines to show for a run that ended with this exit code. From the events; from the controller's log
-    when the run did not get as far."""
+    """Returns the lines to print for a run that exited with `code`: its checkpoints and first failures.
+
+    If the run did not record its end, returns the tail of the controller's log instead.
+    """
     if not code:
         return results.lines(ledger_of(paths).checkpoints.results()) if paths.events.exists() else []
     ledger = ledger_of(paths)
@@ -30,10 +32,10 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
         ]
     lines = [f"run ended with exit code {ledger.state.ended}: {ledger.end_reason}"]
     lines += results.lines(ledger.checkpoints.results())
-    shown = (State.FAILED, State.STOPPED) if code == EXIT_PERMANENT else (State.FAILED,)
-    failed = [(r.id, r.first_failure) for r in ledger.state.replicas if r.state in shown and r.first_failure]
-    for replica, failure in failed[:MOST_REPLICAS]:
+    states = (State.FAILED, State.STOPPED) if code == EXIT_PERMANENT else (State.FAILED,)
+    failed = [(r.id, r.first_failure) for r in ledger.state.replicas if r.state in states and r.first_failure]
+    for replica, failure in failed[:MAX_REPLICAS]:
         lines += ["", *failure_lines(replica, failure)]
-    if len(failed) > MOST_REPLICAS:
-        lines.append(f"... and {len(failed) - MOST_REPLICAS} more replicas; see `slurm-ft report`")
+    if len(failed) > MAX_REPLICAS:
+        lines.append(f"... and {len(failed) - MAX_REPLICAS} more replicas; see `slurm-ft report`")
     return lines

@@ -1,10 +1,7 @@
-"""Text for terminals: columns, times, hostlists, and events in plain words.
+"""Formats tables, durations, hostlists and exit codes for display.
 
-Widths are counted in terminal cells, not characters: a CJK character takes two, a combining mark none. Nothing that
-came from a file reaches the terminal with its control characters: `clean` shows them as `?`, so that a host name or a
-traceback can neither move the cursor nor break a table.
-
-A training commits thousands of steps; a person wants to see what changed. So `Narrator` keeps back what repeats.
+Widths are in terminal cells: a CJK character takes two, a combining mark none. Pass all text from files through
+`clean`, so that a node name or a traceback cannot move the cursor or break a table.
 """
 
 from __future__ import annotations
@@ -31,18 +28,18 @@ from slurm_ft.slurm.hostlist import compress
 
 NOTHING = "-"
 ELLIPSIS = "…"
-COLOURS = {"good": "\x1b[32m", "warn": "\x1b[33m", "bad": "\x1b[31m", "dim": "\x1b[2m"}
+COLORS = {"good": "\x1b[32m", "warn": "\x1b[33m", "bad": "\x1b[31m", "dim": "\x1b[2m"}
 RESET = "\x1b[0m"
 
 
 def clean(text: object) -> str:
-    """`text` on one line, without control characters."""
-    words = re.sub(r"[\t\r\n]+", " ", str(text))
-    return "".join("?" if unicodedata.category(char) in ("Cc", "Cs") else char for char in words)
+    """Returns `text` on one line, with control characters replaced by `?`."""
+    line = re.sub(r"[\t\r\n]+", " ", str(text))
+    return "".join("?" if unicodedata.category(char) in ("Cc", "Cs") else char for char in line)
 
 
 def width(text: str) -> int:
-    """How many terminal cells `text` takes."""
+    """Returns the width of `text` in terminal cells."""
     return sum(_cells(char) for char in text)
 
 
@@ -55,7 +52,7 @@ def _cells(char: str) -> int:
 
 
 def wrap(text: str, cells: int, indent: int) -> list[str]:
-    """`text` in lines that take at most `cells` each, all but the first indented. One that fits stays as it is."""
+    """Wraps `text` to a width of `cells`, indenting continuation lines. Text that fits is unchanged."""
     if width(text) <= cells or cells <= 2 * indent:
         return [fit(text, cells)]
     lines = textwrap.wrap(text, cells, subsequent_indent=" " * indent, drop_whitespace=True)
@@ -63,16 +60,16 @@ def wrap(text: str, cells: int, indent: int) -> list[str]:
 
 
 def fit(text: str, cells: int) -> str:
-    """`text`, cut with an ellipsis so that it takes at most `cells`."""
+    """Truncates `text` to a width of `cells`, with an ellipsis."""
     if width(text) <= cells:
         return text
-    kept, used = [], 0
+    chars, used = [], 0
     for char in text:
         used += _cells(char)
         if used > cells - 1:
             break
-        kept.append(char)
-    return "".join(kept) + ELLIPSIS if cells > 0 else ""
+        chars.append(char)
+    return "".join(chars) + ELLIPSIS if cells > 0 else ""
 
 
 def pad(text: str, cells: int, right: bool = False) -> str:
@@ -83,10 +80,7 @@ def pad(text: str, cells: int, right: bool = False) -> str:
 def table(
     columns: Sequence[str], rows: Iterable[Sequence[str]], right: Iterable[str] = (), header: bool = True
 ) -> list[str]:
-    """Lines of a table like squeue's: the names on top, one blank between columns, no frame.
-
-    The last column is not padded. Columns named in `right` are set to the right.
-    """
+    """Formats a table like squeue's. Columns named in `right` are right-aligned. Lines have no trailing spaces."""
     body = [[clean(cell) for cell in row] for row in rows]
     lines = ([list(columns)] if header else []) + body
     widths = [max((width(line[i]) for line in lines), default=0) for i in range(len(columns))]
@@ -98,8 +92,8 @@ def table(
     ]  # fmt: skip
 
 
-def paint(text: str, colour: str, on: bool) -> str:
-    return f"{COLOURS[colour]}{text}{RESET}" if on and colour in COLOURS else text
+def paint(text: str, color: str, on: bool) -> str:
+    return f"{COLORS[color]}{text}{RESET}" if on and color in COLORS else text
 
 
 def plural(count: int, word: str) -> str:
@@ -111,17 +105,17 @@ def number(value: float | None, digits: int) -> str:
 
 
 def finite(value: float | None) -> float | None:
-    """A number as JSON can hold it: NaN and infinity become null."""
+    """Returns None for NaN and infinity, which JSON cannot represent."""
     return value if value is not None and math.isfinite(value) else None
 
 
 def rounded(value: float | None) -> float | None:
-    """Seconds and percents in JSON: to the thousandth."""
+    """Rounds to three decimals for JSON. Returns None for NaN and infinity."""
     return None if finite(value) is None or value is None else round(value, 3)
 
 
 def short(seconds: float) -> str:
-    """A span for people who compare recoveries: `0.4ms`, `0.02s`, `1.4s`, `95s`."""
+    """Formats a recovery time: `0.4ms`, `0.02s`, `1.4s`, `95s`."""
     if seconds < 0.01:
         return f"{1000 * seconds:.1f}ms"
     if seconds < 0.1:
@@ -130,7 +124,7 @@ def short(seconds: float) -> str:
 
 
 def elapsed(seconds: float | None) -> str:
-    """A span as squeue writes it: `1:05`, `2:00:00`, `1-02:00:00`."""
+    """Formats a duration as squeue does: `1:05`, `2:00:00`, `1-02:00:00`."""
     if seconds is None:
         return NOTHING
     minutes, second = divmod(max(0, int(seconds)), 60)
@@ -142,7 +136,7 @@ def elapsed(seconds: float | None) -> str:
 
 
 def iso(t: float | None) -> str | None:
-    """A time as ISO 8601 in UTC, to the millisecond."""
+    """Formats a Unix time as ISO 8601 in UTC, with milliseconds. Returns None if it is out of range."""
     if t is None:
         return None
     try:
@@ -152,7 +146,7 @@ def iso(t: float | None) -> str | None:
 
 
 def hostlist(hosts: Sequence[str]) -> str:
-    """Hosts in Slurm's bracket form, or as they are where that form cannot hold them."""
+    """Formats node names as a Slurm hostlist, or joins them with commas if they cannot be compressed."""
     try:
         return compress([str(host) for host in hosts]) or NOTHING
     except HostlistError:
@@ -163,18 +157,18 @@ SELECTOR = re.compile(r"\d{1,6}(-\d{1,6})?(,\d{1,6}(-\d{1,6})?)*")
 
 
 def selected(selector: str) -> frozenset[int]:
-    """The numbers in a selector such as `1,3,5-8`. Raises UsageError for anything else."""
+    """Parses a replica selector such as `1,3,5-8`. Raises UsageError if it is invalid."""
     if not SELECTOR.fullmatch(selector):
-        raise UsageError(f"`{selector}` does not select replicas", "write it like 2 or 1,3,5-8")
-    chosen: set[int] = set()
+        raise UsageError(f"invalid replica selector `{selector}`", "use a number or a list, such as 2 or 1,3,5-8")
+    replicas: set[int] = set()
     for part in selector.split(","):
         first, _, last = part.partition("-")
-        chosen.update(range(int(first), int(last or first) + 1))
-    return frozenset(chosen)
+        replicas.update(range(int(first), int(last or first) + 1))
+    return frozenset(replicas)
 
 
 def pick(columns: Sequence[str], wanted: str | None) -> list[str]:
-    """The columns of `--format`: `A,B` chooses, `+A` adds to the usual ones. Raises UsageError."""
+    """Parses `--format`: `A,B` selects these columns, and `+A` adds to the default `columns`."""
     if not wanted:
         return list(columns)
     names = [name.strip().upper() for name in wanted.removeprefix("+").split(",") if name.strip()]
@@ -182,33 +176,33 @@ def pick(columns: Sequence[str], wanted: str | None) -> list[str]:
 
 
 def cells(columns: Sequence[str], values: Mapping[str, str]) -> list[str]:
-    """A row with these columns. Raises UsageError, with the known ones, for a column there is not."""
+    """Returns the values of `columns` in order. Raises UsageError for an unknown column."""
     unknown = [name for name in columns if name not in values]
     if unknown:
-        raise UsageError(f"there is no column `{unknown[0]}`", f"columns: {', '.join(values)}")
+        raise UsageError(f"unknown column `{unknown[0]}`", f"columns: {', '.join(values)}")
     return [values[name] for name in columns]
 
 
 EXIT_MEANINGS = {
     EXIT_DONE: "done",
     EXIT_FAILED: "the training failed",
-    EXIT_USAGE: "what was asked cannot be done as asked",
-    EXIT_TRY_AGAIN: "it may work later: requeue it",
-    EXIT_PERMANENT: "it will fail again in the same way: do not requeue it",
-    EXIT_LAUNCH: "Slurm or the local launcher could not start it",
+    EXIT_USAGE: "invalid options or configuration",
+    EXIT_TRY_AGAIN: "temporary failure, requeue to resume",
+    EXIT_PERMANENT: "permanent failure, do not requeue",
+    EXIT_LAUNCH: "Slurm or the local launcher could not start the run",
 }
 
 
 def exit_meaning(code: int | None) -> str:
-    """An exit code of slurm-ft, a rank or a step, in words."""
+    """Describes the exit code of a run, a rank or a job step."""
     if code is None:
-        return "it has not ended"
+        return "still running"
     if code in EXIT_MEANINGS:
         return EXIT_MEANINGS[code]
-    return f"ended by {_signal_name(code - 128)}" if 128 < code < 193 else "a code of the program's own"
+    return f"terminated by {_signal_name(code - 128)}" if 128 < code < 193 else "the program's own exit code"
 
 
-def _signal_name(number: int) -> str:  # that of slurm_ft.processes comes with asyncio
+def _signal_name(number: int) -> str:  # duplicated from slurm_ft.processes to avoid importing asyncio
     try:
         return signal.Signals(number).name
     except ValueError:
@@ -219,18 +213,18 @@ UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
 
 
 def span(seconds: float) -> str:
-    """A span for people, by its two largest units: `2.4 s`, `3 min 20 s`, `1 d 6 h`."""
+    """Formats a duration in its two largest units: `2.4 s`, `3 min 20 s`, `1 d 6 h`."""
     if seconds < 10:
         return f"{seconds:.1f} s" if seconds >= 0.1 else f"{1000 * max(0.0, seconds):.0f} ms"
-    left, parts = round(seconds), []
+    remaining, parts = round(seconds), []
     for size, unit in UNITS:
-        count, left = divmod(left, size)
+        count, remaining = divmod(remaining, size)
         parts.append(f"{count} {unit}" if count else "")
     first = next(index for index, part in enumerate(parts) if part)
     return " ".join(filter(None, parts[first : first + 2]))
 
 
 def utc_time(t: float | None) -> str:
-    """A time of day for people, in UTC."""
-    found = iso(t)
-    return "an unknown time" if found is None else f"{found[:10]} {found[11:19]} UTC"
+    """Formats a Unix time like `2025-01-31 12:00:00 UTC`."""
+    timestamp = iso(t)
+    return "an unknown time" if timestamp is None else f"{timestamp[:10]} {timestamp[11:19]} UTC"

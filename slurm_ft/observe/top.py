@@ -1,7 +1,7 @@
-"""`slurm-ft top`: a run on the whole terminal, drawn by textual.
+"""`slurm-ft top`: a full-screen terminal view of a run, built on textual.
 
-`Watch` reads the run folder in a thread of its own and hands out a `View`, so the screen answers however slow a file
-system is. What comes from files is shown as `rich` text or cleaned: neither markup nor control characters in it count.
+The run folder is read in a background thread, so the screen stays responsive on a slow file system. Markup and control
+characters in text from files are never interpreted.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ from slurm_ft.errors import SlurmFTError
 from slurm_ft.observe import logs, status, text
 from slurm_ft.observe.incidents import OUTCOMES, Incident
 from slurm_ft.observe.stacks import NO_STACKS, newest_stacks
-from slurm_ft.observe.top_data import KEPT, View, Watch
+from slurm_ft.observe.top_data import MAX_HISTORY, View, Watch
 
-LOOK_SECONDS = 1.0
-LOOK_SHARE = 10
-"""A look that is much work, in a large run, is followed by a pause of so many times that."""
+REFRESH_SECONDS = 1.0
+PAUSE_FACTOR = 10
+"""After a refresh, wait this many times its CPU time, to limit CPU use on large runs."""
 
 
 BARS = "▁▂▃▄▅▆▇█"
-COLOURS = {"good": "green", "warn": "yellow", "bad": "red"}
+COLORS = {"good": "green", "warn": "yellow", "bad": "red"}
 ESCAPES = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)?|[@-Z\\-_])")
 
 
 def plain(line: str) -> str:
-    """A log's line without colours, as it stands after a progress bar has written over itself."""
+    """Strips escape sequences from a log line, and the text that a progress bar overwrote."""
     return text.clean(ESCAPES.sub("", line).rstrip("\r\n").rpartition("\r")[2].expandtabs())
 
 
 def sparkline(points: Sequence[tuple[int, float]], cells: int) -> str:
-    """These values over their steps, in so many cells; a blank where there is none."""
+    """Draws (training step, value) points in at most `cells` characters, with spaces where data is missing."""
     if not points or cells < 1:
         return ""
     first, last = min(points)[0], max(points)[0]
@@ -57,23 +57,23 @@ def sparkline(points: Sequence[tuple[int, float]], cells: int) -> str:
 
 
 def count(value: float) -> str:
-    """`950`, `12.3k`, `4.5M`."""
+    """Abbreviates a number: `950`, `12.3k`, `4.5M`."""
     for size, unit in ((1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")):
         if value >= size:
             return f"{value / size:.1f}{unit}"
     return f"{value:.0f}"
 
 
-def figures(view: View) -> str:
-    """The line below the headline; what is not known is left out."""
-    snapshot, speed = view.snapshot, view.steps_a_second
-    found = [] if view.goodput is None else [f"goodput {view.goodput:.1f} %"]
-    found += [] if snapshot.step is None else [f"step {snapshot.step}"]
+def stats_line(view: View) -> str:
+    """Returns the line with goodput, training step, throughput and remaining time. Unknown values are omitted."""
+    snapshot, speed = view.snapshot, view.steps_per_second
+    parts = [] if view.goodput is None else [f"goodput {view.goodput:.1f} %"]
+    parts += [] if snapshot.step is None else [f"training step {snapshot.step}"]
     if speed:
-        found.append(f"{speed:.1f} steps/s" if speed >= 1 else f"{1 / speed:.1f} s/step")
-    found += [f"{count(view.tokens_a_second)} tokens/s"] if view.tokens_a_second else []
-    found += [] if view.time_left is None else [f"time left {text.elapsed(view.time_left)}"]
-    return "   ".join(found)
+        parts.append(f"{speed:.1f} steps/s" if speed >= 1 else f"{1 / speed:.1f} s/step")
+    parts += [f"{count(view.tokens_per_second)} tokens/s"] if view.tokens_per_second else []
+    parts += [] if view.time_left is None else [f"{text.elapsed(view.time_left)} left"]
+    return "  ".join(parts)
 
 
 def loss_line(view: View, cells: int) -> str:
@@ -83,92 +83,96 @@ def loss_line(view: View, cells: int) -> str:
     return f"loss {sparkline(view.losses, cells - 5 - len(newest))}{newest}"
 
 
-def below(view: View) -> list[str]:
-    """What stands below the replicas: what their owner must know, and the last incidents."""
-    return [*map(text.clean, view.notes), *(incident_line(one, view.now) for one in reversed(view.incidents))]
+def footer_lines(view: View) -> list[str]:
+    """Returns the warnings and recent incidents to show below the table."""
+    return [*map(text.clean, view.notes), *(incident_line(incident, view.now) for incident in reversed(view.incidents))]
 
 
 def styled(column: str, cell: str, cells: int) -> Text:
-    """A cell of the table, cut to so many cells."""
-    style = COLOURS[status.color(cell)] if column == "STATE" else ""
+    """Returns a table cell, colored and truncated to a width of `cells`."""
+    style = COLORS[status.color(cell)] if column == "STATE" else ""
     return Text(text.fit(text.clean(cell), cells), style, justify="right" if column in status.RIGHT else "left")
 
 
 def incident_line(incident: Incident, now: float) -> str:
     where = f" on {incident.host}" if incident.host else ""
-    asked = " (injected)" if incident.injected else ""
-    end = incident.repaired_after
-    after = f" {incident.rung}, trains after {text.short(end)}" if incident.rung and end is not None else ""
+    injected = " (injected)" if incident.injected else ""
+    end = incident.recovery_seconds
+    after = (
+        f" recovered {incident.restart_description} in {text.short(end)}" if incident.rung and end is not None else ""
+    )
     outcome = after or f" {OUTCOMES[incident.outcome]}"
     return text.clean(
-        f"{text.elapsed(now - incident.failed)} ago  {incident.label} {incident.cause}{where}{asked}:{outcome}"
+        f"{text.elapsed(now - incident.failed)} ago  "
+        f"{incident.label} {incident.cause_description}{where}{injected}:{outcome}"
     )
 
 
 COLUMNS = ("REPLICA", "STATE", "HOSTS", "STEP", "RESTARTS", "LOSS", "REASON")
-WIDEST_HOSTS = 16
+MAX_HOSTS_WIDTH = 16
 FOLLOWED_LINES = 200
-EXPLAINED = 4
-"""Columns by which what follows on a long line is indented."""
+WRAP_INDENT = 4
+"""Indentation of wrapped lines in the explanation."""
 
 
-def beside(work: Callable[[], None]) -> None:
-    """Do this in a thread that nobody waits for, whatever file system it hangs on."""
+def run_in_background(work: Callable[[], None]) -> None:
+    """Runs `work` in a daemon thread, so that a hung file system cannot block quitting."""
     threading.Thread(target=work, daemon=True).start()
 
 
 class Detail(Screen[None]):
-    """Text about one replica over the whole screen. `fill` runs in a thread and writes it, until `left` is set."""
+    """Full-screen text about one replica. `fill` produces the text in a thread and must return once `dismissed` is
+    set."""
 
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape,q", "back", "back", key_display="q")]
 
     def __init__(self, title: str, fill: Callable[[Detail], None]) -> None:
         super().__init__()
-        self._words, self._fill, self.left = title, fill, threading.Event()
+        self._heading, self._fill, self.dismissed = title, fill, threading.Event()
 
     def compose(self) -> ComposeResult:
-        yield Static(Text(self._words, no_wrap=True), classes="title")
-        yield Log(max_lines=KEPT)
+        yield Static(Text(self._heading, no_wrap=True), classes="title")
+        yield Log(max_lines=MAX_HISTORY)
         yield Footer()
 
     def on_mount(self) -> None:
         self.query_one(Log).focus()
-        beside(self._work)
+        run_in_background(self._work)
 
     def _work(self) -> None:
         try:
             self._fill(self)
         except (OSError, SlurmFTError) as error:
-            self.tell([str(error)])
+            self.append_lines([str(error)])
 
     def on_unmount(self) -> None:
-        self.left.set()
+        self.dismissed.set()
 
     def action_back(self) -> None:
         self.dismiss()
 
-    def tell(self, lines: Sequence[str], to_end: bool = False) -> None:
-        """Add lines, from the thread."""
-        if lines and not self.left.is_set():
-            told = [plain(line) or " " for line in lines]  # textual leaves out empty ones
-            self.call_later(self.query_one(Log).write_lines, told, to_end)
+    def append_lines(self, lines: Sequence[str], to_end: bool = False) -> None:
+        """Appends lines to the screen. Called from the background thread."""
+        if lines and not self.dismissed.is_set():
+            cleaned = [plain(line) or " " for line in lines]  # textual drops empty lines
+            self.call_later(self.query_one(Log).write_lines, cleaned, to_end)
 
 
 class Lines(io.BytesIO):
-    """Takes what `logs.follow` writes, and tells it to a screen when a look is over."""
+    """Buffers the output of `logs.follow` and appends it to a screen on each flush."""
 
     def __init__(self, screen: Detail) -> None:
         super().__init__()
         self._screen = screen
 
     def flush(self) -> None:
-        self._screen.tell(self.getvalue().decode(errors="replace").split("\n")[:-1][-KEPT:], to_end=True)
+        self._screen.append_lines(self.getvalue().decode(errors="replace").split("\n")[:-1][-MAX_HISTORY:], to_end=True)
         self.seek(0)
         self.truncate()
 
 
 class Replicas(DataTable[Text]):
-    """The table, whose keys the footer names."""
+    """The replica table. Redefines the arrow keys so that the footer shows them."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("up", "cursor_up", "replica", key_display="↑↓"),
@@ -177,7 +181,7 @@ class Replicas(DataTable[Text]):
 
 
 class Top(App[None]):
-    """The run, its replicas and its last incidents."""
+    """The main screen: run summary, replica table and recent incidents."""
 
     ENABLE_COMMAND_PALETTE = False
     CSS = """
@@ -196,9 +200,9 @@ class Top(App[None]):
     ]
 
     def __init__(self, watch: Watch) -> None:
-        super().__init__(ansi_color=True)  # the terminal's own colours, or none with NO_COLOR
+        super().__init__(ansi_color=True)  # the terminal's own colors, or none with NO_COLOR
         self.theme = "ansi-dark"
-        self._watch, self._left = watch, threading.Event()
+        self._watch, self._quitting = watch, threading.Event()
         self._rows: list[tuple[str, ...]] = []
         self._widths: list[int] = []
 
@@ -212,76 +216,76 @@ class Top(App[None]):
 
     def on_mount(self) -> None:
         self.query_one(Replicas).focus()
-        beside(self._read)
+        run_in_background(self._read)
 
     def on_unmount(self) -> None:
-        self._left.set()
+        self._quitting.set()
 
     def _read(self) -> None:
         pause = 0.0
-        while not self._left.wait(pause):
-            worked = time.thread_time()
+        while not self._quitting.wait(pause):
+            cpu_start = time.thread_time()
             try:
-                self.call_later(self.show, self._watch.look())
+                self.call_later(self.show, self._watch.poll())
             except (OSError, SlurmFTError) as error:
-                self.call_later(self._fail, text.clean(f"the run cannot be read: {error}"))
-            pause = max(LOOK_SECONDS, LOOK_SHARE * (time.thread_time() - worked))
+                self.call_later(self._fail, text.clean(f"cannot read the run: {error}"))
+            pause = max(REFRESH_SECONDS, PAUSE_FACTOR * (time.thread_time() - cpu_start))
 
-    def _fail(self, words: str) -> None:
+    def _fail(self, message: str) -> None:
         if self.is_running:
-            self.screen_stack[0].query_one("#headline", Static).update(Text(words))
+            self.screen_stack[0].query_one("#headline", Static).update(Text(message))
 
     def show(self, view: View) -> None:
-        """Draw what is new."""
+        """Updates the widgets from `view`."""
         if not self.is_running:  # An update can arrive after quitting has removed the widgets.
             return
         cells = self.size.width
         state = view.snapshot.state(view.alive)
         top = Text(text.fit(status.headline(view.snapshot, view.now, view.alive), cells))
-        top.highlight_words([state], COLOURS[status.color(state)])
+        top.highlight_words([state], COLORS[status.color(state)])
         lines = {
             "headline": top,
-            "figures": Text(text.fit(figures(view), cells)),
+            "figures": Text(text.fit(stats_line(view), cells)),
             "loss": Text(loss_line(view, cells)),
-            "incidents": Text("\n".join(text.fit(line, cells) for line in below(view)), no_wrap=True),
+            "incidents": Text("\n".join(text.fit(line, cells) for line in footer_lines(view)), no_wrap=True),
         }
         for name, line in lines.items():
-            found = self.screen_stack[0].query_one(f"#{name}", Static)
-            found.display = bool(line)
-            found.update(line)
+            widget = self.screen_stack[0].query_one(f"#{name}", Static)
+            widget.display = bool(line)
+            widget.update(line)
         self._show_rows(view)
 
     def _show_rows(self, view: View) -> None:
-        """Write the cells that differ: of 512 replicas few do."""
+        """Updates only the cells that changed, which keeps tables with hundreds of replicas fast."""
         table = self.screen_stack[0].query_one(Replicas)
         rows = [tuple(text.cells(COLUMNS, status.values(row))) for row in view.snapshot.replicas]
         widths = self._column_widths(rows)
         if len(rows) != len(self._rows) or widths != self._widths:
-            chosen = table.cursor_row
+            selected = table.cursor_row
             table.clear(columns=True)
             for name, width in zip(COLUMNS, widths, strict=True):
                 table.add_column(Text(name), width=width)
             table.add_rows([Text() for _ in COLUMNS] for _ in rows)
-            table.move_cursor(row=chosen)
+            table.move_cursor(row=selected)
             self._rows, self._widths = [("",) * len(COLUMNS)] * len(rows), widths
-        for place, (row, before) in enumerate(zip(rows, self._rows, strict=True)):
+        for index, (row, before) in enumerate(zip(rows, self._rows, strict=True)):
             for column, cell in enumerate(row):
                 if cell != before[column]:
                     shown = styled(COLUMNS[column], cell, widths[column])
-                    table.update_cell_at(Coordinate(place, column), shown)
+                    table.update_cell_at(Coordinate(index, column), shown)
         self._rows = rows
 
     def _column_widths(self, rows: Sequence[tuple[str, ...]]) -> list[int]:
-        """None ever shrinks, and the last one has what is left."""
-        *found, _ = (max(map(text.width, column)) for column in zip(COLUMNS, *rows, strict=True))
-        found[COLUMNS.index("HOSTS")] = min(found[COLUMNS.index("HOSTS")], WIDEST_HOSTS)
-        found = [max(pair) for pair in zip(found, self._widths or found, strict=False)]
-        return [*found, max(len(COLUMNS[-1]), self.size.width - sum(found) - 2 * len(COLUMNS) - 1)]
+        """Returns the column widths. Columns never shrink, except the last, which takes the remaining space."""
+        *widths, _ = (max(map(text.width, column)) for column in zip(COLUMNS, *rows, strict=True))
+        widths[COLUMNS.index("HOSTS")] = min(widths[COLUMNS.index("HOSTS")], MAX_HOSTS_WIDTH)
+        widths = [max(pair) for pair in zip(widths, self._widths or widths, strict=False)]
+        return [*widths, max(len(COLUMNS[-1]), self.size.width - sum(widths) - 2 * len(COLUMNS) - 1)]
 
     # -- keys
 
     def _replica(self) -> int | None:
-        """The number of the chosen one."""
+        """Returns the number of the selected replica."""
         row = self.screen_stack[0].query_one(Replicas).cursor_row
         return int(self._rows[row][0]) if 0 <= row < len(self._rows) else None
 
@@ -297,31 +301,31 @@ class Top(App[None]):
 
     def _follow(self, screen: Detail, replica: int) -> None:
         def pause(_: float) -> None:
-            screen.left.wait(LOOK_SECONDS)
+            screen.dismissed.wait(REFRESH_SECONDS)
 
         ranks = {log.rank for log in logs.available(self._watch.paths) if log.replica == replica}
         if not ranks:
-            screen.tell(["no rank of it has started yet"])
+            screen.append_lines(["no rank of this replica has started yet"])
         target = logs.LogTarget(frozenset({replica}), rank=0 if ranks <= {0} else None)
         logs.follow(
             self._watch.paths,
             target,
             Lines(screen),
-            screen.left.is_set,
+            screen.dismissed.is_set,
             lines=FOLLOWED_LINES,
             wait=pause,
-            say=lambda words: screen.tell([f"-- {words}"]),
+            notify=lambda message: screen.append_lines([f"-- {message}"]),
         )
 
     def action_explain(self) -> None:
         self._open("explanation", self._explain)
 
     def _explain(self, screen: Detail, replica: int) -> None:
-        lines = (text.wrap(line, self.size.width - 2, EXPLAINED) for line in self._watch.explain(replica))
-        screen.tell([part for wrapped in lines for part in wrapped])
+        lines = (text.wrap(line, self.size.width - 2, WRAP_INDENT) for line in self._watch.explain(replica))
+        screen.append_lines([part for wrapped in lines for part in wrapped])
 
     def action_stacks(self) -> None:
-        self._open("newest stacks", self._tell_stacks)
+        self._open("newest stacks", self._show_stacks)
 
-    def _tell_stacks(self, screen: Detail, replica: int) -> None:
-        screen.tell(newest_stacks(self._watch.paths, replica) or NO_STACKS)
+    def _show_stacks(self, screen: Detail, replica: int) -> None:
+        screen.append_lines(newest_stacks(self._watch.paths, replica) or NO_STACKS)

@@ -1,4 +1,4 @@
-"""Part of a split module."""
+"""Tracks a run's state for commands that wait for something to happen."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from slurm_ft.paths import RunPaths
 
 
 class RunWatch:
-    """A run's newest state as its events and `state.json` tell it."""
+    """The current state of a run, read from its event log and `state.json`."""
 
     def __init__(self, paths: RunPaths) -> None:
         self._paths = paths
         self.ledger, self._follower = ledger.read(paths)
 
     def poll(self) -> list[Event]:
-        """Take in what is new, and give it."""
-        news = self._follower.poll()
-        self.ledger.take(news)
-        return news
+        """Applies the new events to the ledger and returns them."""
+        events = self._follower.poll()
+        self.ledger.take(events)
+        return events
 
     @property
     def started(self) -> bool:
@@ -34,12 +34,12 @@ class RunWatch:
     def ended(self) -> int | None:
         return self.ledger.state.ended
 
-    def runs(self, replica: int) -> bool:
-        """Do its ranks run?"""
+    def is_running(self, replica: int) -> bool:
+        """Returns whether the replica's ranks are running."""
         return self.ledger.state.replicas[replica].state in RANKS_RUN
 
     def step_of(self, replica: int) -> int:
-        """The training step that a replica has reached; -1 before the first."""
+        """Returns the replica's current training step, or -1 if it has not reported one."""
         step = self.ledger.training.of(replica).step
         steps = [-1 if step is None else step]
         with contextlib.suppress(RunFolderError):

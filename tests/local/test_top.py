@@ -68,7 +68,7 @@ def test_the_screen_shows_the_restart_of_a_rank(run: Run) -> None:
         run.inject(1, "kill")
         run.wait_until(lambda: screen.shows("1 restart "), 60, "the restart is")
         run.wait_until(
-            lambda: screen.shows("1-0 SIGKILL on local1 (injected): in place, trains after"), 60, "the repair is"
+            lambda: screen.shows("1-0 SIGKILL on local1 (injected): recovered in place in"), 60, "the repair is"
         )
         assert COLOUR.search(screen.written) is None, "NO_COLOR is heeded"
         screen.press("q")

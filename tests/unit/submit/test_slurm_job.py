@@ -116,7 +116,7 @@ def test_python_api_watches_the_jobs_cluster(cluster_b: Path) -> None:
     run = Cluster("slurm", runs=cluster_b / "runs", shared=True, clusters="b").submit(
         RunSpec("x", ReplicaSpec(("true",)), replicas=2)
     )
-    watch = run._gone()
+    watch = run._abandoned_check()
     assert isinstance(watch, JobWatch)
     assert watch._slurm._commands.cluster == "b"
 

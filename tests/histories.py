@@ -1,4 +1,4 @@
-"""Histories of runs, built by hand, for the tests of everything that reads a run."""
+"""Synthetic event logs for testing code that reads a run."""
 
 from __future__ import annotations
 
@@ -20,12 +20,14 @@ TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 7, in <
 class History:
     """Collects events. Times are seconds after the start of the run."""
 
-    def __init__(self, replicas: int = 2, **facts: Any) -> None:
+    def __init__(self, replicas: int = 2, **overrides: Any) -> None:
         self.events: list[Event] = []
         self.replicas = replicas
         hosts = [[f"node{i + 1}"] for i in range(replicas)]
-        about = {"session": "a", "name": "titan", "job_id": "4711", "cluster": "slurm", "head_host": "node1"}
-        self.at(0, Kind.RUN_STARTED, replicas=hosts, spares=[], ranks_per_host=1, min_replicas=1, **about | facts)
+        defaults = {"session": "a", "name": "titan", "job_id": "4711", "cluster": "slurm", "head_host": "node1"}
+        self.at(
+            0, Kind.RUN_STARTED, replicas=hosts, spares=[], ranks_per_host=1, min_replicas=1, **defaults | overrides
+        )
 
     def at(self, t: float, kind: Kind, replica: int | None = None, /, **data: Any) -> History:
         self.events.append(Event(T0 + t, kind, replica, data))
@@ -68,8 +70,8 @@ class History:
 
     def killed(self, t: float, replica: int, attempt: int = 1, **more: Any) -> History:
         data = {"what": "rank 0 was killed by SIGKILL", "code": None, "signal": "SIGKILL", "age": 0.02, "traceback": ""}
-        place = {"rank": 0, "host": f"node{replica + 1}", "log": f"replicas/{replica}/attempt_{attempt}/0.log"}
-        return self.at(t, Kind.RANK_FAILED, replica, attempt=attempt, **data | place | more)
+        origin = {"rank": 0, "host": f"node{replica + 1}", "log": f"replicas/{replica}/attempt_{attempt}/0.log"}
+        return self.at(t, Kind.RANK_FAILED, replica, attempt=attempt, **data | origin | more)
 
     def cleared(self, t: float, replica: int, attempt: int = 1) -> History:
         self.at(t, Kind.CLEARING, replica)
@@ -85,7 +87,7 @@ class History:
 
 
 def healed_run() -> list[Event]:
-    """Three replicas train 20 steps of one second; replica 2 is killed at 15.32 s and heals; all end well."""
+    """Three replicas train 20 steps of one second. Replica 2 is killed at 15.32 s and heals. All exit with code 0."""
     h = History(3)
     for replica in range(3):
         h.launch(0.1, replica).ranks(0.5, replica).joins(2.0, replica).progressed(5.0, replica)
@@ -103,7 +105,7 @@ def healed_run() -> list[Event]:
 
 
 def failed_run() -> list[Event]:
-    """Two replicas; the program of replica 1 crashes at once, each time, until it is given up."""
+    """Two replicas, of which replica 1 is in a crash loop until it runs out of restarts."""
     h = History(2)
     for replica in range(2):
         h.launch(0.1, replica).ranks(0.5, replica)
@@ -122,7 +124,7 @@ def failed_run() -> list[Event]:
 
 
 def write_run(root: Path, events: list[Event], state: dict[str, Any] | None = None, name: str = "titan") -> RunPaths:
-    """A run folder with these events and, if given, this state."""
+    """Creates a run folder with these events and, optionally, a `state.json`."""
     paths = RunPaths(root)
     paths.create()
     spec = RunSpec(name=name, replica=ReplicaSpec(("python", "train.py")), replicas=2)
@@ -135,28 +137,34 @@ def write_run(root: Path, events: list[Event], state: dict[str, Any] | None = No
 
 
 def golden(name: str, text: str) -> None:
-    """Compare with the recorded file. UPDATE_GOLDEN=1 records it anew."""
+    """Compares `text` with a golden file. Set UPDATE_GOLDEN=1 to rewrite the file."""
     path = Path(__file__).parent / "golden" / name
     if os.environ.get("UPDATE_GOLDEN"):
         path.write_text(text, encoding="utf-8")
-    assert text == path.read_text(encoding="utf-8"), f"{name} differs; UPDATE_GOLDEN=1 records it anew"
+    assert text == path.read_text(encoding="utf-8"), f"{name} differs; UPDATE_GOLDEN=1 rewrites it"
 
 
 def long_run(replicas: int, seconds: int, failures: int) -> list[Event]:
-    """All replicas commit a step a second. Now and then one is killed, and is back after ten steps."""
+    """All replicas commit one step per second. At regular intervals one is killed, and rejoins after ten steps."""
     h = History(replicas)
     for replica in range(replicas):
         h.launch(0.1, replica).ranks(1, replica).joins(5, replica).progressed(10, replica)
     every = seconds // (failures + 1)
     attempts, step = [1] * replicas, 10
 
-    def trains(until: int, who: range | list[int]) -> None:
+    def trains(until: int, members: range | list[int]) -> None:
         nonlocal step
         while step < until:
             last = min(until, step + 60)
-            told = {"replicas": to_ranges(who), "t": [T0 + step + 1, T0 + last], "steps": [step + 1, last]}
+            batch = {"replicas": to_ranges(members), "t": [T0 + step + 1, T0 + last], "steps": [step + 1, last]}
             loss = round(2 + 60 / (10 + last**0.5), 4)
-            group = {**told, "quorum_id": sum(attempts), "train": [step + 1, last], "loss": loss, "tokens": 4096 * last}
+            group = {
+                **batch,
+                "quorum_id": sum(attempts),
+                "train": [step + 1, last],
+                "loss": loss,
+                "tokens": 4096 * last,
+            }
             h.at(last + 0.01, Kind.COMMITS, groups=[group])
             step = last
 

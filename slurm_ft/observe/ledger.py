@@ -30,7 +30,7 @@ class Attempt:
     replica: int
     number: int
     started: float
-    rung: str = ""
+    restart_level: str = ""
     first: float | None = None
     newest: float | None = None
     end: float | None = None

@@ -86,7 +86,7 @@ def _bar(incident: Incident, number: int, axis: Axis, scale: float) -> Bar:
         at = max(at, seconds)
     duration = incident.recovery_seconds
     outcome = OUTCOMES[incident.outcome] + (
-        f" {incident.restart_description}" if incident.rung and incident.outcome == "healed" else ""
+        f", {incident.restart_description}" if incident.restart_level and incident.outcome == "healed" else ""
     )
     outcome += f": {incident.why}" if incident.why and incident.why != incident.what else ""
     return Bar(

@@ -191,7 +191,7 @@ def incident_lines(incident: Incident, survivors: bool) -> list[str]:
     names = [name for name in STAGES if name in incident.stages and not (name == "progressed" and commits)]
     stages = [f"{name} {text.short(incident.stages[name])}" for name in names]
     line = "  ".join([f"{incident.label} {incident.cause_description}", *stages])
-    line += f"  ({incident.restart_description})" if incident.rung else ""
+    line += f"  ({incident.restart_description})" if incident.restart_level else ""
     if incident.outcome != "healed":
         line += f"  {OUTCOMES[incident.outcome]}" + (f": {incident.why}" if incident.why else "")
     line = f"  {text.clean(line)}"

@@ -99,7 +99,9 @@ def incident_line(incident: Incident, now: float) -> str:
     injected = " (injected)" if incident.injected else ""
     end = incident.recovery_seconds
     after = (
-        f" recovered {incident.restart_description} in {text.short(end)}" if incident.rung and end is not None else ""
+        f" recovered {incident.restart_description} in {text.short(end)}"
+        if incident.restart_level and end is not None
+        else ""
     )
     outcome = after or f" {OUTCOMES[incident.outcome]}"
     return text.clean(

@@ -54,7 +54,7 @@ def test_install_load_copy_submit_lose_a_host_and_read_what_happened(
         devcluster.revive_host(dead)
     spare = found(Kind.HOST_REPLACED, 1)[-1].data["spare"]
     assert "code 0\n" in out
-    assert "(spare)" in out
-    assert f"the spare {spare} takes the place of {dead}" in (tmp_path / "followed").read_text()
+    assert "(on a spare node)" in out
+    assert f"spare node {spare} replaces {dead}" in (tmp_path / "followed").read_text()
     # Slurm's word or the silence of the agent, whichever came first.
     assert f"first failure of replica 1: the agent on {dead}" in out or f"Node failure on {dead}" in out

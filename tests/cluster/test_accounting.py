@@ -72,8 +72,8 @@ def test_a_run_that_repaired_itself_is_reconciled_with_slurms_rows_and_its_deriv
     derived = found["jobs"][0]["derived_exit_code"]
     assert derived == "0:9"
     [note] = [note for note in found["notes"] if "derived exit code" in note]
-    assert f"step {steps['sft-r1-s1']['id']} (sft-r1-s1)" in note and "the run ended with 0" in note
-    assert any("repaired in place" in note for note in found["notes"])
+    assert f"step {steps['sft-r1-s1']['id']} (sft-r1-s1)" in note and "the run succeeded" in note
+    assert any("recovered in place" in note for note in found["notes"])
     text = job.slurm_ft("report", str(job.run), "--sacct")
     assert "sft-r1-s2 COMPLETED" in text and "note: " in text
 

@@ -23,5 +23,5 @@ def test_killed_job_resumes_from_its_periodic_checkpoint(devcluster, submit, tmp
 
     (tmp_path / "ledger").unlink()
     (tmp_path / "go").touch()
-    assert f"last checkpoint (step {last.step}): {last.path}" in submit(*arguments).finish(0)
+    assert f"last checkpoint (training step {last.step}): {last.path}" in submit(*arguments).finish(0)
     assert (tmp_path / "ledger").read_text().split()[2] == str(last.step + 1)

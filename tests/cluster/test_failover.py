@@ -132,7 +132,7 @@ def test_the_head_host_dies_and_its_run_goes_on_in_the_same_job(devcluster: DevC
     print(report)
     line = next(line for line in report.splitlines() if "head head lost  detected" in line)
     assert all(stage in line for stage in ("head ", "controller ", "adopted ", "committed ", "(to node")), line
-    assert f"the head on {dead} was not heard for" in out
+    assert f"no heartbeat from the head on {dead} for" in out
     assert "DONE:0" in job.slurm_ft("status", str(job.run))
 
 

@@ -178,7 +178,7 @@ def test_titan_survives_the_kill_of_a_rank_and_of_an_agent_in_one_job_while_its_
     assert {e.replica for e in _commits_of_peers(job, lost, again)} == {0, 2}
     assert all(event.data["attempt"] == 1 for event in job.events(Kind.COMMIT, 0))
     report = job.slurm_ft("report", str(job.run))
-    assert "incidents: 2" in report and "survivors lost 0 steps" in report
+    assert "incidents: 2" in report and "survivors lost 0 training steps" in report
 
     undisturbed = submit(*titan, STEPS, folder="undisturbed")
     undisturbed.finish(0)
@@ -237,7 +237,7 @@ def test_a_dead_host_is_replaced_by_a_spare_in_the_same_job(devcluster: DevClust
     assert job.events(Kind.STEP_LAUNCHED, 1)[-1].data["name"].startswith("sft-spare-")
     assert [len(job.events(Kind.RANKS_STARTED, replica)) for replica in (0, 1)] == [1, 2]
     assert len(_job_ids(job)) == 1
-    assert "(spare)" in job.slurm_ft("report", str(job.run))
+    assert "(on a spare node)" in job.slurm_ft("report", str(job.run))
 
 
 def test_a_killed_srun_client_does_not_leave_its_ranks_behind(submit) -> None:

@@ -116,13 +116,13 @@ def test_waiting_can_be_bounded_and_the_run_goes_on(cluster: slurm_ft.Cluster) -
     assert run.exit_code is None
     assert "TERM" in run.cancel()
     assert run.wait(60) == 143
-    assert "ended already" in run.cancel()
+    assert "already ended" in run.cancel()
 
 
 def test_what_is_wrong_is_refused_before_anything_starts(cluster: slurm_ft.Cluster, tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="--min-replicas"):
         cluster.submit(RunSpec("x", ReplicaSpec(("true",)), 1, policy=Policy(min_replicas=2)))
-    with pytest.raises(UsageError, match="no kind of cluster"):
+    with pytest.raises(UsageError, match="unknown cluster kind"):
         slurm_ft.Cluster("slum")
     with pytest.raises(RunFolderError, match="no run"):
         Run.attach("last", tmp_path / "none")

@@ -64,11 +64,11 @@ def test_the_dashboard_opens_and_changes_after_a_kill_without_a_reload(run: Run,
         tab.on("pageerror", lambda error: wrong.append(str(error)))
         tab.goto(address)
         assert "token" not in tab.url and address.startswith(tab.url)
-        sees(tab, "Yes, all 2 replicas train")
+        sees(tab, "Yes, all 2 replicas are training")
         tab.evaluate("() => { window.same = true; }")
         run.inject(1, "kill")
         sees(tab, "Replica 1: rank 0 was killed by SIGKILL")
-        sees(tab, "repaired, in place")
+        sees(tab, "recovered, in place")
         assert tab.evaluate("() => window.same")
         with tab.expect_popup() as popup:
             tab.click('a[href="log/1/2/0"]')
@@ -80,7 +80,7 @@ def test_the_dashboard_opens_and_changes_after_a_kill_without_a_reload(run: Run,
 
         assert run.finished() == 0
         run.until(Kind.RUN_ENDED)
-        sees(tab, "Yes, it has ended well")
+        sees(tab, "Yes, it finished successfully")
         assert wrong == []
     sees(tab, "no connection")
 

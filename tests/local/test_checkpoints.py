@@ -41,7 +41,7 @@ def test_interval_and_retention(run, mode, options, steps):
     assert code == 0, words
     assert [entry["step"] for entry in listed(run)] == [*steps, 37]
     assert on_disk(run) == {f"0-{step}" for step in [*steps, "final"]}
-    assert f"final model (step 37): {run.folder}/checkpoints/0-final" in words
+    assert f"final model (training step 37): {run.folder}/checkpoints/0-final" in words
 
 
 def test_independent_replicas_resume_from_their_own_checkpoints(run):
@@ -135,7 +135,7 @@ def test_final_writer_outlives_its_peers_and_decides_the_exit_code(run, killed):
         assert listed(run)[-1]["model"] == model
         found = report.of_run(run.paths)
         assert report.to_json(found)["run"]["final_model"] == model
-        assert f"final model (step 3): {model}" in report.lines(found)
+        assert f"final model (training step 3): {model}" in report.lines(found)
         assert model in page.of_run(run.paths)
 
 

@@ -64,7 +64,7 @@ def test_what_cannot_be_struck_is_refused_with_a_reason(run: Run) -> None:
         ("--replica=0", "--kind=srun"): "a local run has no srun",
         ("--replica=0", "--kind=kill", "--rank=7"): "is not running",
         ("--kind=kill",): "select one with --replica",
-        ("--replica=9", "--kind=hang"): "there is no replica 9",
+        ("--replica=9", "--kind=hang"): "has no replica 9",
     }
     for options, words in refused.items():
         out = run.call("inject", str(run.paths.root), *options)

@@ -73,8 +73,8 @@ def test_diloco_with_kills_ends_bit_for_bit_as_without(run: Run, undisturbed: li
     assert healed(run, 0) == [("live", 16)]
     assert healed(run, 1) == [("live", 10), ("snapshot", 16), ("live", 19)]
     report = run.call("report", str(run.paths.root)).stdout
-    assert "state from: live memory (step 10)" in report
-    assert "state from: a snapshot in memory (step 16)" in report
+    assert "state from: live memory (training step 10)" in report
+    assert "state from: a snapshot in memory (training step 16)" in report
     assert nothing_is_left(run)
 
 

@@ -258,4 +258,4 @@ def test_a_program_that_reports_nothing_and_goes_on_from_its_checkpoint_is_repai
     assert run.finished() == 0
     told = run.call("report", str(run.paths.root)).stdout
     assert "state from: disk" in told
-    assert "not repaired" not in told
+    assert "recovering" not in told and "unresolved" not in told

@@ -61,7 +61,7 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
     assert name == "train_fsdp" or weights[0][0] == weights[0][1]
 
     final = run.paths.root / "checkpoints" / "final"
-    assert f"final model (step {saved['step'] + 20}): {final}" in words
+    assert f"final model (training step {saved['step'] + 20}): {final}" in words
     assert digest_of_rank_0(final, sharded=name == "train_fsdp") == weights[0][0]
 
 

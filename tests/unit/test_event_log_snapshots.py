@@ -109,7 +109,7 @@ def test_report_counts_corrupt_lines(paths: RunPaths) -> None:
     for _ in range(2):  # first from the log, then from the snapshot
         result = report.of_run(paths)
         assert result.damaged == 1 and len(result.incidents) == 1
-    assert "1 line of events.jsonl cannot be read: what it told is missing" in report.lines(result)
+    assert "1 line of events.jsonl cannot be read: the report is incomplete" in report.lines(result)
 
 
 def test_read_only_run_folder_can_be_read(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -114,7 +114,7 @@ def healed_from(*sources: tuple[str, int]) -> History:
 
 def test_report_shows_the_last_state_source() -> None:
     (incident,) = Ledger(healed_from(("live", 16), ("peer", 24)).sorted()).incidents.all
-    assert "      state from: a peer (step 24)" in incident_lines(incident, survivors=True)
+    assert "      state from: a peer (sync step 24)" in incident_lines(incident, survivors=True)
     assert incident_json(incident)["state"] == {"source": "peer", "step": 24}
     (silent,) = Ledger(healed_from().sorted()).incidents.all
     assert not any("state from" in line for line in incident_lines(silent, survivors=True))

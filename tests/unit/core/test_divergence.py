@@ -350,13 +350,13 @@ def weights_event(outliers: list[list[int]], step: int = 8, **more: object) -> d
 
 def test_divergence_is_an_incident_until_weights_are_equal() -> None:
     history = History(3).at(5.0, Kind.WEIGHTS, **weights_event([[1, 0]]))
-    (line,) = [line for line in report.lines(report.compute(Ledger(history.events))) if "weights differ" in line]
-    assert line.endswith("not repaired: replica 1 on node2 has weights that diverged from the majority at sync step 8")
+    (line,) = [line for line in report.lines(report.compute(Ledger(history.events))) if "weights diverged" in line]
+    assert line.endswith("unresolved: replica 1 on node2 has weights that diverged from the majority at sync step 8")
     assert report.to_json(report.compute(Ledger(history.events)))["incidents"][0]["replica"] is None
     history.at(9.0, Kind.WEIGHTS, **weights_event([], 16, what="all weights are equal again at sync step 16"))
     (incident,) = Ledger(history.events).incidents.all
     assert incident.outcome == "healed"
-    assert any("equal again at step 16" in line for line in report.lines(report.compute(Ledger(history.events))))
+    assert any("equal again at sync step 16" in line for line in report.lines(report.compute(Ledger(history.events))))
     assert status.from_ledger(Ledger(history.events), 10.0).notes == ()
 
 

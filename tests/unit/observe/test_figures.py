@@ -1,4 +1,4 @@
-"""The figures of a run: what they say, and that each is a small file whatever the run."""
+"""The data series of figures, and the files that are drawn from them."""
 
 from __future__ import annotations
 
@@ -27,26 +27,26 @@ def run_of(events: list[Event]) -> Run:
 
 
 def counts(events: list[Event]) -> list[tuple[float, float]]:
-    """When it changes how many take part, and how many do from then on."""
+    """Returns (time, participants) for each change in the number of participants."""
     points = [(round(t, 2), count) for t, count in participants(run_of(events))]
     return [after for before, after in zip([(0.0, 0.0), *points], points, strict=False) if after[1] != before[1]]
 
 
 def with_donor() -> list[Event]:
-    """The run in which replica 2 heals: replica 1 gives it the state."""
+    """Returns the events of a run in which replica 2 heals from replica 1."""
     h = History(3)
     h.events = healed_run()
     for replica in range(3):
         h.at(1.9, Kind.MEMBER, replica, attempt=1, id=f"replica_{replica}:a")
-    about = {"attempt": 2, "rank": 0, "phase": "healed", "source": "peer", "source_step": 13, "age": 0.0}
-    return h.at(17.6, Kind.PHASE, 2, donor="replica_1:a", **about).sorted()
+    data = {"attempt": 2, "rank": 0, "phase": "healed", "source": "peer", "source_step": 13, "age": 0.0}
+    return h.at(17.6, Kind.PHASE, 2, donor="replica_1:a", **data).sorted()
 
 
-def test_a_replica_takes_part_until_it_fails_and_again_from_its_next_commit() -> None:
+def test_replica_does_not_participate_between_failure_and_next_commit() -> None:
     assert counts(healed_run()) == [(6.0, 3), (15.3, 2), (19.0, 3)]
 
 
-def test_one_that_lives_while_the_others_commit_without_it_takes_no_part() -> None:
+def test_replica_outside_the_quorum_does_not_participate() -> None:
     h = History(2)
     for replica in range(2):
         h.launch(0.1, replica).ranks(0.5, replica)
@@ -56,7 +56,7 @@ def test_one_that_lives_while_the_others_commit_without_it_takes_no_part() -> No
     assert counts(h.sorted()) == [(1.0, 2), (3.0, 1), (7.0, 2)]
 
 
-def test_where_nothing_is_committed_who_trains_takes_part() -> None:
+def test_participants_without_torchft() -> None:
     h = History(2)
     for replica in range(2):
         h.launch(0.1, replica).ranks(0.5, replica).progressed(2.0 + replica, replica)
@@ -64,7 +64,7 @@ def test_where_nothing_is_committed_who_trains_takes_part() -> None:
     assert counts(h.sorted()) == [(2.0, 1), (3.0, 2), (5.0, 1)]
 
 
-def test_the_loss_is_the_mean_of_the_replicas_and_never_runs_backwards() -> None:
+def test_loss_is_averaged_and_repeated_steps_replace_earlier_ones() -> None:
     h = History(2)
     for replica in range(2):
         h.launch(0.1, replica).ranks(0.5, replica)
@@ -76,14 +76,14 @@ def test_the_loss_is_the_mean_of_the_replicas_and_never_runs_backwards() -> None
         for step in (3, 4):  # from the checkpoint of step 2
             again.commit(10.0 + step, replica, step, attempt=2, quorum_id=9, loss=1.0 if step == 4 else math.inf)
     again.events[0] = Event(again.events[0].t + 10, Kind.RUN_STARTED, None, again.events[0].data)
-    found = losses(run_of(h.sorted() + again.sorted()))
-    assert found[:2] == [(1.0, 3.5), (2.0, 2.5)]
-    assert [step for step, _ in found] == [1.0, 2.0, 3.0, 4.0]
-    assert math.isnan(found[2][1])  # a loss that is no number leaves a gap
+    result = losses(run_of(h.sorted() + again.sorted()))
+    assert result[:2] == [(1.0, 3.5), (2.0, 2.5)]
+    assert [step for step, _ in result] == [1.0, 2.0, 3.0, 4.0]
+    assert math.isnan(result[2][1])  # an infinite loss leaves a gap
 
 
-def test_one_that_begins_again_by_itself_counts_once_and_rewrites_nothing() -> None:
-    """It was killed when its peers had trained all that there was, and were about to leave."""
+def test_replica_restarting_alone_does_not_overwrite_the_loss() -> None:
+    """The replica is killed just as its peers finish training."""
     h = History(3)
     for replica in range(3):
         h.launch(0.1, replica).ranks(0.5, replica)
@@ -96,7 +96,7 @@ def test_one_that_begins_again_by_itself_counts_once_and_rewrites_nothing() -> N
     assert losses(run_of(h.sorted())) == [(step, 10.0 - step) for step in range(10)]
 
 
-def test_the_loss_of_weights_that_a_peers_are_about_to_replace_is_not_shown() -> None:
+def test_loss_from_before_healing_is_dropped() -> None:
     events = [
         Event(event.t, event.kind, event.replica, {**event.data, "loss": 99.0})
         if event.kind is Kind.COMMIT and event.data["attempt"] == 2 and event.data["step"] == 14
@@ -107,24 +107,24 @@ def test_the_loss_of_weights_that_a_peers_are_about_to_replace_is_not_shown() ->
 
 
 def test_a_recovery_names_its_quorums_and_the_donor() -> None:
-    found = recovery(run_of(with_donor()))
-    assert (found.incident.replica, found.donor) == (2, 1)
-    assert [quorum.number for quorum in found.quorums] == [1]
-    assert found.start < -0.3 and found.end > found.incident.stages["committed"]
-    assert len(found.commits[0]) > len(found.commits[2]) > 0  # the survivors went on
+    result = recovery(run_of(with_donor()))
+    assert (result.incident.replica, result.donor) == (2, 1)
+    assert [quorum.number for quorum in result.quorums] == [1]
+    assert result.start < -0.3 and result.end > result.incident.stages["committed"]
+    assert len(result.commits[0]) > len(result.commits[2]) > 0  # the survivors kept committing
 
 
 def test_thinned_points_keep_the_extremes_and_the_gaps() -> None:
     points = [(float(x), 32.0) for x in range(100_000)]
     points[777], points[50_001], points[70_003] = (777.0, 30.0), (50_001.0, 33.0), (70_003.0, math.nan)
-    found = thin(points)
-    assert len(found) <= MAX_POINTS + 4
-    assert {points[777], points[50_001], points[70_003], points[0], points[-1]} <= set(found)
+    result = thin(points)
+    assert len(result) <= MAX_POINTS + 4
+    assert {points[777], points[50_001], points[70_003], points[0], points[-1]} <= set(result)
 
 
 @pytest.mark.parametrize("kind", MAGIC)
 @pytest.mark.parametrize("name", figures.FIGURES)
-def test_each_figure_is_a_file_of_each_kind_and_the_same_each_time(tmp_path: Path, name: str, kind: str) -> None:
+def test_figures_are_reproducible_in_every_format(tmp_path: Path, name: str, kind: str) -> None:
     paths, files = write_run(tmp_path / "run", with_donor()), [tmp_path / f"{n}.{kind}" for n in range(2)]
     for file in files:
         figures.draw([paths], file, name)
@@ -136,11 +136,13 @@ def test_a_week_of_64_replicas_makes_a_small_file(tmp_path: Path) -> None:
     h = History(64)
     for replica in range(64):
         h.launch(0.1, replica).ranks(0.5, replica)
-    everybody, minutes = tuple(range(64)), int(7 * DAY / 60)
+    all_replicas, minutes = tuple(range(64)), int(7 * DAY / 60)
     for minute in range(minutes):
         step, t = 60 * minute, h.events[0].t + 60.0 * minute + 60
-        told = Commits(step, step + 59, t, t + 59, 1 + minute // 20, loss=2 + math.sin(minute), train=(step, step + 59))
-        h.events.append(Event(t + 59.5, Kind.COMMITS, None, to_record([(everybody, told)])))
+        commits = Commits(
+            step, step + 59, t, t + 59, 1 + minute // 20, loss=2 + math.sin(minute), train=(step, step + 59)
+        )
+        h.events.append(Event(t + 59.5, Kind.COMMITS, None, to_record([(all_replicas, commits)])))
     for number in range(0, minutes, 20):
         replica = number % 64
         h.killed(60.0 * number + 80, replica, number // 64 + 1)
@@ -151,7 +153,7 @@ def test_a_week_of_64_replicas_makes_a_small_file(tmp_path: Path) -> None:
         assert file.stat().st_size < 150_000
 
 
-def test_names_stay_text(tmp_path: Path) -> None:
+def test_run_names_are_not_interpreted_as_tex(tmp_path: Path) -> None:
     name = "_$x^2$_100%_\\frac"
     runs = [write_run(tmp_path / str(n), History(3, name=name).events + healed_run()[1:]) for n in range(2)]
     with matplotlib.rc_context({"svg.fonttype": "none"}):
@@ -159,22 +161,22 @@ def test_names_stay_text(tmp_path: Path) -> None:
     assert f">{name}, 1 failure</text>" in (tmp_path / "loss.svg").read_text()
 
 
-def test_what_cannot_be_drawn_is_said_in_a_sentence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_usage_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run, failed = write_run(tmp_path / "run", healed_run()), write_run(tmp_path / "failed", failed_run())
     empty, silent = write_run(tmp_path / "empty", []), write_run(tmp_path / "silent", History(1).events)
     cases = [
-        ([run], "a.gif", "loss", "kind of picture"),
-        ([run], "a", "loss", "kind of picture"),
-        ([run], "a.png", "losses", "no figure `losses`"),
+        ([run], "a.gif", "loss", "unsupported image format"),
+        ([run], "a", "loss", "unsupported image format"),
+        ([run], "a.png", "losses", "unknown figure `losses`"),
         ([run, run], "a.png", "recovery", "shows 1 run, not 2"),
         ([run], "no/a.png", "loss", "cannot write"),
         ([empty], "a.png", "loss", "has not started"),
-        ([silent], "a.png", "loss", "no loss is known"),
-        ([silent], "a.png", "participants", "nobody takes part"),
+        ([silent], "a.png", "loss", "has not reported a loss"),
+        ([silent], "a.png", "participants", "has trained yet"),
         ([failed], "a.png", "recovery", "no recovery to draw"),
     ]
-    for runs, file, name, words in cases:
-        with pytest.raises(UsageError, match=words):
+    for runs, file, name, message in cases:
+        with pytest.raises(UsageError, match=message):
             figures.draw(runs, tmp_path / file, name)
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     with pytest.raises(UsageError, match="not installed") as missing:
@@ -182,11 +184,11 @@ def test_what_cannot_be_drawn_is_said_in_a_sentence(tmp_path: Path, monkeypatch:
     assert missing.value.hint == 'pip install "slurm-ft[plots]"'
 
 
-def test_any_field_of_an_event_may_be_missing_or_odd() -> None:
+def test_missing_or_malformed_fields_are_tolerated() -> None:
     events = with_donor()
     read_here = (Kind.COMMIT, Kind.PHASE, Kind.QUORUM, Kind.MEMBER)
-    places = {event.kind: index for index, event in enumerate(events) if event.kind in read_here}
-    for index in places.values():
+    indexes = {event.kind: index for index, event in enumerate(events) if event.kind in read_here}
+    for index in indexes.values():
         event = events[index]
         for name in event.data:
             for change in ({}, {name: None}, {name: "?"}, {name: -1}, {name: []}, {name: math.nan}):

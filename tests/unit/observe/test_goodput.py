@@ -16,37 +16,37 @@ def goodput(events: list[Event]) -> Goodput:
 
 
 def one_replica(*times: float, end: float | None = None) -> History:
-    """A replica that gets on at 1 s and commits a step at each of these times."""
+    """Returns a run whose only replica starts training at 1 s and commits at each of `times`."""
     h = History(1).launch(0.1, 0).ranks(0.5, 0).joins(0.6, 0).progressed(1.0, 0)
     for step, t in enumerate(times):
         h.commit(t, 0, step)
     return h if end is None else h.done(end, 0).ended(end + 1)
 
 
-def test_an_undisturbed_run_has_all_of_it_and_tells_start_and_end_apart() -> None:
-    found = goodput(one_replica(2, 3, 4, 5, 6, end=7).sorted())
-    assert found.percent == pytest.approx(100.0)
-    assert (found.startup, found.shutdown) == (pytest.approx(1.0), pytest.approx(2.0))
+def test_run_without_failures_has_full_goodput() -> None:
+    result = goodput(one_replica(2, 3, 4, 5, 6, end=7).sorted())
+    assert result.percent == pytest.approx(100.0)
+    assert (result.startup, result.shutdown) == (pytest.approx(1.0), pytest.approx(2.0))
 
 
-def test_the_time_of_a_replica_that_is_away_is_missing() -> None:
-    found = goodput(healed_run())
-    assert found.possible == pytest.approx(60.0)
-    assert found.lost == pytest.approx(0.3)  # from the last commit to the kill
-    assert found.away == pytest.approx(3.7)
-    assert found.percent == pytest.approx(100 * 56 / 60)
+def test_downtime_reduces_goodput() -> None:
+    result = goodput(healed_run())
+    assert result.possible == pytest.approx(60.0)
+    assert result.lost == pytest.approx(0.3)  # from the last commit to the kill
+    assert result.away == pytest.approx(3.7)
+    assert result.percent == pytest.approx(100 * 56 / 60)
 
 
 def test_steps_that_were_not_committed_are_lost() -> None:
     h = one_replica(2, 3).commit(5.0, 0, 2, committed=False, lost=2).commit(6.0, 0, 2)
-    found = goodput(h.sorted())
-    assert (found.useful, found.lost) == (pytest.approx(3.0), pytest.approx(2.0))
+    result = goodput(h.sorted())
+    assert (result.useful, result.lost) == (pytest.approx(3.0), pytest.approx(2.0))
 
 
-def test_steps_that_are_committed_at_the_second_try_are_not_lost() -> None:
+def test_retried_commits_are_not_lost() -> None:
     h = one_replica(2, 3).commit(5.0, 0, 2, committed=False, lost=2).commit(6.0, 0, 2, lost=2, again=True)
-    found = goodput(h.sorted())
-    assert (found.useful, found.lost) == (pytest.approx(5.0), pytest.approx(0.0))
+    result = goodput(h.sorted())
+    assert (result.useful, result.lost) == (pytest.approx(5.0), pytest.approx(0.0))
 
 
 def test_steps_committed_twice_count_once() -> None:
@@ -54,34 +54,34 @@ def test_steps_committed_twice_count_once() -> None:
     h = one_replica(2, 3).killed(3.02, 0).cleared(3.1, 0).ranks(3.2, 0, 2, "in place").progressed(4.0, 0, 2)
     for step, t in enumerate((5, 6, 7)):
         h.commit(t, 0, step, attempt=2)
-    found = goodput(h.sorted())
-    assert found.useful == pytest.approx(2.0 + 1.0)
-    assert found.lost == pytest.approx(2.0)
+    result = goodput(h.sorted())
+    assert result.useful == pytest.approx(2.0 + 1.0)
+    assert result.lost == pytest.approx(2.0)
 
 
-def test_a_step_that_hung_is_waiting_beyond_twice_the_usual_time() -> None:
-    found = goodput(one_replica(2, 3, 4, 5, 15, 16).sorted())
-    assert found.waiting == pytest.approx(8.0)
-    assert found.useful == pytest.approx(7.0)
+def test_time_beyond_twice_the_median_counts_as_waiting() -> None:
+    result = goodput(one_replica(2, 3, 4, 5, 15, 16).sorted())
+    assert result.waiting == pytest.approx(8.0)
+    assert result.useful == pytest.approx(7.0)
 
 
-def test_the_time_until_a_failed_run_gave_up_counts_against_it() -> None:
-    found = goodput(failed_run())
-    assert found.possible == pytest.approx(2 * 11.5)
-    assert found.shutdown is None
+def test_failed_run_is_measured_until_its_end() -> None:
+    result = goodput(failed_run())
+    assert result.possible == pytest.approx(2 * 11.5)
+    assert result.shutdown is None
 
 
-def test_time_in_the_queue_between_two_jobs_does_not_count_but_coming_back_does() -> None:
+def test_queue_time_is_excluded_but_resume_time_counts() -> None:
     first = one_replica(2, 3).sorted()
     second = one_replica(2, 3).sorted()
     shifted = [Event(event.t + 1000, event.kind, event.replica, dict(event.data)) for event in second]
     for event in shifted:
         if event.kind is Kind.COMMIT:
             event.data["step"] += 2  # type: ignore[index]
-    found = goodput(first + shifted)
-    assert found.possible == pytest.approx(2.0 + 3.0)
-    assert found.useful == pytest.approx(4.0)
-    assert found.away == pytest.approx(1.0)
+    result = goodput(first + shifted)
+    assert result.possible == pytest.approx(2.0 + 3.0)
+    assert result.useful == pytest.approx(4.0)
+    assert result.away == pytest.approx(1.0)
 
 
 def test_a_run_that_never_trained_has_no_goodput() -> None:
@@ -89,22 +89,22 @@ def test_a_run_that_never_trained_has_no_goodput() -> None:
     assert goodput(History(2).launch(0.1, 0).sorted()).percent is None
 
 
-def test_without_torchft_progress_is_the_measure_and_work_done_twice_counts_once() -> None:
+def test_progress_basis_counts_repeated_steps_once() -> None:
     h = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1.0, 0)
     for t, step in ((1.0, 0), (6.0, 5), (11.0, 10)):
         h.at(t, Kind.PROGRESS, 0, attempt=1, step=step, loss=1.0, tokens=step)
     h.killed(12.0, 0, age=0.0).cleared(12.1, 0).ranks(12.2, 0, 2, "in place")
-    for t, step in ((13.0, 5), (23.0, 15)):  # it went on from its checkpoint at step 5
+    for t, step in ((13.0, 5), (23.0, 15)):  # resumed from its checkpoint at step 5
         h.at(t, Kind.PROGRESS, 0, attempt=2, step=step, loss=1.0, tokens=step)
     h.done(23.5, 0, 2).ended(24)
-    found = goodput(h.sorted())
-    assert found.basis == "progress"
-    assert found.useful == pytest.approx(10.0 + 5.0)
-    assert found.lost == pytest.approx(1.0 + 5.0)
-    assert found.away == pytest.approx(1.0)
+    result = goodput(h.sorted())
+    assert result.basis == "progress"
+    assert result.useful == pytest.approx(10.0 + 5.0)
+    assert result.lost == pytest.approx(1.0 + 5.0)
+    assert result.away == pytest.approx(1.0)
 
 
-def test_without_any_report_only_what_ended_well_counts() -> None:
+def test_time_basis_does_not_count_failed_attempts() -> None:
     h = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1.0, 0).killed(5.0, 0, age=0.0).cleared(5.1, 0)
     h.ranks(5.2, 0, 2, "in place").progressed(6.0, 0, 2)
     assert goodput(h.sorted()).useful == 0.0
@@ -115,18 +115,18 @@ def test_a_script_that_reports_nothing_at_all_is_measured_by_its_time() -> None:
     h = History(1).launch(0.1, 0).ranks(1.0, 0).killed(3.0, 0, age=0.0).cleared(3.1, 0).ranks(4.0, 0, 2, "in place")
     h.at(11.0, Kind.RANK_DONE, 0, attempt=2, rank=0)
     h.at(11.0, Kind.RUN_ENDED, None, code=0, why="")
-    found = goodput(h.sorted())
-    assert (found.basis, found.useful, found.possible) == ("time", pytest.approx(7.0), pytest.approx(10.0))
+    result = goodput(h.sorted())
+    assert (result.basis, result.useful, result.possible) == ("time", pytest.approx(7.0), pytest.approx(10.0))
 
 
-def test_a_replica_that_ended_well_before_the_others_is_finished_and_not_away() -> None:
+def test_replica_that_exits_early_counts_as_finished() -> None:
     h = History(2)
     for replica in range(2):
         h.launch(0.1, replica).ranks(0.5, replica).progressed(1.0, replica)
         h.at(1.0, Kind.PROGRESS, replica, attempt=1, step=0).at(11.0, Kind.PROGRESS, replica, attempt=1, step=10)
     h.done(11.0, 0).at(21.0, Kind.PROGRESS, 1, attempt=1, step=20).done(21.0, 1).ended(22.0)
-    found = goodput(h.sorted())
-    assert (found.useful, found.finished, found.away) == (pytest.approx(30), pytest.approx(10), pytest.approx(0))
+    result = goodput(h.sorted())
+    assert (result.useful, result.finished, result.away) == (pytest.approx(30), pytest.approx(10), pytest.approx(0))
 
 
 REPLICA = st.integers(0, 2)
@@ -159,7 +159,7 @@ SESSION = st.tuples(st.lists(ANYTHING, min_size=5, max_size=40), st.sampled_from
 
 
 def session(items: list[tuple], code: int | None, start: float) -> list[Event]:
-    """A session in which three replicas have been started three times each, and then anything happens."""
+    """Returns the events of a job in which three replicas start three attempts each, followed by arbitrary `items`."""
     h = History(3)
     for replica in range(3):
         h.launch(0.0, replica).ranks(0.4, replica)
@@ -173,13 +173,13 @@ def session(items: list[tuple], code: int | None, start: float) -> list[Event]:
 
 @given(st.lists(SESSION, min_size=1, max_size=2), st.booleans())
 @settings(max_examples=200, deadline=None)
-def test_goodput_lies_between_0_and_100_whatever_happened(sessions: list[tuple], in_order: bool) -> None:
+def test_categories_add_up_for_arbitrary_events(sessions: list[tuple], in_order: bool) -> None:
     events: list[Event] = []
     for number, (items, code) in enumerate(sessions):
-        found = session(items, code, 200.0 * number)
-        events += sorted(found, key=lambda event: event.t) if in_order else found
+        result = session(items, code, 200.0 * number)
+        events += sorted(result, key=lambda event: event.t) if in_order else result
     ledger = Ledger(events)
-    assert ledger.state == fold(events)  # the ledger's short cut for what changes nothing changes nothing
+    assert ledger.state == fold(events)  # the ledger's shortcut for quorum events is safe
     measured = measure(ledger)
     assert measured.percent is None or 0.0 <= measured.percent <= 100.0
     parts = (measured.useful, measured.waiting, measured.lost, measured.finished, measured.away)
@@ -190,23 +190,23 @@ def test_goodput_lies_between_0_and_100_whatever_happened(sessions: list[tuple],
     assert parts == pytest.approx((alone.useful, alone.waiting, alone.lost, alone.finished, alone.away), abs=1e-3)
 
 
-def _went_on(**state: object) -> History:
-    """A program that tells no steps: it trains from 10 s on, is killed at 50 s, and trains again from 60 to 100 s."""
+def restarted_run(**state: object) -> History:
+    """Returns a run without step reports that trains from 10 to 50 s, is killed, and trains again from 60 to 100 s."""
     h = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(10.0, 0).killed(50.0, 0).cleared(51.0, 0)
     h.ranks(52.0, 0, 2, "in place").at(60.0, Kind.PROGRESSED, 0, attempt=2, **state)
     return h.done(100.0, 0, 2).ended(100.3)
 
 
-def test_what_came_before_the_checkpoint_that_a_program_goes_on_from_lasts() -> None:
-    found = goodput(_went_on(source="disk", saved=T0 + 40.0).sorted())
-    assert (found.basis, found.possible) == ("time", pytest.approx(90.3))
-    assert (found.useful, found.lost) == (pytest.approx(70.0), pytest.approx(10.0, abs=0.1))
-    begun_again = goodput(_went_on(source="none").sorted())
-    assert (begun_again.useful, begun_again.lost) == (pytest.approx(40.0), pytest.approx(40.0, abs=0.1))
+def test_work_before_the_resumed_checkpoint_is_useful() -> None:
+    result = goodput(restarted_run(source="disk", saved=T0 + 40.0).sorted())
+    assert (result.basis, result.possible) == ("time", pytest.approx(90.3))
+    assert (result.useful, result.lost) == (pytest.approx(70.0), pytest.approx(10.0, abs=0.1))
+    from_scratch = goodput(restarted_run(source="none").sorted())
+    assert (from_scratch.useful, from_scratch.lost) == (pytest.approx(40.0), pytest.approx(40.0, abs=0.1))
 
 
-def test_a_program_that_begins_again_at_its_first_step_gets_a_word_about_it() -> None:
-    ledger = Ledger(_went_on(source="none").sorted())
+def test_restart_from_scratch_is_reported() -> None:
+    ledger = Ledger(restarted_run(source="none").sorted())
     (incident,) = ledger.incidents.all
     assert incident.outcome == "healed"
-    assert "began again at its first step" in incident.state_words
+    assert "scratch: no checkpoint was loaded" in incident.source_description

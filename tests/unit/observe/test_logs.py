@@ -36,20 +36,20 @@ def shown(paths: RunPaths, target: LogTarget, lines: int | None = None) -> bytes
     return out.getvalue()
 
 
-def test_the_last_attempt_is_shown_byte_for_byte_and_its_last_line_is_ended(paths: RunPaths) -> None:
+def test_latest_attempt_is_printed_unchanged_with_a_final_newline(paths: RunPaths) -> None:
     assert shown(paths, LogTarget.parse("2")) == b"new\nd\xe9j\xe0\nhalf\n"
 
 
-def test_lines_of_several_ranks_are_labelled(paths: RunPaths) -> None:
+def test_lines_of_several_ranks_are_labeled(paths: RunPaths) -> None:
     assert shown(paths, LogTarget.parse("0")) == b"0/0 | zero\n0/1 | one\n"
     assert shown(paths, LogTarget.parse("0/1")) == b"one\n"
 
 
-def test_an_attempt_can_be_named(paths: RunPaths) -> None:
+def test_attempt_can_be_selected(paths: RunPaths) -> None:
     assert shown(paths, LogTarget.parse("2", attempt=1)) == b"old\n"
 
 
-def test_a_log_that_is_not_there_is_told_with_what_there_is(paths: RunPaths) -> None:
+def test_missing_log_lists_the_available_ones(paths: RunPaths) -> None:
     with pytest.raises(RunFolderError) as caught:
         logs.find(paths, LogTarget.parse("7/0"))
     assert "replica 7, rank 0" in caught.value.message
@@ -59,14 +59,14 @@ def test_a_log_that_is_not_there_is_told_with_what_there_is(paths: RunPaths) -> 
     assert "no rank has started" in caught.value.hint
 
 
-def test_a_wrong_target_is_told() -> None:
+def test_invalid_target_is_rejected() -> None:
     for wrong in ("x", "1/", "/2", "1/2/3"):
         with pytest.raises(UsageError):
             LogTarget.parse(wrong)
 
 
 @given(st.lists(st.binary(max_size=5), max_size=12), st.integers(0, 6), st.booleans(), st.integers(1, 7))
-def test_the_last_lines_are_those_that_tail_gives(content: list[bytes], count: int, ended: bool, block: int) -> None:
+def test_tail_position_matches_tail(content: list[bytes], count: int, ended: bool, block: int) -> None:
     text = b"\n".join(part.replace(b"\n", b"") for part in content) + (b"\n" if ended else b"")
     whole = text.removesuffix(b"\n").split(b"\n") if text else []
     expected = b"\n".join(whole[-count:]) if count else b""
@@ -80,7 +80,7 @@ def test_the_last_lines_are_those_that_tail_gives(content: list[bytes], count: i
 
 
 @given(st.binary(max_size=60), st.lists(st.integers(0, 60), max_size=6))
-def test_a_growing_log_loses_and_doubles_no_byte(
+def test_growing_log_is_read_exactly_once(
     tmp_path_factory: pytest.TempPathFactory, content: bytes, cuts: list[int]
 ) -> None:
     path = tmp_path_factory.mktemp("log") / "0.log"
@@ -90,19 +90,19 @@ def test_a_growing_log_loses_and_doubles_no_byte(
         with path.open("ab") as file:
             file.write(content[at:cut])
         at = max(at, min(cut, len(content)))
-        seen += b"".join(reader.news())
-    seen += b"".join(reader.news(last=True))
+        seen += b"".join(reader.poll())
+    seen += b"".join(reader.poll(last=True))
     assert seen.removesuffix(b"\n") == content.removesuffix(b"\n")
 
 
 def follow(paths: RunPaths, target: LogTarget, *steps: Callable[[], object], **options: int) -> bytes:
-    """Follow while these things happen, one at each wait, and end after the last."""
+    """Follows the logs, running one of `steps` at each poll, and stops after the last."""
     left, out = list(steps), io.BytesIO()
     logs.follow(paths, target, out, lambda: not left, wait=lambda seconds: left.pop(0)() and None, **options)
     return out.getvalue()
 
 
-def test_following_keeps_lines_whole_and_goes_on_with_a_new_attempt(paths: RunPaths) -> None:
+def test_follow_keeps_lines_whole_and_switches_attempts(paths: RunPaths) -> None:
     out = follow(
         paths,
         LogTarget.parse("2/0"),
@@ -113,29 +113,29 @@ def test_following_keeps_lines_whole_and_goes_on_with_a_new_attempt(paths: RunPa
     assert out == b"new\nd\xe9j\xe0\nhalf line\ncut off by a kill\nthird\n"
 
 
-def test_following_waits_for_logs_that_are_not_there_yet(tmp_path: Path) -> None:
+def test_follow_waits_for_new_logs(tmp_path: Path) -> None:
     paths = RunPaths(tmp_path)
     assert follow(paths, LogTarget(), lambda: write(paths, 0, 1, 0, b"a\n")) == b"0/0 | a\n"
 
 
-def test_following_shows_only_the_end_of_what_is_there(paths: RunPaths) -> None:
+def test_follow_starts_at_the_tail(paths: RunPaths) -> None:
     write(paths, 0, 1, 0, b"more\n")
     out = follow(paths, LogTarget.parse("0/0"), lambda: write(paths, 0, 1, 0, b"and more\n"), lines=1)
     assert out == b"more\nand more\n"
 
 
-def test_a_log_that_was_cut_short_is_read_from_its_start_again(paths: RunPaths) -> None:
+def test_truncated_log_is_read_from_the_start(paths: RunPaths) -> None:
     def cut() -> None:
         paths.rank_log(0, 1, 0).write_bytes(b"z\n")
 
     assert follow(paths, LogTarget.parse("0/0"), cut) == b"zero\nz\n"
 
 
-def test_a_log_that_vanishes_is_no_error(paths: RunPaths) -> None:
+def test_deleted_log_is_ignored(paths: RunPaths) -> None:
     assert follow(paths, LogTarget.parse("0/0"), lambda: paths.rank_log(0, 1, 0).unlink()) == b"zero\n"
 
 
-def test_a_line_without_end_is_shown_in_pieces(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logs, "LONGEST_LINE", 10)
+def test_overlong_line_is_split(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logs, "MAX_LINE_BYTES", 10)
     path = write(paths, 5, 1, 0, b"x" * 25)
-    assert b"".join(LogReader(Log(5, 1, 0, path)).news()) == b"x" * 25 + b"\n"
+    assert b"".join(LogReader(Log(5, 1, 0, path)).poll()) == b"x" * 25 + b"\n"

@@ -1,4 +1,4 @@
-"""`slurm-ft metrics`: values, files, the endpoint and the dashboard; with Debian's Prometheus where that is."""
+"""`slurm-ft metrics`: values, files, the endpoint and the Grafana dashboard. Uses a real Prometheus if installed."""
 
 from __future__ import annotations
 
@@ -37,103 +37,105 @@ EXPRESSIONS = [target["expr"] for panel in DASHBOARD["panels"] for target in pan
 
 
 def values(paths: RunPaths, now: float = T0 + 27) -> dict[tuple[str, ...], float]:
-    """Each value by its name and its labels but `run`, as a parser of Prometheus' own makers reads the text."""
+    """Parses the metrics with prometheus-client. Returns the values by name and labels, without the `run` label."""
     families = text_string_to_metric_families(metrics.text(RunMetrics(paths).read(now)))
     samples = [sample for family in families for sample in family.samples]
     assert {sample.labels.pop("run") for sample in samples} == {paths.root.name}
     return {(sample.name.removeprefix("slurm_ft_"), *sample.labels.values()): sample.value for sample in samples}
 
 
-def test_a_healed_run_is_well_and_tells_what_broke_and_what_it_cost(tmp_path: Path) -> None:
-    found = values(write_run(tmp_path / "titan-4711", healed_run()))
-    assert found["run_info", "titan", "4711", "slurm"] == found["run_well",] == found["run_state", "DONE"] == 1
-    assert found["replicas", "DONE"] == 3 and found["replicas", "TRAINING"] == 0
-    assert (found["training_step",], found["training_loss",], found["committed_steps_total",]) == (20, 3.0, 20)
-    assert found["training_tokens_total",] == 3 * 20 * 1024
-    assert found["incidents_total", "SIGKILL"] == found["restarts_total", "in place"] == 1
-    assert found["restarts_total", "by step"] == found["restarts_total", "spare"] == 0
-    assert found["recovery_seconds_count",] == found["recovery_seconds_bucket", "5.0"] == 1
-    assert found["recovery_seconds_bucket", "2.0"] == 0 and 2 < found["recovery_seconds_sum",] < 5
-    assert 0.9 < found["goodput_ratio",] < 1 and found["replica_seconds", "away"] > 0
-    assert found["last_news_timestamp_seconds",] == T0 + 26.5
+def test_metrics_of_a_recovered_run(tmp_path: Path) -> None:
+    actual = values(write_run(tmp_path / "titan-4711", healed_run()))
+    assert actual["run_info", "titan", "4711", "slurm"] == actual["run_well",] == actual["run_state", "DONE"] == 1
+    assert actual["replicas", "DONE"] == 3 and actual["replicas", "TRAINING"] == 0
+    assert (actual["training_step",], actual["training_loss",], actual["committed_steps_total",]) == (20, 3.0, 20)
+    assert actual["training_tokens_total",] == 3 * 20 * 1024
+    assert actual["incidents_total", "SIGKILL"] == actual["restarts_total", "in place"] == 1
+    assert actual["restarts_total", "by step"] == actual["restarts_total", "spare"] == 0
+    assert actual["recovery_seconds_count",] == actual["recovery_seconds_bucket", "5.0"] == 1
+    assert actual["recovery_seconds_bucket", "2.0"] == 0 and 2 < actual["recovery_seconds_sum",] < 5
+    assert 0.9 < actual["goodput_ratio",] < 1 and actual["replica_seconds", "away"] > 0
+    assert actual["last_news_timestamp_seconds",] == T0 + 26.5
 
 
 @pytest.mark.parametrize(
-    ("event", "well"),
+    ("event", "healthy"),
     [
         (None, 1),
         (Event(T0 + 30, Kind.RANK_FAILED, 1, {"attempt": 1, "rank": 0, "what": "x"}), 0),
         (Event(T0 + 30, Kind.SEPARATE, None, {"replicas": 2, "hosts": 2}), 0),
         (Event(T0 + 30, Kind.STOP_REQUESTED, None, {"why": "x", "code": 143}), 0),
     ],
-    ids=["all train", "one is away", "each trains for itself", "it is being stopped"],
+    ids=["all train", "one is down", "not synchronized", "it is being stopped"],
 )
-def test_a_run_is_well_while_all_its_replicas_train_one_model(tmp_path: Path, event: Event | None, well: int) -> None:
+def test_run_is_healthy_only_while_all_replicas_train_together(
+    tmp_path: Path, event: Event | None, healthy: int
+) -> None:
     history = History(2)
     for replica in range(2):
         history.launch(0.1, replica).ranks(0.5, replica).progressed(5.0, replica)
     history.at(29, Kind.PROGRESS, 0, attempt=1, step=3, loss=2.0, tokens=5)
-    found = values(write_run(tmp_path / "r", [*history.sorted(), *([event] if event else [])]), T0 + 31)
-    assert found["run_well",] == well
+    actual = values(write_run(tmp_path / "r", [*history.sorted(), *([event] if event else [])]), T0 + 31)
+    assert actual["run_well",] == healthy
     history.at(29.5, Kind.PROGRESS, 0, attempt=1, step=4, loss=float("nan"), tokens=5)
-    found = values(write_run(tmp_path / "nan", history.sorted()), T0 + 31)
-    assert found["run_well",] == 0
-    assert found["training_loss",] != found["training_loss",], "a loss that is no number is not hidden"
+    actual = values(write_run(tmp_path / "nan", history.sorted()), T0 + 31)
+    assert actual["run_well",] == 0
+    assert actual["training_loss",] != actual["training_loss",], "a NaN loss is exported as NaN"
 
 
-def test_a_run_that_has_failed_is_silent_or_was_left_is_not_well(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_stale_and_dead_runs_are_unhealthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     failed = write_run(tmp_path / "failed", failed_run())
     assert values(failed)["run_well",] == 0
-    left = write_run(tmp_path / "left", healed_run()[:-12])
-    found = values(left, T0 + 1e6)
-    assert found["run_state", "DEAD"] == 1 and found["run_well",] == found["replica_training", "0"] == 0
+    dead = write_run(tmp_path / "dead", healed_run()[:-12])
+    actual = values(dead, T0 + 1e6)
+    assert actual["run_state", "DEAD"] == 1 and actual["run_well",] == actual["replica_training", "0"] == 0
     history = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(5.0, 0)
     silent = write_run(tmp_path / "silent", history.sorted())
     monkeypatch.setattr("slurm_ft.observe.liveness.is_held", lambda *_: True)
     assert [values(silent, T0 + t)["run_well",] for t in (6, 60)] == [1, 0]
 
 
-def test_the_newest_figures_and_the_time_limit_are_those_of_the_state(tmp_path: Path) -> None:
+def test_progress_and_time_limit_come_from_the_state_file(tmp_path: Path) -> None:
     history = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(5.0, 0)
     rows = [{"id": 0, "state": "TRAINING", "attempt": 1, "step": 70, "loss": 2.5, "tokens": 700}]
     state = {"t": T0 + 40, "started": T0, "ends": T0 + 3600, "replicas": rows}
-    found = values(write_run(tmp_path / "r", history.sorted(), state), T0 + 41)
-    assert (found["training_step",], found["training_loss",], found["training_tokens_total",]) == (70, 2.5, 700)
-    assert found["time_limit_timestamp_seconds",] == T0 + 3600
-    assert found["last_news_timestamp_seconds",] == T0 + 40
+    actual = values(write_run(tmp_path / "r", history.sorted(), state), T0 + 41)
+    assert (actual["training_step",], actual["training_loss",], actual["training_tokens_total",]) == (70, 2.5, 700)
+    assert actual["time_limit_timestamp_seconds",] == T0 + 3600
+    assert actual["last_news_timestamp_seconds",] == T0 + 40
 
 
-def test_a_second_reading_takes_in_only_what_is_new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_read_applies_only_new_events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     paths = write_run(tmp_path / "r", healed_run()[:-1])
-    found = RunMetrics(paths)
-    assert "slurm_ft_run_well" in found.read(T0 + 27)
+    actual = RunMetrics(paths)
+    assert "slurm_ft_run_well" in actual.read(T0 + 27)
     read: list[Event] = []
-    take = found._ledger.add
-    monkeypatch.setattr(found._ledger, "add", lambda event: (read.append(event), take(event)))
+    take = actual._ledger.add
+    monkeypatch.setattr(actual._ledger, "add", lambda event: (read.append(event), take(event)))
     log = EventLog(paths.events)
     log.append(end := healed_run()[-1])
     log.close()
-    assert found.read(T0 + 27)["slurm_ft_run_well"][0].value == 1 and found.ended
+    assert actual.read(T0 + 27)["slurm_ft_run_well"][0].value == 1 and actual.ended
     assert read == [end]
 
 
-def test_odd_names_stay_text(tmp_path: Path) -> None:
-    odd = 'a "b"\\n\n{c="d"} \x1b[31m # \udcff'
-    history = History(1, name=odd, job_id='7"\n')
-    history.launch(0.1, 0).ranks(0.5, 0).killed(1.0, 0, signal=odd)
-    found = values(write_run(tmp_path / 'run "x"\\\ny', history.sorted()))
-    kept = odd.replace("\udcff", "?")
-    assert found["run_info", kept, '7"\n', "slurm"] == found["incidents_total", kept] == 1
+def test_label_values_are_escaped(tmp_path: Path) -> None:
+    unusual = 'a "b"\\n\n{c="d"} \x1b[31m # \udcff'
+    history = History(1, name=unusual, job_id='7"\n')
+    history.launch(0.1, 0).ranks(0.5, 0).killed(1.0, 0, signal=unusual)
+    actual = values(write_run(tmp_path / 'run "x"\\\ny', history.sorted()))
+    encodable = unusual.replace("\udcff", "?")
+    assert actual["run_info", encodable, '7"\n', "slurm"] == actual["incidents_total", encodable] == 1
 
 
-def test_a_run_that_waits_in_the_queue_has_a_state(tmp_path: Path) -> None:
+def test_pending_run_has_a_state(tmp_path: Path) -> None:
     paths = RunPaths(tmp_path / "r")
     paths.create()
     write_json(paths.submitted, {"name": "titan", "job_id": "12"})
-    found = values(paths)
-    assert found["run_info", "titan", "12", "slurm"] == found["run_state", "WAITING"] == 1 and found["run_well",] == 0
+    actual = values(paths)
+    assert (
+        actual["run_info", "titan", "12", "slurm"] == actual["run_state", "WAITING"] == 1 and actual["run_well",] == 0
+    )
 
 
 # --- the command -----------------------------------------------------------------------------------------------------
@@ -146,9 +148,7 @@ def call(*arguments: str) -> str:
     return result.stdout
 
 
-def test_a_file_is_readable_for_node_exporter_and_is_written_until_the_run_ends(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_textfile_is_world_readable_and_updated_until_the_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     *events, end = healed_run()
     paths = write_run(tmp_path / "r", events)
     file = tmp_path / "r.prom"
@@ -178,9 +178,7 @@ def test_a_file_is_readable_for_node_exporter_and_is_written_until_the_run_ends(
         (["--serve", "65536"], "invalid --serve `65536`"),
     ],
 )
-def test_what_cannot_be_done_is_one_sentence(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: list[str], says: str
-) -> None:
+def test_usage_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: list[str], says: str) -> None:
     monkeypatch.chdir(tmp_path)
     write_run(tmp_path / "r", healed_run())
     with pytest.raises(UsageError, match=re.escape(says)) as error:
@@ -188,7 +186,7 @@ def test_what_cannot_be_done_is_one_sentence(
     assert error.value.hint
 
 
-def test_it_parse_listen_address_this_machine_alone_unless_told_otherwise() -> None:
+def test_serve_defaults_to_loopback() -> None:
     assert parse_listen_address("9180") == ("127.0.0.1", 9180)
     assert parse_listen_address("0.0.0.0:9180") == ("0.0.0.0", 9180)
     assert parse_listen_address("[::1]:9180") == ("::1", 9180)
@@ -213,10 +211,10 @@ def test_without_prometheus_client_the_extra_is_named(tmp_path: Path, monkeypatc
 # --- the dashboard, and Prometheus itself ----------------------------------------------------------------------------
 
 
-def test_the_dashboard_asks_for_nothing_that_we_do_not_export() -> None:
+def test_dashboard_queries_only_exported_metrics() -> None:
     assert call("--grafana") == files("slurm_ft").joinpath("observe/grafana.json").read_text(encoding="utf-8")
-    asked = {name for expression in EXPRESSIONS for name in re.findall(r"slurm_ft_\w+", expression)}
-    parts = {re.sub(r"_(bucket|sum|count)$", "", name) if name not in METRICS else name for name in asked}
+    queried = {name for expression in EXPRESSIONS for name in re.findall(r"slurm_ft_\w+", expression)}
+    parts = {re.sub(r"_(bucket|sum|count)$", "", name) if name not in METRICS else name for name in queried}
     assert parts <= METRICS.keys()
     unseen = METRICS.keys() - parts
     assert unseen == {"slurm_ft_run_info", "slurm_ft_committed_steps_total"}, "the first one fills the list of runs"
@@ -232,15 +230,15 @@ def program(name: str) -> str:
 
 
 def for_run(expression: str, run: str) -> str:
-    """An expression as Grafana sends it."""
+    """Substitutes Grafana's variables in an expression."""
     return expression.replace("$run", run).replace("$__rate_interval", "1m")
 
 
 def test_promtool_accepts_the_text_and_the_dashboards_expressions(tmp_path: Path) -> None:
     promtool = program("promtool")
-    found = RunMetrics(write_run(tmp_path / "r", healed_run())).read(T0 + 27)
+    actual = RunMetrics(write_run(tmp_path / "r", healed_run())).read(T0 + 27)
     argv = [promtool, "check", "metrics"]
-    checked = subprocess.run(argv, input=metrics.text(found), capture_output=True, text=True, timeout=60)
+    checked = subprocess.run(argv, input=metrics.text(actual), capture_output=True, text=True, timeout=60)
     assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
     rules = [{"record": f"rule:{i}", "expr": for_run(expr, "r")} for i, expr in enumerate(EXPRESSIONS)]
     (tmp_path / "rules.json").write_text(json.dumps({"groups": [{"name": "all", "rules": rules}]}))
@@ -251,7 +249,7 @@ def test_promtool_accepts_the_text_and_the_dashboards_expressions(tmp_path: Path
 
 @pytest.fixture
 def endpoint(tmp_path: Path) -> Iterator[str]:
-    """The endpoint of a run that goes on: host and port."""
+    """Serves the metrics of an active run, and yields `host:port`."""
     history = History(2)
     for replica in range(2):
         history.launch(0.1, replica).ranks(0.5, replica).progressed(5.0, replica).commit(6.0, replica, 1)
@@ -260,29 +258,29 @@ def endpoint(tmp_path: Path) -> Iterator[str]:
     shift = time.time() - T0 - 25
     events = [Event(event.t + shift, event.kind, event.replica, event.data) for event in history.sorted()]
     state = {"t": time.time(), "ends": time.time() + 3600}
-    found = RunMetrics(write_run(tmp_path / "titan-1", events, state))
-    served = metrics.serve(found, "127.0.0.1", 0, time.time)
+    actual = RunMetrics(write_run(tmp_path / "titan-1", events, state))
+    served = metrics.serve(actual, "127.0.0.1", 0, time.time)
     yield urllib.parse.urlsplit(served.url).netloc
     served.server.shutdown()
     served.server.server_close()
 
 
-def test_a_port_that_is_taken_is_one_sentence(tmp_path: Path, endpoint: str) -> None:
-    with pytest.raises(UsageError, match="cannot be listened on"):
+def test_port_in_use_is_a_usage_error(tmp_path: Path, endpoint: str) -> None:
+    with pytest.raises(UsageError, match="cannot listen on"):
         call(str(tmp_path / "titan-1"), "--serve", endpoint)
 
 
-def ask(address: str, query: str) -> Sequence[Any]:
-    """What Prometheus answers to a query; nothing while it starts."""
+def query_prometheus(address: str, query: str) -> Sequence[Any]:
+    """Returns the result of a Prometheus query, or an empty list while the server is starting."""
     url = f"http://{address}/api/v1/query?{urllib.parse.urlencode({'query': query})}"
     try:
-        with urllib.request.urlopen(url, timeout=10) as answer:
-            return json.load(answer)["data"]["result"]  # type: ignore[no-any-return]
+        with urllib.request.urlopen(url, timeout=10) as response:
+            return json.load(response)["data"]["result"]  # type: ignore[no-any-return]
     except urllib.error.URLError:
         return []
 
 
-def test_prometheus_scrapes_a_run_and_answers_all_that_the_dashboard_asks(tmp_path: Path, endpoint: str) -> None:
+def test_prometheus_evaluates_all_dashboard_queries(tmp_path: Path, endpoint: str) -> None:
     prometheus = program("prometheus")
     scrape = {"job_name": "slurm-ft", "scrape_interval": "1s", "static_configs": [{"targets": [endpoint]}]}
     (tmp_path / "prometheus.json").write_text(json.dumps({"scrape_configs": [scrape]}))
@@ -291,11 +289,13 @@ def test_prometheus_scrapes_a_run_and_answers_all_that_the_dashboard_asks(tmp_pa
     with open(tmp_path / "log", "wb") as log:
         server = subprocess.Popen([*argv, f"--web.listen-address={address}"], stdout=log, stderr=log)
     try:
-        [found] = wait_until(lambda: ask(address, 'slurm_ft_training_step{run="titan-1"}'), 60, "a scrape")
-        assert found["value"][1] == "42" and found["metric"]["job"] == "slurm-ft"
+        [actual] = wait_until(
+            lambda: query_prometheus(address, 'slurm_ft_training_step{run="titan-1"}'), 60, "a scrape"
+        )
+        assert actual["value"][1] == "42" and actual["metric"]["job"] == "slurm-ft"
         for expression in EXPRESSIONS:
-            asked = for_run(expression, "titan-1")
-            assert wait_until(lambda asked=asked: ask(address, asked), 30, asked)
+            queried = for_run(expression, "titan-1")
+            assert wait_until(lambda queried=queried: query_prometheus(address, queried), 30, queried)
     finally:
         server.terminate()
         server.wait(30)

@@ -1,4 +1,4 @@
-"""The page of a run says first how the run is; it stays small, and what comes from a run stays text."""
+"""The HTML report: summary cards, charts, size and escaping."""
 
 import math
 import re
@@ -23,13 +23,13 @@ from tests.histories import T0, History, failed_run, healed_run, long_run, write
 HOSTILE = "\x1b[31m<script>alert('\"')</script></pre><img src=x onerror=alert(1)>"
 
 
-class Seen(HTMLParser):
-    """The tags of a page, its addresses and what a person reads."""
+class ParsedPage(HTMLParser):
+    """Collects the tags, URLs and visible text of a page."""
 
-    def __init__(self, words: str) -> None:
+    def __init__(self, text: str) -> None:
         super().__init__()
         self.tags, self.addresses, self.text = set[str](), list[str](), ""
-        self.feed(words)
+        self.feed(text)
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         self.tags.add(tag)
@@ -46,8 +46,8 @@ def page_of(folder: Path, events: list[Event]) -> str:
 def answers(folder: Path, events: list[Event], now: float | None = None) -> list[Answer]:
     paths = write_run(folder, events)
     moment = events[-1].t if events and now is None else now or 0.0
-    found: list[Answer] = page.compute(paths, read(paths)[0], 0, moment)["answers"]
-    return found
+    actual: list[Answer] = page.compute(paths, read(paths)[0], 0, moment)["answers"]
+    return actual
 
 
 def training(replicas: int = 2, until: int = 20) -> History:
@@ -59,43 +59,45 @@ def training(replicas: int = 2, until: int = 20) -> History:
     return h
 
 
-def test_three_answers_come_first(tmp_path: Path) -> None:
-    well, broke, cost = answers(tmp_path / "a", healed_run())
-    assert (well.words, well.level) == ("Yes, it has ended well", "good")
-    assert broke.words == "Replica 2: rank 0 was killed by SIGKILL"
-    assert "node3" in broke.more and "injected as a test" in broke.more and "repaired within 3.7 s" in broke.more
-    assert cost.words == "6.7 % of the training time"
+def test_summary_cards(tmp_path: Path) -> None:
+    health, failure, cost = answers(tmp_path / "a", healed_run())
+    assert (health.headline, health.level) == ("Yes, it finished successfully", "good")
+    assert failure.headline == "Replica 2: rank 0 was killed by SIGKILL"
+    assert (
+        "node3" in failure.detail and "injected as a test" in failure.detail and "recovered in 3.7 s" in failure.detail
+    )
+    assert cost.headline == "6.7 % of the training time"
 
-    well, broke, cost = answers(tmp_path / "b", failed_run())
-    assert (well.words, well.level) == ("No, it has failed", "bad")
-    assert broke.level == "bad" and "given up" in broke.more
-    assert cost.words == "56.5 % of the training time"
-
-
-def test_a_run_that_goes_on_is_well_only_while_all_train(tmp_path: Path) -> None:
-    well, broke, _ = answers(tmp_path / "a", training().sorted())
-    assert (well.words, well.level, broke.words) == ("Yes, all 2 replicas train", "good", "Nothing")
-    well, broke, _ = answers(tmp_path / "b", training().killed(20.5, 1).sorted())
-    assert (well.words, well.level) == ("1 of 2 replicas train", "warn")
-    assert "not repaired yet" in broke.more
+    health, failure, cost = answers(tmp_path / "b", failed_run())
+    assert (health.headline, health.level) == ("No, it has failed", "bad")
+    assert failure.level == "bad" and "given up" in failure.detail
+    assert cost.headline == "56.5 % of the training time"
 
 
-def test_a_loss_that_is_no_number_is_said_until_it_is_one_again(tmp_path: Path) -> None:
+def test_active_run_is_healthy_only_while_all_replicas_train(tmp_path: Path) -> None:
+    health, failure, _ = answers(tmp_path / "a", training().sorted())
+    assert (health.headline, health.level, failure.headline) == ("Yes, all 2 replicas are training", "good", "Nothing")
+    health, failure, _ = answers(tmp_path / "b", training().killed(20.5, 1).sorted())
+    assert (health.headline, health.level) == ("1 of 2 replicas are training", "warn")
+    assert "recovering" in failure.detail
+
+
+def test_nan_loss_is_shown_until_it_is_finite_again(tmp_path: Path) -> None:
     lost = training().commit(21, 0, 20, loss=math.nan)
-    assert answers(tmp_path / "a", lost.sorted())[0].words == "No, its loss is not a number"
+    assert answers(tmp_path / "a", lost.sorted())[0].headline == "No, its loss is not a number"
     assert answers(tmp_path / "b", lost.commit(22, 0, 21).sorted())[0].level == "good"
 
 
-def test_a_run_that_everybody_left_is_not_called_well(tmp_path: Path) -> None:
-    well, broke, _ = answers(tmp_path / "a", training().sorted(), time.time())
-    assert (well.words, broke.words) == ("No, its controller is gone", "The run's controller")
+def test_dead_run_is_not_healthy(tmp_path: Path) -> None:
+    health, failure, _ = answers(tmp_path / "a", training().sorted(), time.time())
+    assert (health.headline, failure.headline) == ("No, its controller is gone", "The run's controller")
 
 
 def test_a_run_without_events_has_a_page(tmp_path: Path) -> None:
     assert "It has not started" in page_of(tmp_path / "a", [])
 
 
-def test_there_is_a_page_at_any_moment_of_a_run_and_with_any_event_missing(tmp_path: Path) -> None:
+def test_page_renders_with_any_event_missing(tmp_path: Path) -> None:
     events = healed_run()
     paths = write_run(tmp_path / "a", events)
     for n in range(len(events)):
@@ -114,62 +116,62 @@ def test_without_torchft_the_loss_and_the_participants_come_from_progress(tmp_pa
     h = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1, 0)
     for step in range(5):
         h.at(1 + 5 * step, Kind.PROGRESS, 0, attempt=1, rank=0, step=step, loss=3.0 - step / 10)
-    shown = page_of(tmp_path / "a", h.sorted())
-    assert "Replicas that train" in shown and "Loss, the mean" in shown
+    html = page_of(tmp_path / "a", h.sorted())
+    assert "Training replicas" in html and "Mean loss" in html
 
 
-def test_hosts_with_other_clocks_stay_inside_the_charts(tmp_path: Path) -> None:
+def test_clock_skew_stays_inside_the_charts(tmp_path: Path) -> None:
     h = training().commit(21, 0, 20, age=-4000.0).commit(22, 1, 21, age=9000.0).killed(23, 1, age=5000.0)
-    shown = page_of(tmp_path / "a", h.sorted())
-    places = [float(x) for x in re.findall(r'x1="([-\d.]+)%"', shown)] + [
-        float(x) / 10 for path in re.findall(r' d="([^"]*)"', shown) for x in re.findall(r"[MLH]([-\d.]+)", path)
+    html = page_of(tmp_path / "a", h.sorted())
+    positions = [float(x) for x in re.findall(r'x1="([-\d.]+)%"', html)] + [
+        float(x) / 10 for path in re.findall(r' d="([^"]*)"', html) for x in re.findall(r"[MLH]([-\d.]+)", path)
     ]
-    assert places and all(0 <= place <= 100 for place in places)
+    assert positions and all(0 <= position <= 100 for position in positions)
 
 
-def test_names_and_messages_stay_text(tmp_path: Path) -> None:
+def test_names_and_messages_are_escaped(tmp_path: Path) -> None:
     h = training()
     h.events[0].data["name"] = HOSTILE  # type: ignore[index]
     h.killed(21, 0, what=HOSTILE, host=HOSTILE, traceback=f"{HOSTILE}\nlast line", signal=HOSTILE)
     h.at(22, Kind.HOST_UNFIT, host=HOSTILE, what=HOSTILE).ended(23, 1, HOSTILE)
-    seen = Seen(page_of(tmp_path / "a", h.sorted()))
+    seen = ParsedPage(page_of(tmp_path / "a", h.sorted()))
     assert not seen.tags & {"script", "img"}
     assert "\x1b" not in seen.text and "<img src=x onerror=alert(1)>" in seen.text and "last line" in seen.text
 
 
-def test_the_page_asks_for_nothing_else(tmp_path: Path) -> None:
-    shown = page_of(tmp_path / "a", healed_run())
-    assert all(address.startswith("#") for address in Seen(shown).addresses)
-    assert not re.search(r"https?:|url\(|@import", shown)
+def test_page_is_self_contained(tmp_path: Path) -> None:
+    html = page_of(tmp_path / "a", healed_run())
+    assert all(address.startswith("#") for address in ParsedPage(html).addresses)
+    assert not re.search(r"https?:|url\(|@import", html)
 
 
 def test_a_week_of_64_replicas_makes_a_small_page_with_all_its_incidents(tmp_path: Path) -> None:
-    shown = page_of(tmp_path / "a", long_run(64, 7 * 86400, 170))
-    assert len(shown) < 1_000_000
-    assert "Incidents: 170" in shown and shown.count('<tr id="i') == 170
-    assert max(len(path) for path in re.findall(r' d="([^"]*)"', shown)) < 30_000
+    html = page_of(tmp_path / "a", long_run(64, 7 * 86400, 170))
+    assert len(html) < 1_000_000
+    assert "Incidents: 170" in html and html.count('<tr id="i') == 170
+    assert max(len(path) for path in re.findall(r' d="([^"]*)"', html)) < 30_000
 
 
-def test_participants_follow_failures_and_repairs() -> None:
+def test_participants_follow_failures_and_recoveries() -> None:
     changes = [(round(t - T0, 1), count) for t, count in participants(Ledger(healed_run()))]
     assert changes == [(5.0, 3), (15.3, 2), (19.0, 3), (26.0, 0)]
 
 
-def test_one_replica_of_many_that_is_away_can_be_seen() -> None:
+def test_loss_of_one_replica_in_64_is_visible() -> None:
     changes = [(T0 + t, count) for t, count in ((0, 64), (50, 63), (60, 64))]
     chart = participants_chart(changes, Axis(T0, T0 + 100), 64)
-    assert [words for _, words in chart.values] == ["64", "63", "62", "61", "60"]
+    assert [text for _, text in chart.values] == ["64", "63", "62", "61", "60"]
     assert "H500V25H600V0" in chart.line
 
 
-def test_a_log_that_grows_is_read_on_and_a_half_line_waits(tmp_path: Path) -> None:
+def test_incremental_reads_give_the_same_page(tmp_path: Path) -> None:
     events = healed_run()
     paths = write_run(tmp_path / "a", events[:40])
     ledger, log = read(paths)
     lines = "".join(event.to_line() for event in events[40:])
-    for piece in (lines[:1000], lines[1000:]):  # in the middle of a line
+    for chunk in (lines[:1000], lines[1000:]):  # in the middle of a line
         with paths.events.open("a") as file:
-            file.write(piece)
+            file.write(chunk)
         ledger.catch_up(log)
     whole, _ = read(paths)
     assert log.damaged == 0
@@ -193,33 +195,33 @@ def two(tmp_path: Path) -> tuple[RunPaths, RunPaths]:
 def test_html_writes_the_page(tmp_path: Path, two: tuple[RunPaths, RunPaths]) -> None:
     result = call(str(two[0].root), "--html", str(tmp_path / "run.html"))
     assert (result.exit_code, result.stdout) == (0, "")
-    assert "Yes, it has ended well" in (tmp_path / "run.html").read_text()
+    assert "Yes, it finished successfully" in (tmp_path / "run.html").read_text()
     refused = call(str(two[0].root), "--html", str(tmp_path / "nowhere" / "run.html"))
     assert refused.exit_code == 2 and "cannot be written" in refused.stderr
 
 
-def test_two_runs_stand_side_by_side(two: tuple[RunPaths, RunPaths]) -> None:
+def test_comparison_of_two_runs(two: tuple[RunPaths, RunPaths]) -> None:
     lines = call(*(str(paths.root) for paths in two)).stdout.splitlines()
-    found = {line[:24].strip(): line[24:].split() for line in lines}
-    assert found["state"] == ["DONE:0", "FAILED:1"]
-    assert found["SIGKILL"] == ["1", "0"] and found["exit 1"] == ["0", "2"]
-    assert found["goodput"] == ["93.3", "%", "43.5", "%"]
+    actual = {line[:32].strip(): line[32:].split() for line in lines}
+    assert actual["state"] == ["DONE:0", "FAILED:1"]
+    assert actual["SIGKILL"] == ["1", "0"] and actual["exit 1"] == ["0", "2"]
+    assert actual["goodput"] == ["93.3", "%", "43.5", "%"]
     runs = call(*(str(paths.root) for paths in two), "--json").stdout
     assert runs.count('"exit_code"') == 2
 
 
-def test_plot_draws_a_figure_of_all_runs_that_are_named(
+def test_plot_draws_all_given_runs(
     tmp_path: Path, two: tuple[RunPaths, RunPaths], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     drawn: list[tuple[list[Path], Path, str]] = []
     figures = SimpleNamespace(
-        FIGURES={"loss": "the loss over time", "repair": "one repair"},
-        draw=lambda paths, file, name: drawn.append(([one.root for one in paths], file, name)),
+        FIGURES={"loss": "the loss over time", "recovery": "one recovery"},
+        draw=lambda paths, file, name: drawn.append(([run.root for run in paths], file, name)),
     )
     monkeypatch.setitem(sys.modules, "slurm_ft.observe.figures", figures)
     names, file = [str(paths.root) for paths in two], tmp_path / "x.svg"
     assert call(*names, "--plot", str(file)).exit_code == 0
-    assert call(names[0], "--plot", str(file), "--figure", "repair").exit_code == 0
-    assert drawn == [([one.root for one in two], file, "loss"), ([two[0].root], file, "repair")]
-    assert "repair: one repair" in call(names[0], "--plot", str(file), "--figure", "x").stderr
+    assert call(names[0], "--plot", str(file), "--figure", "recovery").exit_code == 0
+    assert drawn == [([run.root for run in two], file, "loss"), ([two[0].root], file, "recovery")]
+    assert "recovery: one recovery" in call(names[0], "--plot", str(file), "--figure", "x").stderr
     assert "does not end in" in call(names[0], "--plot", "x.gif").stderr

@@ -9,16 +9,16 @@ from slurm_ft.observe.ledger import Ledger
 from tests.histories import T0, History, failed_run, golden, healed_run
 
 
-def of(events: list[Event]) -> report.Report:
+def report_of(events: list[Event]) -> report.Report:
     return report.compute(Ledger(events))
 
 
 def text_of(events: list[Event]) -> str:
-    return "\n".join(report.lines(of(events))) + "\n"
+    return "\n".join(report.lines(report_of(events))) + "\n"
 
 
 def json_of(events: list[Event]) -> str:
-    return json.dumps(report.to_json(of(events)), indent=1) + "\n"
+    return json.dumps(report.to_json(report_of(events)), indent=1) + "\n"
 
 
 def test_the_report_of_a_healed_run_as_text_and_json() -> None:
@@ -31,10 +31,10 @@ def test_the_report_of_a_failed_run_as_text_and_json() -> None:
     golden("report_failed.json", json_of(failed_run()))
 
 
-def test_a_run_that_goes_on_can_be_reported_at_any_moment() -> None:
+def test_active_run_can_be_reported_at_any_point() -> None:
     events = healed_run()
     for count in range(len(events)):
-        report.to_json(of(events[:count]))
+        report.to_json(report_of(events[:count]))
         assert text_of(events[:count])
 
 
@@ -44,10 +44,10 @@ def test_any_event_may_be_missing() -> None:
         assert text_of(events[:left_out] + events[left_out + 1 :])
 
 
-def test_any_field_of_an_event_may_be_missing_or_odd() -> None:
+def test_missing_or_malformed_fields_are_tolerated() -> None:
     events = healed_run()
-    places = {event.kind: index for index, event in enumerate(events) if event.replica in (2, None)}
-    for index in places.values():
+    indexes = {event.kind: index for index, event in enumerate(events) if event.replica in (2, None)}
+    for index in indexes.values():
         event = events[index]
         for name in event.data:
             for change in ({}, {name: None}, {name: "?"}, {name: -1}, {name: []}, {name: float("nan")}):
@@ -56,12 +56,12 @@ def test_any_field_of_an_event_may_be_missing_or_odd() -> None:
                 assert text_of([*events[:index], changed, *events[index + 1 :]])
 
 
-def test_steps_are_torchfts_own_where_a_script_tells_none() -> None:
+def test_sync_steps_are_shown_without_training_steps() -> None:
     h = History(1).launch(0.1, 0).ranks(0.5, 0)
     for step in range(3):
         h.commit(2.0 + step, 0, step, committed=step != 1, train_step=None, loss=None, tokens=None)
-    assert of(h.sorted()).steps == report.StepTotals(2, 3, "torchft")
-    assert "committed steps 2/3 (torchft's)" in text_of(h.sorted())
+    assert report_of(h.sorted()).steps == report.StepTotals(2, 3, "torchft")
+    assert "committed sync steps 2/3" in text_of(h.sorted())
 
 
 def test_a_requeued_run_shows_its_newest_tables_and_all_tokens_and_incidents() -> None:
@@ -71,32 +71,32 @@ def test_a_requeued_run_shows_its_newest_tables_and_all_tokens_and_incidents() -
     first.killed(3.0, 0)
     second = History(2, session="b", job_id="4712").launch(0.1, 0).ranks(0.5, 0, 3)
     moved = [Event(event.t + 100, event.kind, event.replica, event.data) for event in second.sorted()]
-    found = of(first.sorted() + moved)
-    assert (found.sessions, len(found.incidents), found.tokens) == (2, 1, 2048)
-    assert found.snapshot.job_id == "4712"
-    assert found.snapshot.started == T0
-    assert [row.attempt for row in found.snapshot.replicas] == [3, 0]
+    result = report_of(first.sorted() + moved)
+    assert (result.sessions, len(result.incidents), result.tokens) == (2, 1, 2048)
+    assert result.snapshot.job_id == "4712"
+    assert result.snapshot.started == T0
+    assert [row.attempt for row in result.snapshot.replicas] == [3, 0]
 
 
-def test_a_traceback_cannot_reach_the_terminals_controls() -> None:
+def test_control_characters_in_tracebacks_are_replaced() -> None:
     h = History(1).launch(0.1, 0).ranks(0.5, 0).killed(1.0, 0, traceback="\x1b[2Jgone\n  line\n")
     h.at(1.1, Kind.STEP_ENDING, 0, step=1, then="FAILED", why="x").at(1.2, Kind.STEP_EXITED, 0, step=1, code=1)
     assert "\x1b" not in text_of(h.sorted())
     assert "    line" in text_of(h.sorted())
 
 
-def test_there_are_at_most_three_lines_of_advice_and_none_for_what_was_done_on_purpose() -> None:
-    assert of(healed_run()).advice == ()
-    assert 1 <= len(of(failed_run()).advice) <= 3
+def test_advice_is_limited_and_ignores_injected_faults() -> None:
+    assert report_of(healed_run()).advice == ()
+    assert 1 <= len(report_of(failed_run()).advice) <= 3
 
 
 @pytest.mark.parametrize("hosts", [1, 2])
-def test_a_host_that_fails_again_and_again_is_named_where_there_is_another(hosts: int) -> None:
+def test_repeatedly_failing_node_is_named_if_there_are_others(hosts: int) -> None:
     h = History(hosts).launch(0.1, 0).ranks(0.5, 0)
     for n in range(3):
         h.killed(10.0 * n + 1, 0, n + 1).cleared(10.0 * n + 1.1, 0, n + 1)
         h.ranks(10.0 * n + 1.3, 0, n + 2, "in place").commit(10.0 * n + 5, 0, n, attempt=n + 2)
-    assert any("--exclude=node1" in words for words in of(h.sorted()).advice) == (hosts > 1)
+    assert any("--exclude=node1" in line for line in report_of(h.sorted()).advice) == (hosts > 1)
 
 
 def test_the_example_in_the_docs_is_a_real_report() -> None:

@@ -25,7 +25,7 @@ def folders(runs_folder: Path, *names: str) -> None:
 
 
 @pytest.fixture
-def some(tmp_path: Path) -> Path:
+def runs_dir(tmp_path: Path) -> Path:
     folders(tmp_path, "titan-11", "titan-12", "other-13_2", "mine-L99")
     return tmp_path
 
@@ -41,55 +41,55 @@ def some(tmp_path: Path) -> Path:
         ("L99", "mine-L99"),
     ],
 )
-def test_a_run_is_found_by_folder_name_job_or_last(some: Path, run: str, folder: str) -> None:
-    assert runs.find(run, some, {}).root.name == folder
+def test_a_run_is_found_by_folder_name_job_or_last(runs_dir: Path, run: str, folder: str) -> None:
+    assert runs.find(run, runs_dir, {}).root.name == folder
 
 
-def test_a_run_is_found_by_its_path(some: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_a_run_is_found_by_its_path(runs_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     elsewhere = tmp_path_factory.mktemp("empty")
-    assert runs.find(str(some / "titan-11"), elsewhere, {}).root.name == "titan-11"
+    assert runs.find(str(runs_dir / "titan-11"), elsewhere, {}).root.name == "titan-11"
 
 
-def test_without_a_name_the_run_around_us_then_the_job_then_the_last_is_meant(some: Path) -> None:
-    around = {"SLURM_FT_RUN": str(some / "titan-11"), "SLURM_JOB_ID": "12"}
-    assert runs.find(None, some, around).root.name == "titan-11"
-    assert runs.find(None, some, {"SLURM_JOB_ID": "12"}).root.name == "titan-12"
-    assert runs.find(None, some, {"SLURM_JOB_ID": "77"}).root.name == "mine-L99"
-    assert runs.find(None, some, {}).root.name == "mine-L99"
+def test_default_run_comes_from_the_environment_or_is_the_last(runs_dir: Path) -> None:
+    environ = {"SLURM_FT_RUN": str(runs_dir / "titan-11"), "SLURM_JOB_ID": "12"}
+    assert runs.find(None, runs_dir, environ).root.name == "titan-11"
+    assert runs.find(None, runs_dir, {"SLURM_JOB_ID": "12"}).root.name == "titan-12"
+    assert runs.find(None, runs_dir, {"SLURM_JOB_ID": "77"}).root.name == "mine-L99"
+    assert runs.find(None, runs_dir, {}).root.name == "mine-L99"
 
 
-def test_a_job_id_is_not_the_tail_of_a_longer_one(tmp_path: Path) -> None:
+def test_job_id_must_match_completely(tmp_path: Path) -> None:
     folders(tmp_path, "titan-111")
     with pytest.raises(RunFolderError):
         runs.find("11", tmp_path, {})
 
 
-def test_a_run_in_a_folder_of_the_users_own_name_is_found_by_its_job(tmp_path: Path) -> None:
+def test_custom_run_folder_is_found_by_job_id(tmp_path: Path) -> None:
     write_run(tmp_path / "tuesday", [], {"name": "titan", "job_id": "4711"})
     assert runs.find("4711", tmp_path, {}).root.name == "tuesday"
 
 
-def test_a_run_that_is_not_there_gives_close_names_or_the_newest(some: Path) -> None:
+def test_unknown_run_suggests_similar_or_recent_names(runs_dir: Path) -> None:
     with pytest.raises(RunFolderError) as caught:
-        runs.find("titan-21", some, {})
-    assert "close: titan-" in caught.value.hint
+        runs.find("titan-21", runs_dir, {})
+    assert "similar names: titan-" in caught.value.hint
     with pytest.raises(RunFolderError) as caught:
-        runs.find("zzz", some, {})
+        runs.find("zzz", runs_dir, {})
     assert caught.value.hint.startswith("the newest runs are: mine-L99, other-13_2")
     assert caught.value.exit_code == 2
 
 
-def test_no_runs_at_all_says_how_to_name_the_folder(tmp_path: Path) -> None:
+def test_missing_runs_directory_suggests_the_option(tmp_path: Path) -> None:
     with pytest.raises(RunFolderError) as caught:
         runs.find(None, tmp_path / "none", {})
     assert "--runs" in caught.value.hint
 
 
-def test_a_folder_that_is_no_run_is_not_taken_for_one(some: Path) -> None:
-    (some / "plain").mkdir()
+def test_plain_directory_is_not_a_run(runs_dir: Path) -> None:
+    (runs_dir / "plain").mkdir()
     with pytest.raises(RunFolderError):
-        runs.find(str(some / "plain"), some, {})
-    assert "plain" not in [folder.name for folder in runs.all_runs(some)]
+        runs.find(str(runs_dir / "plain"), runs_dir, {})
+    assert "plain" not in [folder.name for folder in runs.all_runs(runs_dir)]
 
 
 @pytest.mark.parametrize(
@@ -103,13 +103,13 @@ def test_a_folder_that_is_no_run_is_not_taken_for_one(some: Path) -> None:
         (("titan", "2"), ("titan", "2")),
     ],
 )
-def test_one_argument_alone_is_a_run_if_there_is_one_else_a_selector(
-    some: Path, given: tuple[str | None, str | None], split: tuple[str | None, str | None]
+def test_single_argument_is_a_run_or_a_selector(
+    runs_dir: Path, given: tuple[str | None, str | None], split: tuple[str | None, str | None]
 ) -> None:
-    assert runs.split_arguments(*given, some) == split
+    assert runs.split_arguments(*given, runs_dir) == split
 
 
-def test_a_damaged_state_is_told_and_the_events_are_folded(tmp_path: Path) -> None:
+def test_damaged_state_file_falls_back_to_the_event_log(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", healed_run())
     paths.state.write_text('{"t": 1, "replicas": [{"id"')
     reading = runs.read(paths, T0 + 100)
@@ -118,14 +118,14 @@ def test_a_damaged_state_is_told_and_the_events_are_folded(tmp_path: Path) -> No
     assert len(reading.snapshot.replicas) == 3
 
 
-def test_a_half_written_last_line_and_bytes_that_are_no_text_are_passed_over(tmp_path: Path) -> None:
+def test_partial_and_binary_lines_are_skipped(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", healed_run()[:-1])
     with paths.events.open("ab") as file:
         file.write(b'\xff\xfe\n{"t":1700000026.5,"event":"run_end')
     assert runs.read(paths, T0 + 100).snapshot.ended is None
 
 
-def test_an_old_state_of_a_run_that_has_ended_since_is_not_believed(tmp_path: Path) -> None:
+def test_newer_events_override_a_stale_state_file(tmp_path: Path) -> None:
     state = {"t": T0 + 1, "started": T0, "ended": None, "replicas": []}
     paths = write_run(tmp_path / "r", failed_run(), state)
     assert runs.read(paths, T0 + 1000).snapshot.ended == 1
@@ -139,42 +139,42 @@ def test_a_run_that_has_only_a_spec_is_waiting(tmp_path: Path) -> None:
     assert reading.snapshot.state(liveness.is_alive(paths, reading.snapshot, T0)) == "WAITING"
 
 
-def test_a_damaged_spec_leaves_the_usual_policy_and_says_so(tmp_path: Path) -> None:
+def test_damaged_spec_gives_the_default_policy_and_a_warning(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [])
     paths.spec.write_text("{")
-    policy, trouble = runs.policy_of(paths)
+    policy, warning = runs.policy_of(paths)
     assert policy.min_replicas == 1
-    assert "usual policy" in trouble
+    assert "default policy" in warning
 
 
-def held(paths: RunPaths, **claim: Any) -> lease.Lease:
-    """A lease of this run that this process holds."""
+def hold_lease(paths: RunPaths, **claim: Any) -> lease.Lease:
+    """Acquires the run's lease for this process."""
     epoch = lease.newest_epoch(paths.lease) + 1
     mine = lease.Claim(epoch, "here", lease.machine(), os.getpid(), "L1")
     assert lease.take(paths.lease, replace(mine, **claim))
     return lease.Lease(paths.lease, replace(mine, **claim))
 
 
-def test_the_lease_tells_a_run_that_is_looked_after_from_a_dead_one(tmp_path: Path) -> None:
+def test_lease_distinguishes_live_and_dead_runs(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [])
     far = time.time() + 1e6
     assert not liveness.is_held(paths, far)
-    with closing(held(paths)) as mine:
+    with closing(hold_lease(paths)) as mine:
         assert liveness.is_held(paths, far)
         mine.release(0)
         assert not liveness.is_held(paths, far)
-    held(paths).close()
+    hold_lease(paths).close()
     assert not liveness.is_held(paths, far)
 
 
-def test_a_head_that_has_just_died_may_be_followed_by_another_one(tmp_path: Path) -> None:
+def test_lease_counts_as_held_during_failover(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [])
-    held(paths, machine="another", pid=1).close()
+    hold_lease(paths, machine="another", pid=1).close()
     assert liveness.is_held(paths, time.time() + liveness.FAILOVER_SECONDS / 2)
     assert not liveness.is_held(paths, time.time() + 2 * liveness.FAILOVER_SECONDS)
 
 
-def test_the_lease_is_not_even_read_while_news_are_fresh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_is_not_read_while_the_status_is_recent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def read(paths: RunPaths, now: float) -> bool:
         raise AssertionError("the state is a second old")
 
@@ -184,26 +184,26 @@ def test_the_lease_is_not_even_read_while_news_are_fresh(tmp_path: Path, monkeyp
     assert liveness.is_alive(paths, Snapshot(T0, started=T0, ended=0), T0 + 1000) is None
 
 
-def test_a_quiet_run_that_nobody_holds_is_gone_and_one_that_has_not_begun_is_not(tmp_path: Path) -> None:
+def test_idle_run_without_a_head_is_abandoned(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [])
     assert not liveness.AbandonedCheck(paths, lambda: T0 + 1e9)()
     paths.events.write_text("")
     os.utime(paths.events, (T0, T0))
     assert not liveness.AbandonedCheck(paths, lambda: T0 + 5)()
     assert liveness.AbandonedCheck(paths, lambda: T0 + 60)()
-    with closing(held(paths)):
+    with closing(hold_lease(paths)):
         assert not liveness.AbandonedCheck(paths, lambda: T0 + 60)()
 
 
-def test_a_run_whose_head_came_and_went_before_the_first_event_is_gone(tmp_path: Path) -> None:
+def test_run_whose_head_exited_before_any_event_is_abandoned(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "r", [])
-    with closing(held(paths)) as lease:
+    with closing(hold_lease(paths)) as lease:
         assert not liveness.AbandonedCheck(paths)()
         lease.release(97)
     assert liveness.AbandonedCheck(paths)()
 
 
-def test_a_run_is_over_when_it_ended_and_not_when_it_was_started_again(tmp_path: Path) -> None:
+def test_ended_check_resets_when_the_run_resumes(tmp_path: Path) -> None:
     events = failed_run()
     paths = write_run(tmp_path / "r", events)
     over = liveness.EndedCheck(paths, lambda: T0)
@@ -223,35 +223,35 @@ def test_the_list_shows_ended_dead_waiting_and_damaged_runs(tmp_path: Path) -> N
     write_json(damaged.state, {"replicas": "?"})
     for age, name in enumerate(("well-1", "bad-2", "left-3", "queue-4", "odd-5")):
         os.utime(tmp_path / name / "run.json", (T0 - age, T0 - age))
-    found = listing.entries(tmp_path, T0 + 3600)
-    assert [entry.state for entry in found] == ["DONE:0", "FAILED:1", "DEAD", "WAITING", "WAITING"]
-    lines = listing.lines(found, T0 + 3600)
+    result = listing.entries(tmp_path, T0 + 3600)
+    assert [entry.state for entry in result] == ["DONE:0", "FAILED:1", "DEAD", "WAITING", "WAITING"]
+    lines = listing.lines(result, T0 + 3600)
     assert lines[0].split() == list(listing.COLUMNS)
     assert lines[1].split() == ["titan", "4711", "DONE:0", "3", "1", "20", "2023-11-14T22:13:20Z", "0:26"]
     assert lines[4].split() == ["queue", "4", "WAITING", "0", "0", "-", "-", "-"]
-    assert [run["exit_code"] for run in listing.to_json(found, T0)["runs"]] == [0, 1, None, None, None]
+    assert [run["exit_code"] for run in listing.to_json(result, T0)["runs"]] == [0, 1, None, None, None]
 
 
 @pytest.mark.parametrize(
-    ("age", "alive", "ended", "told"),
+    ("age", "alive", "ended", "warns"),
     [(60.0, True, None, True), (5.0, True, None, False), (60.0, False, None, False), (60.0, True, 0, False)],
 )
-def test_old_news_of_a_run_that_is_looked_after_are_explained(
-    tmp_path: Path, age: float, alive: bool, ended: int | None, told: bool
+def test_stale_status_of_a_live_run_gets_a_warning(
+    tmp_path: Path, age: float, alive: bool, ended: int | None, warns: bool
 ) -> None:
     snapshot = Snapshot(t=1000.0, ended=ended)
-    words = liveness.stale_warning(RunPaths(tmp_path), snapshot, 1000.0 + age, alive)
-    assert ("60 s old" in words) is told
+    warning = liveness.stale_warning(RunPaths(tmp_path), snapshot, 1000.0 + age, alive)
+    assert ("60 s old" in warning) is warns
 
 
 def test_a_full_file_system_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    found = os.statvfs_result((4096, 4096, 256, 0, 0, 100, 50, 50, 0, 255))
-    monkeypatch.setattr("os.statvfs", lambda path: found)
-    words = liveness.stale_warning(RunPaths(tmp_path), Snapshot(t=1000.0), 1060.0, True)
-    assert words.endswith("the file system of the run folder is full")
+    result = os.statvfs_result((4096, 4096, 256, 0, 0, 100, 50, 50, 0, 255))
+    monkeypatch.setattr("os.statvfs", lambda path: result)
+    warning = liveness.stale_warning(RunPaths(tmp_path), Snapshot(t=1000.0), 1060.0, True)
+    assert warning.endswith("the file system of the run folder is full")
 
 
-def test_a_job_does_not_wait_for_the_run_that_it_is_to_begin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_submitted_run_does_not_count_inside_a_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_json(RunPaths(tmp_path).submitted, {"job_id": "2", "name": "chain"})
     monkeypatch.delenv("SLURM_JOB_ID", raising=False)
     assert runs.is_run(tmp_path)
@@ -259,7 +259,7 @@ def test_a_job_does_not_wait_for_the_run_that_it_is_to_begin(tmp_path: Path, mon
     assert not runs.is_run(tmp_path)
 
 
-def test_the_run_of_an_arrays_task_is_found_by_the_name_that_slurm_shows(tmp_path: Path) -> None:
+def test_array_task_is_found_by_its_slurm_name(tmp_path: Path) -> None:
     paths = write_run(tmp_path / "titan-15", [], name="titan")
     write_json(paths.session, {"job_id": "15", "task": "12_3"})
     assert runs.find("12_3", tmp_path, {}).root.name == "titan-15"

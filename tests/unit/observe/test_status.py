@@ -52,7 +52,7 @@ ROWS = st.dictionaries(st.sampled_from(list(STATE["replicas"][0])), JSON)
 
 
 @given(STATES, ROWS)
-def test_a_state_may_hold_anything_and_lack_anything(state: dict[str, Any], row: dict[str, Any]) -> None:
+def test_arbitrary_state_files_are_tolerated(state: dict[str, Any], row: dict[str, Any]) -> None:
     for value in (state, state | {"replicas": [row, None, 3]}):
         snapshot = status.from_state(value)
         status.headline(snapshot, T0)
@@ -60,11 +60,11 @@ def test_a_state_may_hold_anything_and_lack_anything(state: dict[str, Any], row:
         json.dumps(status.to_json(snapshot, T0), allow_nan=False)
 
 
-def test_old_news_of_a_run_that_goes_on_are_told() -> None:
+def test_headline_shows_a_stale_status() -> None:
     snapshot = status.from_state(STATE)
-    assert "no news for 42 s" in status.headline(snapshot, T0 + 72)
-    assert "no news" not in status.headline(snapshot, T0 + 32)
-    assert "no news" not in status.headline(status.from_state(STATE | {"ended": 0}), T0 + 72)
+    assert "no update for 42 s" in status.headline(snapshot, T0 + 72)
+    assert "no update" not in status.headline(snapshot, T0 + 32)
+    assert "no update" not in status.headline(status.from_state(STATE | {"ended": 0}), T0 + 72)
 
 
 @pytest.mark.parametrize(
@@ -87,9 +87,10 @@ def test_the_state_of_a_run_is_one_word(change: dict[str, Any], alive: bool | No
 def test_format_and_noheader_choose_what_is_shown() -> None:
     rows = status.from_state(STATE).replicas
     assert status.table(rows, T0, ["REPLICA", "QUORUM"], header=False) == ["0 2", "1 -"]
+    assert status.table(rows, T0, ["TRAIN_STEP", "STEP"], header=False)[0] == "20 20"
 
 
-def test_selecting_replicas_keeps_the_others_out_and_a_wrong_number_is_told() -> None:
+def test_select_filters_replicas_and_rejects_unknown_ones() -> None:
     snapshot = status.from_state(STATE)
     assert [row.id for row in status.select(snapshot, "1").replicas] == [1]
     with pytest.raises(UsageError) as caught:

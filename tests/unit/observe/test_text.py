@@ -19,8 +19,8 @@ def test_columns_line_up_below_wide_names() -> None:
 
 
 @given(st.text(max_size=30), st.integers(min_value=0, max_value=20))
-def test_fit_never_exceeds_the_width(words: str, cells: int) -> None:
-    assert text.width(text.fit(text.clean(words), cells)) <= max(cells, 0)
+def test_fit_never_exceeds_the_width(string: str, cells: int) -> None:
+    assert text.width(text.fit(text.clean(string), cells)) <= max(cells, 0)
 
 
 @given(st.lists(st.lists(st.text(max_size=8), min_size=2, max_size=2), max_size=5))
@@ -32,10 +32,10 @@ def test_no_row_of_a_table_can_break_its_line_or_move_the_cursor(rows: list[list
 
 
 @pytest.mark.parametrize(
-    ("seconds", "words"), [(None, "-"), (5.9, "0:05"), (65, "1:05"), (7200, "2:00:00"), (93600, "1-02:00:00")]
+    ("seconds", "string"), [(None, "-"), (5.9, "0:05"), (65, "1:05"), (7200, "2:00:00"), (93600, "1-02:00:00")]
 )
-def test_elapsed_is_written_as_squeue_writes_it(seconds: float | None, words: str) -> None:
-    assert text.elapsed(seconds) == words
+def test_elapsed_is_written_as_squeue_writes_it(seconds: float | None, string: str) -> None:
+    assert text.elapsed(seconds) == string
 
 
 def test_short_spans_keep_the_digits_that_matter() -> None:
@@ -53,12 +53,12 @@ def test_a_selector_names_numbers_and_ranges() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["", "a", "1,", "-3", "1--2", "1 2"])
-def test_a_wrong_selector_is_told(wrong: str) -> None:
+def test_invalid_selector_is_rejected(wrong: str) -> None:
     with pytest.raises(UsageError):
         text.selected(wrong)
 
 
-def test_hosts_are_in_bracket_form_and_odd_names_as_they_are() -> None:
+def test_hostlist_compresses_valid_names_only() -> None:
     assert text.hostlist(["node1", "node2", "node3"]) == "node[1-3]"
     assert text.hostlist(["a b", "c"]) == "a b,c"
     assert text.hostlist([]) == "-"

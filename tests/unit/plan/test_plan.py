@@ -199,4 +199,4 @@ def test_run_with_too_little_data_is_rejected(tmp_path: Path) -> None:
 def test_the_figure_shows_other_numbers_of_spares(tmp_path: Path) -> None:
     result = plan(*OPTIONS, "--plot", str(tmp_path / "plan.svg"))
     assert result.exit_code == 0 and (tmp_path / "plan.svg").read_text().startswith("<?xml")
-    assert "end it in .png, .svg or .pdf" in plan(*OPTIONS, "--plot", str(tmp_path / "plan.doc")).output
+    assert "use the suffix .png, .svg or .pdf" in plan(*OPTIONS, "--plot", str(tmp_path / "plan.doc")).output

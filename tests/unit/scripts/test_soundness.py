@@ -38,7 +38,7 @@ def test_a_failure_that_nobody_caused_is_found() -> None:
 
 
 def test_the_head_is_lost_on_purpose_with_the_host_of_a_replica_that_was_killed() -> None:
-    head = Incident(HEAD, 2, 9.0, "the head host node1 was lost", "head lost", host="node1")
+    head = Incident(HEAD, 2, 9.0, "the head node node1 was lost", "head lost", host="node1")
     replica = Incident(0, 1, 9.0, "the agent on node1 is silent", "host lost", host="node1", injected=True)
     assert soundness.unexplained([head, replica]) == []
     assert len(soundness.unexplained([head])) == 1

@@ -261,7 +261,7 @@ def test_pending_job_step_shows_the_reason(tmp_path: Path) -> None:
     assert (
         with_srun_reasons(snapshot, paths)
         .replicas[0]
-        .reason.endswith("not create its step yet: Requested nodes are busy")
+        .reason.endswith("Slurm to create the job step: Requested nodes are busy")
     )
     paths.step_log(0, 10).write_text(f"{busy}srun: Step created for job 7\n")
     assert with_srun_reasons(snapshot, paths) == snapshot
@@ -269,7 +269,7 @@ def test_pending_job_step_shows_the_reason(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("number", "expected"),
-    [(errno.ENOSPC, "is full"), (errno.EROFS, "read-only"), (errno.EACCES, "is this run yours?")],
+    [(errno.ENOSPC, "is full"), (errno.EROFS, "read-only"), (errno.EACCES, "check that you own this run")],
 )
 def test_unwritable_folder_hint_matches_errno(tmp_path: Path, number: int, expected: str) -> None:
     error = control.write_error(tmp_path, OSError(number, os.strerror(number)))

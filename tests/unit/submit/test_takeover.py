@@ -130,7 +130,7 @@ def history(*, commits: bool = True) -> list[Event]:
 def test_failover_is_an_incident_with_a_timeline() -> None:
     ledger = Ledger(history())
     (incident,) = ledger.incidents.all
-    assert (incident.replica, incident.label, incident.what) == (HEAD, "head", "the head host node1 was lost")
+    assert (incident.replica, incident.label, incident.what) == (HEAD, "head", "the head node node1 was lost")
     assert incident.failed == 100.0
     assert incident.stages == {"detected": 10.0, "head": 10.5, "controller": 12.0, "adopted": 12.5, "committed": 13.0}
     assert incident.outcome == "healed"
@@ -156,4 +156,6 @@ def test_failover_after_the_last_commit_counts_as_healed() -> None:
 
 def test_failover_is_reported_in_one_line() -> None:
     lines = [line for line in map(EventFormatter().line, history()) if line and "head" in line]
-    assert [line.split("  ")[-1] for line in lines] == ["the head on node1 was not heard for 10.0s: node2 takes over"]
+    assert [line.split("  ")[-1] for line in lines] == [
+        "no heartbeat from the head on node1 for 10.0s: node2 takes over"
+    ]

@@ -1,4 +1,4 @@
-"""What the report says of a host that was lost, and of a replica that never came back."""
+"""Reports about lost nodes and replicas that never rejoin."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def training() -> History:
     return h
 
 
-def test_an_incident_names_the_host_that_was_lost_and_not_the_rank_that_noticed() -> None:
+def test_incident_blames_the_lost_node_not_the_first_rank_to_fail() -> None:
     h = training().killed(5.0, 0)
     h.at(
         15.0,
@@ -31,9 +31,9 @@ def test_an_incident_names_the_host_that_was_lost_and_not_the_rank_that_noticed(
     assert (incident.label, incident.cause, incident.host) == ("0", "host lost", "node9")
 
 
-def test_what_survivors_committed_counts_also_when_the_replica_never_came_back() -> None:
+def test_survivor_commits_count_after_a_replica_is_given_up() -> None:
     h = training().killed(5.0, 0)
-    h.at(6.0, Kind.STEP_ENDING, 0, then="FAILED", why="no repair is left").at(
+    h.at(6.0, Kind.STEP_ENDING, 0, then="FAILED", why="no restarts are left").at(
         6.5, Kind.STEP_EXITED, 0, step=1, code=0, what=""
     )
     for n in range(4):
@@ -42,9 +42,9 @@ def test_what_survivors_committed_counts_also_when_the_replica_never_came_back()
     assert (incident.outcome, incident.survivor_commits) == ("given up", 4)
 
 
-def test_no_smaller_replica_is_advised_where_there_is_none() -> None:
+def test_single_node_replicas_get_no_advice_to_shrink() -> None:
     h = training().killed(5.0, 0)
     for n in range(60):
         h.commit(7.0 + n, 1, 2 + n)
-    words = report.compute(Ledger(h.sorted())).advice
-    assert not any("--nodes-per-replica" in line for line in words)
+    advice = report.compute(Ledger(h.sorted())).advice
+    assert not any("--nodes-per-replica" in line for line in advice)

@@ -1,0 +1,73 @@
+"""Which events the live output shows, and how it names the three kinds of step."""
+
+import pytest
+from click.testing import CliRunner
+
+from slurm_ft.cli import cli
+from slurm_ft.core.events import Kind
+from slurm_ft.observe.event_text import EventFormatter, describe_source
+from slurm_ft.observe.live import INDENT
+from tests.histories import History, failed_run, healed_run, write_run
+
+
+def messages(events, verbose=False):
+    return [line[INDENT:] for line in map(EventFormatter(verbose).line, events) if line]
+
+
+def test_default_output_has_only_milestones_and_incidents():
+    assert messages(healed_run()) == [
+        "run titan in job 4711 started: 3 replicas on 3 nodes",
+        *["attempt 1: 1 rank started"] * 3,
+        *["attempt 1 is training"] * 3,
+        "injected kill into rank 0",
+        "rank 0 was killed by SIGKILL on node3 (injected)",
+        "attempt 2: 1 rank started, restarted in place",
+        "healed from a peer",
+        "committed sync step 14 (training step 14), the first of attempt 2",
+        "attempt 2 is training",
+        "run ended with exit code 0 (done): 3 of 3 replicas finished",
+    ]
+
+
+def test_verbose_output_adds_routine_events():
+    routine = {"job step 1 launched on node1", "quorum 1 formed at sync step 1", "job step 1 exited with code 0"}
+    assert set(messages(healed_run(), verbose=True)) >= {*routine, *messages(healed_run())}
+
+
+@pytest.mark.parametrize("options", [[], ["--verbose"]])
+def test_rank_exits_need_the_verbose_option(tmp_path, options):
+    paths = write_run(tmp_path / "run", healed_run())
+    result = CliRunner().invoke(cli, ["status", str(paths.root), "--follow", *options])
+    assert result.exit_code == 0
+    assert result.stdout.count("rank 0 exited with code 0") == (3 if options else 0)
+
+
+def test_giving_up_a_replica_is_shown():
+    assert any(line.startswith("stopping the job step: rank 0") for line in messages(failed_run()))
+
+
+def test_only_unexpected_job_step_exits_are_shown():
+    history = History(1).launch(0.1, 0).at(1, Kind.STEP_ENDING, 0, step=1, then="PENDING", why="no heartbeat")
+    history.at(2, Kind.STEP_EXITED, 0, step=1, code=143).launch(3, 0, step=2).at(4, Kind.STEP_EXITED, 0, step=2, code=0)
+    assert messages(history.events)[1:] == [
+        "stopping the job step: no heartbeat",
+        "job step 2 launched on node1",
+        "job step 2 exited with code 0",
+    ]
+
+
+@pytest.mark.parametrize("kind", [Kind.PROGRESS, Kind.TORCHFT_ERROR])
+def test_events_that_every_replica_repeats_are_shown_once(kind):
+    history = History(16)
+    for t in (1, 20):
+        for replica in range(16):
+            history.at(t, kind, replica, attempt=1, rank=0, step=t, error="timeout")
+    assert len(messages(history.events[1:])) == 2
+    assert len(messages(history.events[1:], verbose=True)) == 32
+
+
+def test_sync_steps_and_training_steps_are_distinguished():
+    history = History(1).commit(1, 0, 2, attempt=2, train_step=30)
+    assert messages(history.events)[-1] == "committed sync step 2 (training step 30), the first of attempt 2"
+    assert describe_source({"source": "peer", "source_step": 2}) == "a peer (sync step 2)"
+    assert describe_source({"source": "disk", "source_step": 20}) == "disk (training step 20)"

@@ -41,7 +41,7 @@ _OPTIONS = (
     click.option("--runs", type=click.Path(), metavar="DIR", default="runs", show_default=True, help=RUNS_HELP),
     click.option("--replicas", type=int, help="Number of data-parallel model replicas. Each restarts independently."),
     click.option("--min-replicas", type=int, default=1, show_default=True,
-                 help="Pause training while fewer replicas than this are healthy."),
+                 help="Minimum number of healthy replicas needed to keep training."),
     click.option("--nodes-per-replica", type=int, default=1, show_default=True, help="Number of nodes per replica."),
     click.option("--ranks-per-node", type=int, help="Training processes per node.  [default: one per GPU, or 1]"),
     click.option("--spares", type=int, default=0, show_default=True, help="Number of idle spare nodes that replace "
@@ -53,7 +53,8 @@ _OPTIONS = (
                  help="Maximum restarts of a replica as a new job step on the same nodes per "
                       f"{_DEFAULTS.step.seconds:.0f} s."),
     click.option("--hang-after", type=float, metavar="SECONDS",
-                 help="Restart a replica that makes no progress for SECONDS. 0 disables hang detection.  [default: "
+                 help="Restart a replica that makes no progress for at least SECONDS while its peers advance. 0 "
+                      "disables hang detection.  [default: "
                       f"{_DEFAULTS.hang_after:g}, but only warn if the program uses neither torchft nor report()]"),
     click.option("--outage-timeout", type=float, default=_DEFAULTS.outage_timeout, show_default=True, metavar="SECONDS",
                  help="Once training has started, wait up to SECONDS for storage, the network or lost nodes to "

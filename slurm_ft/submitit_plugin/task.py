@@ -27,7 +27,8 @@ from submitit.helpers import TorchDistributedEnvironment
 from slurm_ft import env
 from slurm_ft.submit.submitit_files import NO_OUTCOME, requeue_marker, torchft_marker
 from slurm_ft.submitit_plugin.environment import ONE_LOG, SINGLE_REPLICA, THREADS, SlurmFTJobEnvironment
-from slurm_ft.train.bootstrap import _after_import
+from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.patches.torchft import before_manager_init
 
 FLUSH_TIMEOUT = 3.0
 _TEE = 'trap "" HUP INT TERM USR1 USR2; exec 3<&0; tee -a "$0" <&3 3<&- 2>/dev/null & echo $! >&2'
@@ -50,7 +51,7 @@ def main() -> None:
         marker = torchft_marker(os.environ[env.RUN])
         if marker.exists():
             return
-        _after_import("torchft.manager", lambda module: _exit_on_manager_init(module, marker))
+        after_import("torchft.manager", lambda module: _exit_on_manager_init(module, marker))
     _patch_export()
     # Remove files from earlier attempts. submitit writes no result if a partial one exists.
     for stale in (outcome, outcome.with_name(f"{outcome.name}.save_tmp"), requeue_marker(outcome)):
@@ -69,12 +70,12 @@ def main() -> None:
 
 
 def _exit_on_manager_init(module: Any, marker: Path) -> None:
-    def __init__(*_: Any, **__: Any) -> None:
+    def exit_now() -> None:
         marker.touch()
         flush_output()
         os._exit(0)
 
-    module.Manager.__init__ = __init__
+    before_manager_init(module, exit_now)
 
 
 def _patch_export() -> None:

@@ -1,38 +1,34 @@
-"""What runs inside a rank. Imports nothing of the controller's side, and no torch by itself.
+"""The API for training scripts, and everything else that runs inside a rank.
 
-import slurm_ft.train
-kept = slurm_ft.train.keep(model=model, optimizer=optimizer)     see slurm_ft.train.kept
-optimizer = slurm_ft.train.ReplicatedOptimizer(model, optimizer) see slurm_ft.train.replicated
-batches = slurm_ft.train.StepSampler(data, 32, optimizer)        see slurm_ft.train.replicated
+Importing this package does not import torch. `keep`, `ReplicatedOptimizer` and `StepSampler` import it on first use.
 """
 
 from __future__ import annotations
 
 import importlib
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from slurm_ft.train.progress import report, report_phase
-from slurm_ft.train.saver import LastSave, last_save, on_save, save_requested, saved
-
-if TYPE_CHECKING:
-    from slurm_ft.train.kept import Kept
-    from slurm_ft.train.replicated import ReplicatedOptimizer, StepSampler
+from slurm_ft.train.resume import LastSave, last_save
+from slurm_ft.train.save import on_save, save_requested, saved
 
 __all__ = [
     "LastSave", "ReplicatedOptimizer", "StepSampler", "keep", "last_save", "on_save", "report", "report_phase",
     "save_requested", "saved",
 ]  # fmt: skip
 
+if TYPE_CHECKING:
+    from slurm_ft.train.kept import keep
+    from slurm_ft.train.replicated import ReplicatedOptimizer
+    from slurm_ft.train.sampler import StepSampler
+else:
 
-def keep(*args: Any, **named: Any) -> Kept:
-    """A training state that outlives its process; see `slurm_ft.train.kept`. Imports torch."""
-    from slurm_ft.train.kept import keep as make
+    def keep(*args, **kwargs):
+        """Keeps a training state in memory that outlives this process. See `slurm_ft.train.kept.keep`."""
+        return importlib.import_module("slurm_ft.train.kept").keep(*args, **kwargs)
 
-    return make(*args, **named)
-
-
-def __getattr__(name: str) -> Any:
-    """What imports torch, when it is asked for."""
-    if name not in ("ReplicatedOptimizer", "StepSampler"):
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module("slurm_ft.train.replicated"), name)
+    def __getattr__(name):
+        module = {"ReplicatedOptimizer": "replicated", "StepSampler": "sampler"}.get(name)
+        if module is None:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(importlib.import_module(f"{__name__}.{module}"), name)

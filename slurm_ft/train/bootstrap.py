@@ -1,13 +1,12 @@
-"""Runs a rank's Python program as if Python had been started on it, and observes it.
+"""Runs a rank's Python program as `python` would, with slurm-ft's hooks installed.
 
     python bootstrap.py script.py ARGS | -m module ARGS | -c code ARGS
 
-The agent puts this file in front of the program of a rank whose command is a Python. It sends what torchft logs to the
-agent, leaves a traceback as torch elastic's `@record` would, serves the replica's TCPStore from rank 0, mends what
-torch and torchft do wrong when something dies or ends (survivors.py, mended.py), and then runs the program in the real
-`__main__`, with its own sys.argv and sys.path.
+The agent inserts this file into every Python command. It installs the hooks (hooks.py), writes uncaught exceptions to
+an error file like torch elastic's `@record`, and runs the program in the real `__main__` with its own sys.argv and
+sys.path.
 
-It uses the standard library alone and is run by its path: the program's Python needs no slurm-ft.
+It is run by path and needs only the standard library, so slurm-ft need not be installed in the program's environment.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ import builtins
 import contextlib
 import ctypes
 import faulthandler
-import functools
 import importlib.abc
 import importlib.machinery
 import importlib.util
@@ -28,14 +26,12 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Callable
 from types import ModuleType, TracebackType
 from typing import Any
 
 
-def _load(name: str, file: str) -> ModuleType:
-    """Load a file of this folder as the module `name`."""
-    path = os.path.join(os.path.dirname(os.path.abspath(__file__)), file)
+def _load(name: str, path: str) -> ModuleType:
+    """Loads the file at `path` as the module `name`."""
     spec = importlib.util.spec_from_file_location(name, path)
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
@@ -45,112 +41,12 @@ def _load(name: str, file: str) -> ModuleType:
 
 
 OWN_FILES = {__file__, runpy.__file__, "<frozen runpy>"}
-"""Files whose frames stand above the program's own in a traceback, and are cut from it."""
+"""Files whose leading frames are removed from the program's tracebacks."""
 
 
-class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
-    """Calls `then(module)` right after the program has imported a module, so that a program without it pays
-    nothing. A program may ask whether the module is there before it imports it."""
-
-    def __init__(self, name: str, then: Callable[[ModuleType], None]) -> None:
-        self._name, self._then, self._asks = name, then, False
-
-    def find_spec(self, fullname: str, path: Any, target: Any = None) -> importlib.machinery.ModuleSpec | None:
-        if fullname != self._name or self._asks:
-            return None
-        self._asks = True  # the others, and not this one again
-        try:
-            spec = importlib.util.find_spec(fullname)
-        finally:
-            self._asks = False
-        if spec is not None and spec.loader is not None:
-            self._loader, spec.loader = spec.loader, self
-        return spec
-
-    def create_module(self, spec: importlib.machinery.ModuleSpec) -> ModuleType | None:
-        return self._loader.create_module(spec)
-
-    def exec_module(self, module: ModuleType) -> None:
-        if self in sys.meta_path:  # or the program has kept the spec, and makes the module by hand
-            sys.meta_path.remove(self)
-        module.__loader__ = self._loader  # who asks the module for its files must find who knows them
-        if module.__spec__ is not None:
-            module.__spec__.loader = self._loader
-        self._loader.exec_module(module)
-        self._then(module)
-
-
-def _after_import(name: str, then: Callable[[ModuleType], None]) -> None:
-    imported = sys.modules.get(name)
-    if imported is not None:  # by the zygote
-        then(imported)
-    else:
-        sys.meta_path.insert(0, _AfterImport(name, then))
-
-
-_stores: list[Any] = []
-"""Kept here, the store serves as long as this process lives; each attempt has a port of its own."""
-
-
-def _serve_store() -> None:
-    """Have the replica's store served where torchft's Manager expects it, unless a torchrun between the agent and this
-    rank does so."""
-    if os.environ["RANK"] == "0" and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
-        _after_import("torch.distributed", _serve)
-
-
-def _serve(module: ModuleType) -> None:
-    if module.is_available():
-        address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
-        _stores.append(module.TCPStore(address, port, is_master=True, wait_for_workers=False, multi_tenant=True))
-
-
-def _watch_torchft(channel: Any) -> None:
-    """Have this rank leave a replica that is gone when its agent says so (see survivors.py)."""
-    survivors = _own_module("survivors")
-    _own_module("progress").COMMANDS["abort"] = lambda order: survivors.leave(str(order.get("member")))
-    _after_import("torchft.process_group", survivors.install_store)
-    _after_import("torchft.manager", lambda module: survivors.install(module, survivors.defaults(), channel.send))
-
-
-def _mend() -> None:
-    mended = _own_module("mended")
-    _after_import("torch.nn.parallel.distributed", mended.free_group_last)
-    _after_import("torch.distributed.rendezvous", mended.part_groups)
-    _after_import("torch.distributed.rendezvous", mended.meet_in_own_files)
-    _after_import("torchft.checkpointing.http_transport", mended.give_own_address)
-    _after_import("torchtitan.experiments.torchft.manager", mended.ask_before_forward)
-    _after_import("torchtitan.experiments.torchft.checkpoint", mended.give_state_of_today)
-    _after_import("wandb", mended.resume_offline)
-    for ours, classes in mended.CLASSES.items():
-        theirs = next(iter(classes.values()))[0]
-        _after_import(ours, mended.use_ours)  # also where the program imports it first, and torchft through it
-        _after_import(theirs, functools.partial(_import_if_possible, ours))
-
-
-def _import_if_possible(name: str, _: ModuleType) -> None:
-    with contextlib.suppress(ImportError, SyntaxError):  # the program's Python is too old for it
-        importlib.import_module(name)
-
-
-def _watch_optimizers(channel: Any) -> None:
-    """Tell the agent of the program's optimizer steps and weights (see weights.py), whether a checkpoint was loaded
-    before, and how much this rank works (pace.py)."""
-    weights = _own_module("weights")
-
-    def report(kind: str, **fields: Any) -> None:
-        channel.send(kind, **fields, **(weights.resumed() if kind == "stepped" else {}))
-
-    _after_import("torch", weights.watch_loading)
-    watch = weights.Watch(report)
-    _after_import("torch.optim.optimizer", watch.watch_optimizers)
-    _after_import("torch.optim.optimizer", functools.partial(_own_module("utilization").watch, channel.send))
-    _after_import("torch.nn.parallel.distributed", watch.watch_parallel)
-
-
-def _leave_error_file(value: BaseException, text: str) -> None:
+def _write_error_file(value: BaseException, text: str) -> None:
     path = os.environ.get("TORCHELASTIC_ERROR_FILE")
-    if not path or os.path.exists(path):  # `@record` was there first and knows more
+    if not path or os.path.exists(path):  # keep the more detailed file of `@record`
         return
     message = {
         "message": f"{type(value).__name__}: {value}",
@@ -166,12 +62,12 @@ def _excepthook(kind: type[BaseException], value: BaseException, trace: Tracebac
     text = "".join(traceback.format_exception(kind, value, trace))
     sys.stderr.write(text)
     if not issubclass(kind, KeyboardInterrupt):
-        _leave_error_file(value, text)
+        _write_error_file(value, text)
 
 
 def set_import_path(arguments: list[str]) -> None:
-    """Put the place that this program may import its own modules from in front, as Python itself would."""
-    if getattr(sys.flags, "safe_path", sys.flags.isolated):  # python -P or -I: there is none
+    """Sets sys.path[0] as Python would for this command line."""
+    if getattr(sys.flags, "safe_path", sys.flags.isolated):  # python -P and -I add no such entry
         return
     first = arguments[0]
     if first == "-m":
@@ -183,7 +79,7 @@ def set_import_path(arguments: list[str]) -> None:
 
 
 def _has_main(path: str) -> bool:
-    """Is this a folder or a zip file with a `__main__.py`, rather than a script?"""
+    """Returns whether `path` is a directory or zip file, from which Python runs `__main__.py`."""
     return pkgutil.get_importer(path) is not None
 
 
@@ -207,41 +103,46 @@ def _run(arguments: list[str]) -> None:
         with open(first, "rb") as script:
             source, file = script.read(), _absolute(first)
         names["__file__"] = file
-    code = compile(source, file, "exec", dont_inherit=True)  # or our `from __future__` would be the program's
+    code = compile(source, file, "exec", dont_inherit=True)  # do not pass on this file's `from __future__`
     main.clear()
     main.update(names, __spec__=None, __loader__=None)
     exec(code, main)
 
 
 class _OwnPackage(importlib.abc.MetaPathFinder):
-    """Finds the package `slurm_ft` that this file belongs to; asked last, so one of the program's Python wins."""
+    """Finds the slurm_ft package that contains this file. It is the last finder, so an installed slurm-ft wins."""
 
     def find_spec(self, fullname: str, path: Any, target: Any = None) -> importlib.machinery.ModuleSpec | None:
         if fullname != "slurm_ft":
             return None
-        folder = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-        file = os.path.join(folder, "__init__.py")
-        return importlib.util.spec_from_file_location(fullname, file, submodule_search_locations=[folder])
+        directory = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+        file = os.path.join(directory, "__init__.py")
+        return importlib.util.spec_from_file_location(fullname, file, submodule_search_locations=[directory])
 
 
-def _own_module(name: str) -> ModuleType:
-    """A module beside this file under its full name: a program that imports it gets the same one, so the rank
-    has one channel. By its path where the program's Python is too old for the package around it."""
-    full = f"slurm_ft.train.{name}"
+def _import_train_package() -> str:
+    """Imports slurm_ft.train, so that the hooks and the program share one channel. Returns its directory."""
     try:
-        return importlib.import_module(full)
+        package = importlib.import_module("slurm_ft.train")
     except (ImportError, SyntaxError):
-        return _load(full, f"{name}.py")
+        # This Python is too old for the package's __init__. The hooks work without it.
+        package = sys.modules["slurm_ft.train"] = ModuleType("slurm_ft.train")
+        package.__path__ = [os.path.dirname(os.path.abspath(__file__))]
+    return package.__path__[0]
 
 
 def find_own_package() -> None:
+    """Makes slurm_ft importable even if the program's environment does not have it."""
     if not any(isinstance(finder, _OwnPackage) for finder in sys.meta_path):
         sys.meta_path.append(_OwnPackage())
 
 
-def _deaf_unnoticed() -> None:
-    """Ranks do not die of the signal by which Slurm warns all processes of a step. Many programs take up a signal only
-    where nobody has: for this Python it has its default action, whatever the kernel does."""
+def _hide_ignored_signals() -> None:
+    """Makes Python report SIG_DFL for SIGUSR1 and SIGUSR2 while the kernel still ignores them.
+
+    Ranks ignore the signal with which Slurm warns a job step of its time limit. But many programs install their handler
+    only if the signal has its default action.
+    """
     for number in (signal.SIGUSR1, signal.SIGUSR2):
         if signal.getsignal(number) is signal.SIG_IGN:
             before = signal.pthread_sigmask(signal.SIG_BLOCK, [number])
@@ -255,7 +156,7 @@ CRASH_GRACE, EXIT_GRACE = 3.0, 30.0
 
 
 def _report_crash(channel: Any, error: BaseException) -> None:
-    """Tell the agent that the main thread has failed: another thread or an exit handler may keep the process alive."""
+    """Reports a failed main thread to the agent, because other threads or exit handlers may keep the process alive."""
     code, grace = 1, CRASH_GRACE
     if isinstance(error, SystemExit):  # Hydra, for one, turns exceptions into sys.exit(1)
         code, grace = error.code % 256 if isinstance(error.code, int) else int(error.code is not None), EXIT_GRACE
@@ -266,18 +167,20 @@ def _report_crash(channel: Any, error: BaseException) -> None:
 
 def main() -> None:
     faulthandler.enable()
-    _deaf_unnoticed()
+    _hide_ignored_signals()
     find_own_package()
-    progress = _own_module("progress")
+    directory = _import_train_package()
+    if not os.path.exists(os.path.join(directory, "hooks.py")):
+        # The program's environment has an older slurm-ft, whose hooks are in its own bootstrap.
+        older = _load("_slurm_ft_older_bootstrap", os.path.join(directory, "bootstrap.py"))
+        older.OWN_FILES.update(OWN_FILES)
+        older.main()
+        return
+    progress = importlib.import_module("slurm_ft.train.progress")
     channel = progress.channel()
     if channel is not None:
-        faulthandler.register(progress.STACKS_SIGNAL, all_threads=True)
-        progress.observe_torchft(channel)
-        _watch_torchft(channel)
-        _watch_optimizers(channel)
-        _serve_store()
-        _mend()
-        with contextlib.suppress(ImportError, SyntaxError):  # the program's Python is too old, or has an older slurm-ft
+        importlib.import_module("slurm_ft.train.hooks").install(channel)
+        with contextlib.suppress(ImportError, SyntaxError):  # the program's Python is too old
             importlib.import_module("slurm_ft.storage").protect_output()
     sys.excepthook = _excepthook
     try:
@@ -288,5 +191,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    # The program takes over this very namespace, so what outlives it must live in another.
-    _load("_slurm_ft_bootstrap", "bootstrap.py").main()
+    # The program replaces the contents of __main__, so run from a second copy of this module.
+    _load("_slurm_ft_bootstrap", os.path.abspath(__file__)).main()

@@ -14,13 +14,14 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
-from slurm_ft.train.saver import describe
+from slurm_ft.train.patches.torch_internals import default_store
+from slurm_ft.train.pending_checkpoint import describe
 
 POLL_INTERVAL = 0.05
 
 
 class ReplacingWriter(dcp.FileSystemWriter):  # type: ignore[misc]
-    """Leaves a checkpoint that is in the folder loadable until the new one is complete.
+    """Leaves a checkpoint that is in the directory loadable until the new one is complete.
 
     The new shards get other names, and replacing `.metadata` switches to them.
     """
@@ -53,7 +54,7 @@ def _shards(metadata: dcp.Metadata) -> set[str]:
 
 @dataclasses.dataclass
 class _Staged:
-    """Takes the planner's place once the data has been copied."""
+    """Replaces the SavePlanner once the data has been copied to CPU memory."""
 
     data: dict[Any, Any]
 
@@ -72,7 +73,7 @@ class DeferredWriter(ReplacingWriter):
         super().__init__(path, per_thread_copy_ahead=0)  # copying ahead would touch a GPU from the thread
         ranks = dist.get_world_size() if dist.is_initialized() else 1
         self._rank: int = dist.get_rank() if ranks > 1 else 0
-        self._store: Any = dist.distributed_c10d._get_default_store() if ranks > 1 else None
+        self._store: Any = default_store() if ranks > 1 else None
         self._keys = [f"slurm_ft/written/{key}/{rank}" for rank in range(ranks)]
 
     def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> torch.futures.Future[list[Any]]:
@@ -91,7 +92,7 @@ class DeferredWriter(ReplacingWriter):
         """Writes this rank's shards. Rank 0 then waits for the other ranks and writes the metadata."""
         try:
             result = super().write_data(self._plan, self._staged).wait()
-        except Exception as failure:  # rank 0 must hear of it, or it would wait forever
+        except Exception as failure:  # rank 0 must receive the error, or it would wait forever
             result = describe(failure)
         self._staged.data.clear()
         results = [result]

@@ -1,8 +1,7 @@
-"""torchtitan configs of slurm-ft; torchtitan finds them by `--module slurm_ft.train --config NAME`.
+"""slurm-ft's torchtitan configs. torchtitan finds them with `--module slurm_ft.train --config NAME`.
 
-Each function returns a config that trains on a CPU and on a GPU, needs no network and joins the run that the
-environment speaks of. `slurm_ft.train.titan` is the command with short options for them; without a GPU it is
-the only way, since `python -m torchtitan.train` has chosen its device before it reads a config.
+They train on a CPU or GPU and need no network. Without a GPU, start them with the `titan` command: `python -m
+torchtitan.train` chooses its device before it reads the config.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.train import titan_config, titan_cpu, titan_ft, titan_parts, titan_state
+from slurm_ft.train.patches import torchtitan_compat  # must precede torchtitan
 
 # ruff: isort: split
 from torchtitan.experiments.torchft.llama3.config_registry import llama3_torchft_debugmodel
@@ -19,13 +18,20 @@ from torchtitan.models import llama3
 from torchtitan.models.common.attention import ScaledDotProductAttention
 from torchtitan.models.llama3 import config_registry as stock
 
+from slurm_ft.train.titan.config import fault_tolerant
+from slurm_ft.train.titan.rank_info import RankInfo
+from slurm_ft.train.titan.text_loader import TextLoader
+from slurm_ft.train.titan.trainer import Trainer
+
 ASSETS = Path(__file__).resolve().parent / "assets"
 SEED = 42
 
 
 def for_cpu(config: Any) -> Any:
-    """Take out of a config what needs a GPU or is slow without one: flex attention has no backward pass on a
-    CPU, and bfloat16 and recomputation cost time and save nothing that is scarce."""
+    """Adapts a config to a CPU, in place, and returns it.
+
+    Flex attention has no backward pass on a CPU. bfloat16 and activation checkpointing only slow it down.
+    """
     for layer in config.model_spec.model.layers:
         layer.attention.inner_attention = ScaledDotProductAttention.Config()
     config.training.mixed_precision_param = "float32"
@@ -34,11 +40,11 @@ def for_cpu(config: Any) -> Any:
     return config
 
 
-def llama3_debugmodel() -> titan_ft.Trainer.Config:
-    """Llama 3 with 6 layers of width 256, on the project's own text: made for trying out failures."""
+def llama3_debugmodel() -> Trainer.Config:
+    """Returns a config for trying out failures: Llama 3 with 6 layers of width 256, on the bundled text."""
     config = llama3_torchft_debugmodel()
     config.hf_assets_path = str(ASSETS)
-    config.dataloader = titan_parts.TextLoader.Config(dataset_path=str(ASSETS), seed=SEED)
+    config.dataloader = TextLoader.Config(dataset_path=str(ASSETS), seed=SEED)
     config.training.seq_len, config.training.local_batch_size = 64, 2
     config.training.steps = 60
     config.debug.enable_structured_logging = False
@@ -48,10 +54,10 @@ def llama3_debugmodel() -> titan_ft.Trainer.Config:
     config.validator.enable = False
     config.fault_tolerance.num_fragments = 1
     config.comm.train_timeout_seconds = 60
-    if not titan_cpu.has_accelerator():
+    if not torchtitan_compat.has_accelerator():
         config = for_cpu(config)
         config.fault_tolerance.process_group = "gloo"
-    return titan_config.fault_tolerant(config, titan_state.TrainerPlace.of(os.environ))
+    return fault_tolerant(config, RankInfo.from_environ(os.environ))
 
 
 def llama3_8b_tiny() -> Any:

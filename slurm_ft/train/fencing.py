@@ -1,4 +1,4 @@
-"""Gives each step one result across network partitions, from inside a rank.
+"""The rank's side of fencing, which gives each sync step one result across network partitions.
 
 Lineage. torchft heals a replica only if its step is behind, so two different results of one step would both survive.
 Ranks therefore send the Lighthouse a version instead of the step: the step, then the ID of the quorum that committed
@@ -20,6 +20,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.train import progress
+from slurm_ft.train.patches.torchft_internals import ClientProxy
 
 BASE = 10**9
 """Decimal, so that the step stays readable on the Lighthouse's status page."""
@@ -29,7 +30,10 @@ _replies: dict[str, queue.SimpleQueue[bool]] = {}
 
 
 def version(step: int, lineage: int) -> int:
-    """Versions of step 0 are 0, by which torchft recognizes the start of training, or negative."""
+    """Encodes a sync step and its lineage as one number.
+
+    At step 0 the result is negative or 0, by which torchft recognizes the start of training.
+    """
     return step * BASE + lineage % BASE if step else min(lineage, 0)
 
 
@@ -37,7 +41,7 @@ def _initial_lineage() -> int:
     """Returns a lineage of step 0 that no other start of a replica has.
 
     Among equal versions, torchft's `init_sync` gives rank i the state and first gradient of replica i, so the ranks of
-    a replica differ for good. With distinct versions, all ranks take those of one replica.
+    a replica differ permanently. With distinct versions, all ranks take those of one replica.
     """
     return -(int(os.environ.get(env.ATTEMPT, 1)) * BASE + int(os.environ.get(env.REPLICA, 0)))
 
@@ -62,22 +66,20 @@ class Quorum:
         return getattr(self._result, name)
 
 
-class FencedClient:
+class FencedClient(ClientProxy):
     """Wraps torchft's ManagerClient. Quorums of fewer than `majority` replicas need confirmation."""
 
     def __init__(self, client: Any, majority: int, ranks: int) -> None:
-        self._client, self._majority, self._ranks = client, majority, ranks
+        super().__init__(client)
+        self._majority, self._ranks = majority, ranks
         self._confirmed: int | None = None
         self.lineage = 0
         """The quorum that committed this rank's state; 0 if unknown, as for a checkpoint."""
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._client, name)
-
-    def _quorum(self, *, step: int, **options: Any) -> Quorum:
+    def request_quorum(self, *, step: int, **options: Any) -> Quorum:
         if not step and not self.lineage and options["init_sync"] and self._ranks > 1:
             self.lineage = _initial_lineage()
-        self.quorum = Quorum(self._client._quorum(step=version(step, self.lineage), **options))
+        self.quorum = Quorum(super().request_quorum(step=version(step, self.lineage), **options))
         return self.quorum
 
     @property
@@ -92,7 +94,7 @@ class FencedClient:
                 self._confirmed = self.quorum.quorum_id
             else:
                 print(f"slurm-ft: step {step} is not committed: the controller did not confirm its quorum", flush=True)
-        committed = bool(self._client.should_commit(rank, step, vote, timeout=timeout))
+        committed = bool(self.inner.should_commit(rank, step, vote, timeout=timeout))
         if committed:
             self.lineage = self.quorum.quorum_id % BASE
         return committed

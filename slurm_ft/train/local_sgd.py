@@ -1,149 +1,170 @@
-"""torchft's DiLoCo and LocalSGD, which try a synchronisation that failed again, and begin again with one.
+"""Subclasses of torchft's DiLoCo and LocalSGD that retry a failed sync step and heal early after a restart.
 
-A synchronisation fails when a peer dies in the middle of it. torchft's DiLoCo then goes back to the last one, and
-every survivor throws the steps of a whole interval away. Here it asks for a new quorum at once and synchronises with
-whoever is left, and with the work of this interval; where the synchronisation is delayed (`fragment_sync_delay`), also
-with what was learnt since its reduction began. After TRIES failures it does what torchft does.
+A sync step fails when a peer dies during it. torchft's DiLoCo then rolls back, and every survivor loses a whole sync
+interval. These classes request a new quorum at once and synchronize the same work with the remaining replicas. With
+`fragment_sync_delay`, the retry includes the training steps since the first all-reduce began. After MAX_TRIES failures
+they behave like torchft.
 
-A peer may have committed what failed here: it had all it needed when the other died. It is a step ahead then, and who
-committed that step without it would differ from it for good and not know it. So until something is committed no
-try succeeds without those who were in one before and live; who is behind is healed when all meet again. (LocalSGD with
-an asynchronous quorum does not look: it averages whole weights, and differs from nobody for long.)
+A peer may have committed the sync step that failed here, if it had all its data before the death. Committing the same
+step without that peer would make the two diverge unnoticed. So until the next commit, a quorum must contain every live
+member of the failed ones, and replicas that are behind then heal. LocalSGD with an asynchronous quorum skips this
+check: it averages whole weights, so differences do not last.
 
-A replica that was started again and has no state synchronises after one step, and is healed then. With torchft's
-classes it first trains an interval, which is thrown away when it is healed, and its peers wait for it meanwhile.
+A restarted replica without state synchronizes, and thereby heals, after one training step. With torchft's classes, its
+peers would wait while it trains an interval that the heal discards.
 
-A program that slurm-ft starts gets these classes from torchft.local_sgd too (mended.py). Field names are those of
-torchft 0.2.0.
+A program that slurm-ft starts also gets these classes when it imports from torchft.local_sgd.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed
-from torchft import local_sgd as torchfts  # by this name also where torchft.local_sgd is just being imported
+from torchft import local_sgd as upstream  # this form works while torchft.local_sgd is still being imported
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train.ft import Manager
-from slurm_ft.train.kept.state import fragments, local
-from slurm_ft.train.progress import report_again
+from slurm_ft.train.patches import torchft as torchft_patches
+from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, SyncView
+from slurm_ft.train.progress import report_retry
+from slurm_ft.train.shards import local
+
+__all__ = ["DiLoCo", "LocalSGD"]
 
 logger = logging.getLogger(__name__)
 
-TRIES = 3
+MAX_TRIES = 3
 
 
-def synchronise_again(sync: Any) -> None:
-    """Have this DiLoCo or LocalSGD, not yet entered, try a failed synchronisation again, and do nothing else: for
-    trainers that look after late replicas by themselves.
+def retry_failed_syncs(sync: Any) -> None:
+    """Makes a DiLoCo or LocalSGD retry failed sync steps, without the early sync step after a restart.
 
-    Raises TypeError when its Manager is not ours.
+    Call it before entering the context. Raises TypeError unless the Manager is a `slurm_ft.train.ft.Manager`.
     """
-    if not isinstance(sync._manager, Manager):
-        raise TypeError(f"{type(sync).__name__} needs a slurm_ft.train.ft.Manager, not {type(sync._manager)!r}")
-    sync._step_post_hook = _Again(sync).step_post_hook
+    manager = SyncView(sync).manager
+    if not isinstance(manager, Manager):
+        raise TypeError(f"{type(sync).__name__} needs a slurm_ft.train.ft.Manager, not {type(manager)!r}")
+    torchft_patches.set_sync_hook(sync, _RetryingHook(sync).after_step)
 
 
-def _begin_with_a_synchronisation(sync: Any) -> None:
-    """Have this DiLoCo or LocalSGD, not yet entered, synchronise after its first step if its replica was started again
-    and has neither restored nor loaded anything by then. That is the same for all ranks of a replica."""
+def _sync_early_after_restart(sync: Any) -> None:
+    """Makes a restarted replica synchronize after its first training step, unless it has loaded a state by then.
+
+    All ranks of the replica make the same decision.
+    """
     if int(os.environ.get(env.ATTEMPT) or 1) == 1:
         return
-    hook, fresh = sync._step_post_hook, True
+    view = SyncView(sync)
+    hook, first_step = view.step_hook, True
 
-    def first_alone(*step: Any) -> None:
-        nonlocal fresh
-        if fresh and sync._local_step == 0 and sync._manager.current_step() == 0:
-            sync._local_step = sync._sync_every - int(getattr(sync, "_fragment_sync_delay", 0)) - 1
-        fresh = False
-        hook(*step)
+    def after_step(*hook_args: Any) -> None:
+        nonlocal first_step
+        if first_step and view.local_step == 0 and view.manager.current_step() == 0:
+            view.skip_to_sync()
+        first_step = False
+        hook(*hook_args)
 
-    sync._step_post_hook = first_alone
+    torchft_patches.set_sync_hook(sync, after_step)
 
 
-def _check_joined(sync: Any) -> None:
-    """Raises UsageError when nothing can have joined the ranks of this replica: replicas are joined rank by rank."""
-    ranks = sync._manager._group_world_size
+def _check_process_group(sync: Any) -> None:
+    """Raises UsageError if the replica has several ranks and no process group. torchft only connects equal ranks of
+    different replicas."""
+    ranks = ManagerView(SyncView(sync).manager).ranks_per_replica
     if ranks > 1 and not torch.distributed.is_initialized():
         raise UsageError(
-            f"nothing joins the {ranks} ranks of this replica, and each would train a model of its own: write "
+            f"the {ranks} ranks of this replica do not share gradients, so each would train its own model: add "
             "`torch.distributed.init_process_group()` and `model = torch.nn.parallel.DistributedDataParallel(model)` "
-            f"before the {type(sync).__name__} is made, or use one rank a replica (--ranks-per-node 1)"
+            f"before creating the {type(sync).__name__}, or use one rank per replica (--ranks-per-node 1)"
         )
 
 
-class DiLoCo(torchfts.DiLoCo):  # type: ignore[misc]
-    """torchft's DiLoCo that keeps an interval's work for another try."""
+class DiLoCo(upstream.DiLoCo):  # type: ignore[misc]
+    """A DiLoCo that retries a failed sync step instead of discarding the interval's work.
+
+    Args:
+        *args: Passed to `torchft.local_sgd.DiLoCo`.
+        **kwargs: Passed to `torchft.local_sgd.DiLoCo`.
+
+    Raises:
+        TypeError: The manager is not a `slurm_ft.train.ft.Manager`.
+        UsageError: The replica has several ranks, and torch.distributed is not initialized.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        _check_joined(self)
-        synchronise_again(self)
-        _begin_with_a_synchronisation(self)
+        _check_process_group(self)
+        retry_failed_syncs(self)
+        _sync_early_after_restart(self)
 
 
-class LocalSGD(torchfts.LocalSGD):  # type: ignore[misc]
-    """torchft's LocalSGD that averages after all when a first try failed."""
+class LocalSGD(upstream.LocalSGD):  # type: ignore[misc]
+    """A LocalSGD that retries a failed sync step.
+
+    Args:
+        *args: Passed to `torchft.local_sgd.LocalSGD`.
+        **kwargs: Passed to `torchft.local_sgd.LocalSGD`.
+
+    Raises:
+        TypeError: The manager is not a `slurm_ft.train.ft.Manager`.
+        UsageError: The replica has several ranks, and torch.distributed is not initialized.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        _check_joined(self)
-        synchronise_again(self)
-        _begin_with_a_synchronisation(self)
+        _check_process_group(self)
+        retry_failed_syncs(self)
+        _sync_early_after_restart(self)
 
 
-class _Again:
-    """What a DiLoCo or LocalSGD does after each step of its inner optimizer, tried again where it fails."""
+class _RetryingHook:
+    """Runs the optimizer hook of a DiLoCo or LocalSGD, and repeats its sync step if that fails."""
 
     def __init__(self, sync: Any) -> None:
-        self._sync, self._manager = sync, sync._manager
-        # Of the class: what was put before it on this object is left out, so this can be done to one made by ours.
-        self._hook = type(sync)._step_post_hook.__get__(sync)
-        self._aside: tuple[Any, dict[str, torch.Tensor]] | None = None
-        for fragment in fragments(sync):
-            fragment._clear_local_parameters = partial(self._put_aside, fragment)
+        self._sync = SyncView(sync)
+        # Skip earlier patches of this instance, so that retries do not nest.
+        self._hook = self._sync.original_step_hook
+        self._uncommitted: tuple[FragmentView, dict[str, torch.Tensor]] | None = None
+        torchft_patches.on_local_weights_discarded(sync, self._keep_uncommitted)
 
-    def step_post_hook(self, *step: Any) -> None:
-        manager, before = self._manager, self._manager.syncs
-        self._hook(*step)
-        failures, limit = manager._commit_failures, manager._max_retries
+    def after_step(self, *hook_args: Any) -> None:
+        manager = self._sync.manager
+        view, syncs_before = ManagerView(manager), manager.syncs
+        self._hook(*hook_args)
+        failures, limit = view.commit_failures, view.max_retries
         try:
-            for _ in range(TRIES - 1):
-                if manager.syncs == before or manager.committed:
+            for _ in range(MAX_TRIES - 1):
+                if manager.syncs == syncs_before or manager.committed:
                     break
-                logger.warning("a synchronisation failed; trying again")
-                report_again()
-                manager.not_without |= manager.members
-                manager._max_retries = None  # it counts synchronisations, not tries
-                self._synchronise(*step)
+                logger.warning("the sync step failed; retrying")
+                report_retry()
+                manager.required_members |= manager.members
+                view.max_retries = None  # the limit counts sync steps, not these retries
+                self._retry(*hook_args)
         finally:
-            self._aside, manager._max_retries = None, limit
+            self._uncommitted, view.max_retries = None, limit
         if manager.committed:
-            manager.not_without = frozenset()
-        elif manager.syncs > before:
-            manager.not_without |= manager.members
-            manager._commit_failures = failures
+            manager.required_members = frozenset()
+        elif manager.syncs > syncs_before:
+            manager.required_members |= manager.members
+            view.commit_failures = failures
 
-    def _put_aside(self, fragment: Any) -> None:
-        """In place of DiLoCo's own clearing: what was learnt locally is dropped only after a commit."""
-        self._aside = None if self._manager.committed else (fragment, fragment._local_parameters)
-        fragment._local_parameters = {}
+    def _keep_uncommitted(self, fragment: FragmentView, weights: dict[str, torch.Tensor]) -> None:
+        self._uncommitted = None if self._sync.manager.committed else (fragment, weights)
 
-    def _synchronise(self, *step: Any) -> None:
-        if self._aside is None:
-            self._sync.sync()
+    def _retry(self, *hook_args: Any) -> None:
+        if self._uncommitted is None:  # LocalSGD does not roll back
+            self._sync.target.sync()
             return
-        fragment, work = self._aside
+        fragment, weights = self._uncommitted
         with torch.no_grad():
-            for name, parameter in fragment._model_fragment.named_parameters():
-                local(parameter.detach()).copy_(work[name])
-        delay = int(self._sync._fragment_sync_delay)
-        self._sync._local_step = self._sync._sync_every - delay - 1
-        for _ in range(delay + 1):  # from where the reduction begins to where it is waited for
-            self._hook(*step)
+            for name, parameter in fragment.module.named_parameters():
+                local(parameter.detach()).copy_(weights[name])
+        self._sync.skip_to_sync()
+        for _ in range(self._sync.delay + 1):  # from the start of the all-reduce to its commit
+            self._hook(*hook_args)

@@ -1,13 +1,12 @@
-"""Tells the agent of this host how the rank gets on. For training scripts and for our own adapters.
+"""Reports a rank's progress to the agent on its node.
 
     report(step=step, loss=loss, tokens=tokens_so_far)
 
-The rank holds one connection to its agent: a Unix SEQPACKET socket in the abstract namespace, whose name is
-in SLURM_FT_SOCKET. Each packet is one JSON object. A packet that does not fit is kept and sent with the
-next one, so a busy agent never blocks a training step. The agent can send packets too: faults on purpose
-(`slurm-ft inject`), and orders that another module has put into COMMANDS.
+Each rank has one connection to its agent: an abstract Unix SEQPACKET socket named by SLURM_FT_SOCKET. Each packet is
+one JSON object. If the socket is full, packets are queued and sent with the next one, so a busy agent never blocks a
+training step. The agent sends injected faults (`slurm-ft inject`) and the commands in COMMANDS.
 
-Standard library alone: `bootstrap.py` loads this file by its path into Pythons that have no slurm-ft installed.
+Like hooks.py, this module needs only the standard library.
 """
 
 from __future__ import annotations
@@ -27,16 +26,15 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 STACKS_SIGNAL = signal.SIGRTMIN + 5
-"""Has an observed rank write the stacks of all its threads into its log. Not SIGUSR1 or SIGUSR2: programs
-and libraries have their own uses for these."""
+"""Makes a rank write the stacks of all its threads to its log. Programs use SIGUSR1 and SIGUSR2 themselves."""
 PACKET_BYTES = 60_000
 MAX_QUEUED_PACKETS = 10_000
 COMMANDS: dict[str, Callable[[Mapping[str, Any]], None]] = {}
-"""What to do with a packet of this type from the agent; called in the channel's own thread."""
+"""Handlers for the agent's commands, by packet type. Each call runs in a new thread."""
 
 
-def _plain(value: Any) -> Any:
-    """A number of torch's or numpy's as Python's own; whatever else as text."""
+def _to_scalar(value: Any) -> Any:
+    """Converts a torch or numpy scalar to a Python number, and anything else to a string."""
     try:
         return value.item()
     except Exception:
@@ -44,10 +42,10 @@ def _plain(value: Any) -> Any:
 
 
 class Channel:
-    """This rank's connection to its agent. Never raises: observing must not end a training."""
+    """This rank's connection to its agent. It never raises, because monitoring must not stop training."""
 
     def __init__(self, name: str) -> None:
-        self._waiting: deque[bytes] = deque(maxlen=MAX_QUEUED_PACKETS)
+        self._queue: deque[bytes] = deque(maxlen=MAX_QUEUED_PACKETS)
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
         with contextlib.suppress(OSError):
@@ -58,21 +56,21 @@ class Channel:
             self.send("hello", rank=int(os.environ.get("RANK", "0")), pid=os.getpid())
 
     def send(self, kind: str, **fields: Any) -> None:
-        """Send one packet of this kind; `m` is the sender's monotonic clock in seconds."""
+        """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`."""
         if self._socket is None:
             return
-        packet = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_plain).encode()
+        packet = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()
         with self._lock:
-            if self._socket is None or len(packet) > PACKET_BYTES:  # what is cut short cannot be read
+            if self._socket is None or len(packet) > PACKET_BYTES:  # the agent could not parse a truncated packet
                 return
-            self._waiting.append(packet)
-            self._send_waiting()
+            self._queue.append(packet)
+            self._send_queued()
 
-    def _send_waiting(self) -> None:
+    def _send_queued(self) -> None:
         try:
-            while self._waiting and self._socket is not None:
-                self._socket.send(self._waiting[0], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
-                self._waiting.popleft()
+            while self._queue and self._socket is not None:
+                self._socket.send(self._queue[0], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                self._queue.popleft()
         except BlockingIOError:
             pass
         except OSError:
@@ -81,24 +79,25 @@ class Channel:
     def flush(self, timeout: float = 10.0) -> None:
         """Waits until the queued packets are sent. For packets that may be the last ones of this process."""
         deadline = time.monotonic() + timeout
-        while self._waiting and self._socket is not None and time.monotonic() < deadline:
+        while self._queue and self._socket is not None and time.monotonic() < deadline:
             time.sleep(0.01)
             with self._lock:
-                self._send_waiting()
+                self._send_queued()
 
     def _listen(self, connection: socket.socket) -> None:
         with contextlib.suppress(OSError, ValueError):
             while packet := connection.recv(PACKET_BYTES):
                 command = json.loads(packet)
-                function = COMMANDS.get(str(command.get("type")))
-                if function is not None:  # in a thread of its own: the next order does not wait for it
-                    threading.Thread(target=function, args=(command,), name="slurm-ft order", daemon=True).start()
+                handler = COMMANDS.get(str(command.get("type")))
+                if handler is not None:  # use a thread, so that a slow handler does not delay later commands
+                    threading.Thread(target=handler, args=(command,), name="slurm-ft command", daemon=True).start()
                 else:
                     _faults().execute(command)
 
 
 def _faults() -> Any:
-    """slurm_ft.faults.in_rank, by its path: the program's Python may have no slurm-ft."""
+    """Returns the fault injection module. It is loaded by path, because its package needs a newer Python than ranks
+    do."""
     name = "slurm_ft.faults.in_rank"
     if name not in sys.modules:
         package = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
@@ -112,13 +111,13 @@ def _faults() -> Any:
 
 _channel: Channel | None = None
 at_step: Callable[[int], None] | None = None
-"""What `report(step)` calls in the training's own thread; see slurm_ft.train.saver."""
+"""A callback that `report(step)` runs in the training thread. `on_save` sets it."""
 latest: dict[str, Any] = {}
 """The `step` and `loss` that this rank has reported last."""
 
 
 def channel() -> Channel | None:
-    """This process's channel, or None outside a slurm-ft rank."""
+    """Returns this process's channel, or None outside a slurm-ft rank."""
     global _channel
     name = os.environ.get("SLURM_FT_SOCKET")
     if _channel is None and name:
@@ -132,45 +131,53 @@ def _forget_after_fork() -> None:
     os.environ.pop("SLURM_FT_SOCKET", None)
 
 
-# A data loader's worker is not the rank: what it would report is not this rank's progress.
+# Forked children, such as data loader workers, must not report as the rank.
 os.register_at_fork(after_in_child=_forget_after_fork)
 
 
 def report(
     step: int | None = None, loss: float | None = None, tokens: int | None = None, phase: str | None = None
 ) -> None:
-    """Report progress: the training step, its loss, the tokens this replica has trained on so far.
+    """Reports training progress to slurm-ft.
 
-    What is left out stays as it was reported last. Call it when a step begins as well if it is to be known
-    which step a commit belongs to. Cheap, never raises, and does nothing outside a slurm-ft rank.
+    Omitted values keep their last reported value. The call is cheap, never raises, and does nothing outside a slurm-ft
+    rank. If a checkpoint is due, a call with `step` runs the `on_save` callback.
+
+    Args:
+        step: The training step. torchft's commits are attributed to the step that was reported last.
+        loss: The loss of that step.
+        tokens: The number of tokens that this replica has trained on so far.
+        phase: What the rank is doing; see `report_phase`.
     """
-    here = channel()
-    if here is not None:
+    agent = channel()
+    if agent is not None:
         for name, value in (("step", step), ("loss", loss)):
             if value is not None:
-                latest[name] = value if isinstance(value, (int, float)) else _plain(value)
-        here.send("progress", step=step, loss=loss, tokens=tokens, phase=phase)
+                latest[name] = value if isinstance(value, (int, float)) else _to_scalar(value)
+        agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase)
         if at_step is not None and step is not None:
             at_step(step)
 
 
 def report_phase(phase: str, source: str | None = None, step: int | None = None, donor: str | None = None) -> None:
-    """Report a phase by itself. A word of the script's own choosing; `imported`, `joined`, `healed` and
-    `train` are known to the report's time line.
+    """Reports what this rank is doing.
 
-    With `healed`: where the state came from (`live`, `snapshot`, `peer` or `disk`), of which step it is, and torchft's
-    name for the peer that gave it.
+    Args:
+        phase: Any name. The report's timeline recognizes `imported`, `joined`, `healed` and `train`.
+        source: With `healed`, where the state came from: `live`, `snapshot`, `peer` or `disk`.
+        step: With `healed`, the step of that state.
+        donor: With `healed`, the torchft replica ID of the peer that sent it.
     """
-    here = channel()
-    if here is not None:
-        here.send("progress", phase=phase, source=source, source_step=step, donor=donor)
+    agent = channel()
+    if agent is not None:
+        agent.send("progress", phase=phase, source=source, source_step=step, donor=donor)
 
 
-def report_again() -> None:
-    """Report that the next vote on a commit is on the same work as the last one, so that work is not lost yet."""
-    here = channel()
-    if here is not None:
-        here.send("again")
+def report_retry() -> None:
+    """Reports that the next commit vote retries the failed one, so its training steps are not lost yet."""
+    agent = channel()
+    if agent is not None:
+        agent.send("again")
 
 
 class TorchftHandler(logging.Handler):
@@ -195,7 +202,7 @@ class TorchftHandler(logging.Handler):
 
 
 def observe_torchft(channel: Channel) -> None:
-    """Have the agent told of each quorum, commit and error that torchft logs."""
+    """Forwards each quorum, commit and error that torchft logs to the agent."""
     handler = TorchftHandler(channel)
     for name in handler.KINDS:
         logger = logging.getLogger(name)

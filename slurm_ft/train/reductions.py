@@ -1,8 +1,8 @@
-"""Reductions that a rank can leave when a replica is gone.
+"""Makes gloo collectives abortable when a replica is lost.
 
-When a connection closes, gloo tells all who wait for it, but forgets a send of which a part was on its way already. The
-rank would wait until the group's time-out, up to a minute, while its peers train on; and if they finish meanwhile, it
-ends with old weights.
+When a connection closes, gloo fails the pending operations, except for a send that is partly transmitted. That rank
+would wait for the process group timeout, up to a minute, while its peers continue. If they finish in that time, it ends
+with old weights.
 """
 
 from __future__ import annotations
@@ -18,53 +18,57 @@ from typing import Any
 from torch.distributed import Work
 from torchft.process_group import ProcessGroup
 
-WITHIN = 1.0
-"""Seconds in which gloo tells all others."""
-LOOK = timedelta(seconds=0.25)
-"""Between two looks of who waits at whether the group was left."""
+from slurm_ft.train.patches.torchft import wrap_work
+from slurm_ft.train.patches.torchft_internals import drop_inner_group, inner_group
+
+GRACE_PERIOD = 1.0
+"""Seconds that gloo gets to fail pending operations by itself."""
+POLL_INTERVAL = timedelta(seconds=0.25)
+"""How often a waiting thread checks whether its group was aborted."""
 
 
 @dataclass(eq=False)
 class _Group:
-    """One of the groups that follow each other, from a quorum to the next."""
+    """The collectives of one quorum's process group."""
 
-    left: bool = False
-    works: weakref.WeakSet[LeavableWork] = field(default_factory=weakref.WeakSet)
+    aborted: bool = False
+    works: weakref.WeakSet[AbortableWork] = field(default_factory=weakref.WeakSet)
 
 
 class Reductions:
-    """What is reduced by torchft's gloo group, which may be in a wrapper."""
+    """Tracks the collectives of a torchft gloo process group, which may be inside a wrapper."""
 
     def __init__(self, group: Any) -> None:
-        while isinstance(getattr(group, "_pg", None), ProcessGroup):
-            group = group._pg
-        self._owner, self._now = group, _Group()
-        group._wrap_work = lambda work, _: LeavableWork(work, self._now)
+        while isinstance(inner_group(group), ProcessGroup):
+            group = inner_group(group)
+        self._owner, self._current = group, _Group()
+        wrap_work(group, lambda work: AbortableWork(work, self._current))
 
     def begin(self) -> None:
-        """A new group is being made."""
-        self._now = _Group()
+        """Starts tracking the process group of a new quorum."""
+        self._current = _Group()
 
-    def leave(self) -> None:
-        """The group's connections were shut: who waits for it is free within a moment, and who forgets it need not wait
-        for its end."""
-        threading.Thread(target=self._free, args=(self._now, self._owner._pg), daemon=True).start()
+    def abort(self) -> None:
+        """Releases the threads that wait for a collective, in the background. Call it after shutting down the
+        connections."""
+        threading.Thread(target=self._release, args=(self._current, inner_group(self._owner)), daemon=True).start()
 
-    def _free(self, group: _Group, theirs: Any) -> None:
-        """`theirs` is torch's own group. It ends in this thread, since its end waits for whatever hangs."""
-        time.sleep(WITHIN)
+    def _release(self, group: _Group, torch_group: Any) -> None:
+        """Holds `torch_group` until its hung operations end, so that its destructor cannot block the training
+        thread."""
+        time.sleep(GRACE_PERIOD)
         futures = [work.get_future() for work in list(group.works)]
         hanging = [future for future in futures if not future.done()]
-        if hanging and self._owner._pg is theirs:
-            self._owner._pg = None
-        group.left = True
+        if hanging and inner_group(self._owner) is torch_group:
+            drop_inner_group(self._owner)
+        group.aborted = True
         for future in hanging:
             with contextlib.suppress(Exception):
                 future.wait()
 
 
-class LeavableWork(Work):  # type: ignore[misc]
-    """A reduction that is no longer waited for when its group was left."""
+class AbortableWork(Work):  # type: ignore[misc]
+    """A Work whose wait() raises once its process group is aborted."""
 
     def __init__(self, work: Work, group: _Group) -> None:
         super().__init__()
@@ -72,14 +76,14 @@ class LeavableWork(Work):  # type: ignore[misc]
         group.works.add(self)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """As torch's. Raises ConnectionAbortedError when the group was left."""
+        """Waits for the collective. Raises ConnectionAbortedError if the process group is aborted."""
         if timeout is not None:
             return bool(self._work.wait(timeout))
         while not self._work.get_future().done():
-            if self._group.left:
-                raise ConnectionAbortedError("a member of this group is gone")
-            with contextlib.suppress(RuntimeError):  # it takes longer, or has failed
-                return bool(self._work.wait(LOOK))
+            if self._group.aborted:
+                raise ConnectionAbortedError("a member of this process group was lost")
+            with contextlib.suppress(RuntimeError):  # timed out or failed; a failure is raised again below
+                return bool(self._work.wait(POLL_INTERVAL))
         return bool(self._work.wait())
 
     def is_completed(self) -> bool:

@@ -1,4 +1,4 @@
-"""All ranks of all replicas train one model, whatever joins the ranks within a replica (DDP, FSDP):
+"""An optimizer wrapper that makes all replicas train one model, with DDP or FSDP inside each replica.
 
     from slurm_ft.train import ReplicatedOptimizer, StepSampler
 
@@ -6,10 +6,10 @@
     optimizer = ReplicatedOptimizer(model, torch.optim.AdamW(model.parameters()))
     loader = DataLoader(data, batch_sampler=StepSampler(data, 32, optimizer))
 
-All else happens in `optimizer.step()`, so a loop is written as without replicas. There the ranks draw a quorum,
-average their gradients with those of the same rank in the other replicas, and vote: either all ranks of a replica
-make the step or none does. One that has fallen behind has its peers' state after it, and with its step its place in
-the data. Nothing runs beside the quorum, so a peer never reads a state that a forward pass is writing.
+The training loop stays unchanged. In `optimizer.step()`, each rank joins a quorum, averages its gradients with the same
+rank of the other replicas, and votes, so that either all ranks of a replica apply the step or none does. A replica that
+is behind receives a peer's state, including the step that determines its data position. The quorum does not overlap
+with computation, so a peer never reads state that a forward pass is writing.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ import os
 import sys
 import threading
 import traceback
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Mapping
 from concurrent.futures import Future
 from datetime import timedelta
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
@@ -35,78 +35,91 @@ from torch.nn.parallel import DistributedDataParallel
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train import survivors
+from slurm_ft.train.address import own_address
+from slurm_ft.train.bucketing import all_reduce
 from slurm_ft.train.checkpoint_writer import DeferredWriter, ReplacingWriter
 from slurm_ft.train.finite import all_finite
-from slurm_ft.train.ft import Manager, PeerTransport, own_address
-from slurm_ft.train.kept.state import (
-    Part,
+from slurm_ft.train.ft import Manager
+from slurm_ft.train.pending_checkpoint import absolute
+from slurm_ft.train.progress import report_phase
+from slurm_ft.train.saver import NOT_FINITE, local_saver
+from slurm_ft.train.shards import (
     State,
+    Stateful,
     load_model_state,
     load_optimizer_state,
+    local_shard,
     model_state,
     optimizer_state,
-    own_shard,
     parameters_of,
 )
-from slurm_ft.train.progress import report_phase
-from slurm_ft.train.saver import NOT_FINITE, absolute, local_saver
-
-BUNDLE_BYTES = 32 << 20
-"""Small gradients are averaged together up to this size: each reduction costs a round trip."""
+from slurm_ft.train.transport.peer import PeerTransport
 
 GROUPS = {"cpu": torchft.ProcessGroupGloo, "cuda": torchft.ProcessGroupNCCL, "xpu": torchft.ProcessGroupXCCL}
-"""What joins the replicas, by the device of the parameters."""
+"""The process group class that connects the replicas, by device type."""
 
 _write_numbers = itertools.count()
 
 
 class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
-    """An optimizer whose steps all replicas make together.
+    """Wraps an optimizer so that all replicas step together, with averaged gradients.
 
-    model       as it is called in the training: wrapped already, and on its device
-    optimizer   over its parameters
-    extra       more that belongs to the training's state, by name: whatever has `state_dict` and `load_state_dict`
-    manager     a torchft Manager of your own; by itself one is made from what the rank finds in its environment
+    Args:
+        model: The model, already on its device and wrapped in DDP or FSDP.
+        optimizer: An optimizer over the model's parameters.
+        extra: Other training state by name, such as a scheduler: objects with `state_dict` and `load_state_dict`.
+        manager: A torchft Manager. By default, one is created from the rank's environment variables.
 
-    Raises UsageError when nothing joins the ranks of a replica, or when there is no Lighthouse.
+    Raises:
+        UsageError: The replica has several ranks but the model uses neither DDP nor FSDP, or there is no Lighthouse.
     """
 
     def __init__(
         self,
         model: torch.nn.Module,
         optimizer: torch.optim.Optimizer,
-        extra: Mapping[str, Part] | None = None,
+        extra: Mapping[str, Stateful] | None = None,
         manager: Manager | None = None,
     ) -> None:
-        check_joined(model)
+        _check_data_parallel(model)
         super().__init__(manager or make_manager(parameters_of(optimizer)[0].device.type), optimizer)
         self.model, self.extra = model, dict(extra or {})
         self._averaged = False
-        self._first: State = {}  # the weights that all begin with, while the first step is under way
+        self._initial_weights: State = {}  # the common initial weights, until the first vote
         self.manager.register_state_dict_fn("replicated", self._load_peer_state, self._peer_state)
-        self._in_quorum = False  # whether this process has ever met its peers
+        self._in_quorum = False  # whether this process has ever joined a quorum
         self._background: threading.Thread | None = None
 
     def __getattr__(self, name: str) -> Any:
-        """What torch's schedules and hooks look for in an optimizer is that of the one within."""
-        if name == "optim":  # before there is one
+        """Forwards to the wrapped optimizer, for torch's schedulers and hooks."""
+        if name == "optim":  # not set yet; avoid infinite recursion
             raise AttributeError(name)
         return getattr(self.optim, name)
 
     def current_step(self) -> int:
-        """How many steps the replicas have made together. Have the loop and the place in the data follow it."""
+        """Returns the number of committed training steps. Base the loop counter and the data position on it."""
         return int(self.manager.current_step())
 
-    # -- a step
+    # -- training step
 
     def zero_grad(self, set_to_none: bool = True) -> None:
+        """Resets the gradients, like `torch.optim.Optimizer.zero_grad`."""
         self.optim.zero_grad(set_to_none)
 
     def step(self, closure: None = None) -> bool:
-        """Make a step with the average of all replicas' gradients. False when it was not made: a replica was lost in
-        the middle of it, say. The next call is then another try, with the next gradients."""
+        """Averages the gradients across replicas, and applies them if the step commits.
+
+        Args:
+            closure: Must be None.
+
+        Returns:
+            Whether the step was applied. After False, as when a replica was lost, continue with the next batch.
+
+        Raises:
+            UsageError: A closure was passed.
+        """
         if closure is not None:
-            raise UsageError("a closure cannot be called again in all replicas: call step() without one")
+            raise UsageError("ReplicatedOptimizer does not support closures: call step() without one")
         if not self._averaged:
             self.average_gradients()
         committed = self._vote()
@@ -117,14 +130,15 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
     def _vote(self) -> bool:
         self._averaged = False
         committed = bool(self.manager.should_commit())
-        if committed and self._first:
-            load_model_state(self.model, self._first)
-        self._first = {}
+        if committed and self._initial_weights:
+            load_model_state(self.model, self._initial_weights)
+        self._initial_weights = {}
         return committed
 
     def average_gradients(self) -> None:
-        """What `step` does first. Call it before whatever needs the gradient of all replicas, such as clipping."""
-        if self._averaged:  # no step came: a GradScaler has left it out, in all replicas, as their averages are equal
+        """Averages the gradients across replicas ahead of `step`. Call it before gradient clipping, for example."""
+        # A GradScaler skipped step(), as it did in all replicas since their averages are equal.
+        if self._averaged:
             self._vote()
         self.manager.start_quorum()
         self.manager.wait_quorum()
@@ -134,31 +148,34 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
         for parameter in parameters:
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
-        gradients = [own_shard(parameter.grad) for parameter in parameters]
+        gradients = [local_shard(parameter.grad) for parameter in parameters]
         if self.current_step() == 0:
-            self._begin_alike(gradients)
+            self._broadcast_initial_weights(gradients)
         used = torch.tensor([float(not none) for none in unused], device=gradients[0].device)
-        reduce(self.manager, [*gradients, used], torch.distributed.ReduceOp.AVG)
+        all_reduce(self.manager, [*gradients, used], torch.distributed.ReduceOp.AVG)
         if any(unused):
             for parameter, share in zip(parameters, used.tolist(), strict=True):
-                if not share:  # in no replica: the optimizer is to leave it alone
+                if not share:  # unused in every replica, so the optimizer must skip it
                     parameter.grad = None
         self._averaged = True
 
-    def _begin_alike(self, gradients: list[torch.Tensor]) -> None:
-        """Get the weights of the first replica, for the first step. torchft's own way (`init_sync`) gives rank i those
-        of replica i: each rank of a replica would begin with another model."""
+    def _broadcast_initial_weights(self, gradients: list[torch.Tensor]) -> None:
+        """Fetches the first replica's weights, which the first commit applies.
+
+        torchft's `init_sync` gives rank i the weights of replica i, so the ranks of one replica would start with
+        different models.
+        """
         own = model_state(self.model)
         first = {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in own.items()}
         if self.manager.participating_rank() != 0:
             for tensor in first.values():
                 tensor.zero_()
-        whole = [tensor.view(-1).view(torch.uint8) for tensor in first.values()]
-        reduce(self.manager, whole, torch.distributed.ReduceOp.SUM)
+        flat = [tensor.view(-1).view(torch.uint8) for tensor in first.values()]
+        all_reduce(self.manager, flat, torch.distributed.ReduceOp.SUM)
         if not all(torch.equal(own[name], first[name]) for name, _ in self.model.named_parameters()):
-            for gradient in gradients:  # of weights that are given up
+            for gradient in gradients:  # they belong to the weights that are being replaced
                 gradient.zero_()
-        self._first = first
+        self._initial_weights = first
 
     # -- the state, for peers and on disk
 
@@ -175,20 +192,25 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
         for name, part in self.extra.items():
             part.load_state_dict(state["extra"][name])
 
-    def _whole_state(self) -> State:
-        """As torch.distributed.checkpoint takes it."""
+    def _checkpoint_state(self) -> State:
+        """Returns the training state in the form that torch.distributed.checkpoint takes."""
         model, optimizer = get_state_dict(self.model, self.optim)
         extra = {name: part.state_dict() for name, part in self.extra.items()}
         return {"model": model, "optimizer": optimizer, "extra": extra, "torchft": self.manager.state_dict()}
 
     def save(self, path: str | os.PathLike[str], *, blocking: bool = True, final: bool = False) -> str:
-        """Writes a checkpoint with torch.distributed.checkpoint, and returns its absolute path.
+        """Writes a checkpoint with torch.distributed.checkpoint.
 
-        Call it in all ranks, between two steps. One replica writes, as all are equal. A state that is not finite is
-        reported as a failed checkpoint and not written.
+        Call it in all ranks, between two training steps. Only one replica writes, since all are equal. A state with NaN
+        or infinity is not written, and is reported as a failed checkpoint.
 
-        blocking    with False, returns once the state is copied to CPU memory, and writes it in the background
-        final       the checkpoint is the result of the training
+        Args:
+            path: The checkpoint's directory or URL.
+            blocking: If False, returns once the state is copied to CPU memory, and writes it in the background.
+            final: Whether the checkpoint is the final result of the training.
+
+        Returns:
+            The absolute path of the checkpoint.
         """
         folder, written = absolute(os.fspath(path)), Future[bool]()
         if not self._is_writer(final):
@@ -220,31 +242,35 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
             written.set_exception(FloatingPointError(NOT_FINITE))
         elif blocking or remote:
             storage = None if remote else ReplacingWriter(folder)
-            dcp.save(self._whole_state(), checkpoint_id=folder, storage_writer=storage)
+            dcp.save(self._checkpoint_state(), checkpoint_id=folder, storage_writer=storage)
             written.set_result(True)
         else:
             writer = DeferredWriter(folder, str(next(_write_numbers)))
-            dcp.save(self._whole_state(), storage_writer=writer)
+            dcp.save(self._checkpoint_state(), storage_writer=writer)
             # Python waits for this thread before it exits.
             self._background = threading.Thread(target=_flush, args=(writer, written), name="checkpoint", daemon=False)
             self._background.start()
 
     def _is_finite(self) -> bool:
-        """Returns the same answer in all ranks of the replica."""
+        """Returns whether the state is finite in all ranks of the replica. This is a collective."""
         trained = [parameter for parameter in parameters_of(self.optim) if parameter.requires_grad]
         finite = all_finite([trained, self.optim.state]) and all_finite(list(self.model.buffers()), allow_inf=True)
         if not torch.distributed.is_initialized():
             return finite
-        answers = [finite] * torch.distributed.get_world_size()
-        torch.distributed.all_gather_object(answers, finite)
-        return all(answers)
+        results = [finite] * torch.distributed.get_world_size()
+        torch.distributed.all_gather_object(results, finite)
+        return all(results)
 
     def load(self, path: str | os.PathLike[str]) -> None:
-        """Go on from a checkpoint that `save` has written, also with another number of ranks. Before the first step."""
-        state = self._whole_state()
+        """Resumes from a checkpoint. Call it in all ranks, before the first training step.
+
+        Args:
+            path: A checkpoint that `save` has written, possibly with another number of ranks.
+        """
+        state = self._checkpoint_state()
         optimizer = {"optimizer": state.pop("optimizer")}
         dcp.load(state, checkpoint_id=path)
-        # A parameter that was in no gradient has no state there.
+        # A parameter that never had a gradient has no optimizer state in the checkpoint.
         dcp.load(optimizer, checkpoint_id=path, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
         set_state_dict(self.model, self.optim, model_state_dict=state["model"], optim_state_dict=optimizer["optimizer"])
         for name, part in self.extra.items():
@@ -262,110 +288,33 @@ def _flush(writer: DeferredWriter, written: Future[bool]) -> None:
         written.set_result(True)
 
 
-def check_joined(model: torch.nn.Module, environ: Mapping[str, str] = os.environ) -> None:
-    """Raises UsageError when this replica has several ranks and each would train a model of its own."""
+def _check_data_parallel(model: torch.nn.Module, environ: Mapping[str, str] = os.environ) -> None:
+    """Raises UsageError if this replica has several ranks and the model uses neither DDP nor FSDP."""
     ranks = int(environ.get("WORLD_SIZE", "1"))
-    joined = any(isinstance(part, (DistributedDataParallel, FullyShardedDataParallel)) for part in model.modules())
-    if ranks > 1 and not joined and not any(isinstance(parameter, DTensor) for parameter in model.parameters()):
+    wrapped = any(isinstance(part, (DistributedDataParallel, FullyShardedDataParallel)) for part in model.modules())
+    if ranks > 1 and not wrapped and not any(isinstance(parameter, DTensor) for parameter in model.parameters()):
         raise UsageError(
-            f"nothing joins the {ranks} ranks of this replica, and each would train a model of its own: "
-            "write `model = torch.nn.parallel.DistributedDataParallel(model)` before the optimizer is made"
+            f"the {ranks} ranks of this replica do not share gradients, so each would train its own model: "
+            "add `model = torch.nn.parallel.DistributedDataParallel(model)` before creating the optimizer"
         )
 
 
 def make_manager(device: str, environ: Mapping[str, str] = os.environ) -> Manager:
-    """A Manager for parameters on this kind of device, from what slurm-ft tells a rank."""
+    """Creates a Manager for the device type `device` from the rank's environment variables."""
     if not environ.get(env.LIGHTHOUSE):
         raise UsageError(
-            "there is no Lighthouse, through which replicas find each other: start the script with slurm-ft "
+            "there is no Lighthouse (TORCHFT_LIGHTHOUSE is unset): start the script with slurm-ft "
             "(on one machine: slurm-ft submit --cluster local --replicas 2 -- python train.py)"
         )
     address = own_address(environ)
-    limit = timedelta(seconds=survivors.defaults(environ).get("timeout", 60.0))
+    limit = timedelta(seconds=survivors.default_timeouts(environ).get("timeout", 60.0))
     return Manager(
         pg=GROUPS[device](),
         min_replica_size=int(environ.get(env.MIN_REPLICAS) or 1),
         load_state_dict=None,
         state_dict=None,
-        init_sync=False,  # see _begin_alike
+        init_sync=False,  # see _broadcast_initial_weights
         hostname=address,
         replica_id=f"replica_{environ.get(env.REPLICA_GROUP_ID, '0')}",
         checkpoint_transport=PeerTransport(limit, host=address),
     )
-
-
-def reduce(manager: Manager, tensors: Iterable[torch.Tensor], operation: Any) -> None:
-    """Reduce tensors over the replicas, in place. A failure is the Manager's to know: it commits nothing then."""
-    pending = []
-    for bundle in bundles(tensors):
-        whole = bundle[0].contiguous() if len(bundle) == 1 else torch.cat([tensor.reshape(-1) for tensor in bundle])
-        pending.append((bundle, whole, manager.allreduce(whole, reduce_op=operation)))
-    for bundle, whole, work in pending:
-        work.wait()
-        if whole is not bundle[0]:
-            for tensor, piece in zip(bundle, whole.view(-1).split([t.numel() for t in bundle]), strict=True):
-                tensor.copy_(piece.view(tensor.shape))
-
-
-def bundles(tensors: Iterable[torch.Tensor], limit: int = BUNDLE_BYTES) -> Iterator[list[torch.Tensor]]:
-    """Tensors of one type together as long as they are small, without empty shards. All replicas do it alike."""
-    begun: dict[torch.dtype, list[torch.Tensor]] = {}
-    for tensor in filter(torch.numel, tensors):
-        bundle = begun.setdefault(tensor.dtype, [])
-        if bundle and sum(part.nbytes for part in bundle) + tensor.nbytes > limit:
-            yield bundle
-            bundle = begun[tensor.dtype] = []
-        bundle.append(tensor)
-    yield from begun.values()
-
-
-class Stepping(Protocol):
-    """A ReplicatedOptimizer, or a torchft Manager."""
-
-    def current_step(self) -> int: ...
-
-
-class StepSampler(torch.utils.data.Sampler[list[int]]):  # type: ignore[misc]
-    """Batches without end: each epoch in a new order, a share of its own for each rank of all replicas.
-
-    data        the data set, for its length
-    batch_size  examples for one rank and step
-    optimizer   whose `current_step()` they follow. The batch of a step that was not made is left out
-
-    Raises UsageError when an epoch has less than one batch for each rank.
-    """
-
-    def __init__(
-        self,
-        data: Sized,
-        batch_size: int,
-        optimizer: Stepping,
-        seed: int = 0,
-        environ: Mapping[str, str] = os.environ,
-    ) -> None:
-        self._examples, self._batch_size, self._optimizer, self._seed = len(data), batch_size, optimizer, seed
-        ranks = int(environ.get("WORLD_SIZE", "1"))
-        self._place = int(environ.get(env.REPLICA_GROUP_ID, "0")) * ranks + int(environ.get("RANK", "0"))
-        self._places = int(environ.get(env.NUM_REPLICA_GROUPS, "1")) * ranks
-        self._steps = self._examples // (batch_size * self._places)
-        if not self._steps:
-            needed = f"{self._places} ranks with batches of {batch_size} need {batch_size * self._places}"
-            raise UsageError(f"{self._examples} examples are too few for a step: {needed}")
-        self._epoch, self._order = -1, torch.empty(0, dtype=torch.long)
-
-    def __iter__(self) -> Iterator[list[int]]:
-        step = self._optimizer.current_step()
-        while True:
-            yield self.batch(step)
-            # With worker processes a loader asks ahead; when this rank was healed, it is behind and catches up.
-            step = max(step + 1, self._optimizer.current_step())
-
-    def batch(self, step: int) -> list[int]:
-        """The examples of this rank for a step."""
-        epoch, number = divmod(step, self._steps)
-        if epoch != self._epoch:
-            generator = torch.Generator().manual_seed(self._seed + epoch)
-            self._epoch, self._order = epoch, torch.randperm(self._examples, generator=generator)
-        first = (number * self._places + self._place) * self._batch_size
-        batch: list[int] = self._order[first : first + self._batch_size].tolist()
-        return batch

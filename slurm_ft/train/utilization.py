@@ -1,10 +1,12 @@
-"""Tells the agent in which share of the time this rank works, and does not wait for others (see core/slow.py).
+"""Measures the fraction of time in which this rank is busy, for straggler detection.
 
-    work    until it first reduces something with other replicas, without its waits for a quorum (ft.py)
-    runs    of the thread that trains: it runs, or waits for a processor. One that waits for its siblings sleeps
-    links   for each connection to another host: data was on its way, as the kernel knows
+The `pace` message has three such fractions:
 
-Like bootstrap.py this uses the standard library alone.
+    work    computing before the first all-reduce across replicas, without the waits for a quorum (ft.py)
+    runs    the training thread is running or runnable; it sleeps while it waits for other ranks
+    links   per TCP connection to another node: the kernel has data in flight
+
+Like hooks.py, this module needs only the standard library.
 """
 
 from __future__ import annotations
@@ -17,104 +19,106 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Generic, TypeVar
 
-EVERY = 1.0
-"""Seconds between two words at least."""
+REPORT_INTERVAL = 1.0
+"""Minimum seconds between two utilization reports."""
 STEPS_INTERVAL = 0.1
-"""Seconds between two counts of optimizer steps, at least."""
-SHARE = 0.001
-"""Of the time may be spent on looking."""
-SMALL = 0.1
-"""A link with less than this share of the bytes of the busiest one says nothing of the network."""
+"""Minimum seconds between two reports of the optimizer step count."""
+MAX_OVERHEAD = 0.001
+"""The fraction of time that measuring may take."""
+MIN_TRAFFIC = 0.1
+"""Links with less than this fraction of the busiest link's bytes are ignored."""
 ACKED, BUSY, LIMITED = 120, 168, 176
-"""Where the kernel's `tcp_info` has the bytes that have arrived, and the microseconds in which some were on their way,
-and in which the receiver had no room for more."""
+"""Offsets of tcpi_bytes_acked, tcpi_busy_time and tcpi_rwnd_limited in `struct tcp_info`. The times are in
+microseconds."""
 
 M = TypeVar("M")
 
 
 class WorkTimer(Generic[M]):
-    """Measures what a rank works itself between two votes. `moment()` gives a mark, and `between(a, b)` the seconds
-    from one to another."""
+    """Measures a rank's compute time between two commit votes.
 
-    def __init__(self, moment: Callable[[], M], between: Callable[[M, M], float]) -> None:
-        self._moment, self._between = moment, between
-        self._begun: M | None = None
+    `timestamp()` returns a timestamp, and `elapsed(a, b)` the seconds between two of them.
+    """
+
+    def __init__(self, timestamp: Callable[[], M], elapsed: Callable[[M, M], float]) -> None:
+        self._timestamp, self._elapsed = timestamp, elapsed
+        self._start: M | None = None
         self._spans: list[tuple[M, M]] = []
 
     def pause(self) -> bool:
-        """It works no more; says whether it did."""
-        if self._begun is None:
+        """Stops the timer. Returns whether it was running."""
+        if self._start is None:
             return False
-        self._spans.append((self._begun, self._moment()))
-        self._begun = None
+        self._spans.append((self._start, self._timestamp()))
+        self._start = None
         return True
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
-        """Within, it waits for others."""
-        worked = self.pause()
+        """Excludes the time in this context from the measurement."""
+        was_running = self.pause()
         try:
             yield
         finally:
-            if worked:
-                self._begun = self._moment()
+            if was_running:
+                self._start = self._timestamp()
 
     def next(self) -> float:
-        """The seconds of this lap, which is over."""
+        """Returns the measured seconds and starts the next measurement."""
         self.pause()
         spans, self._spans = self._spans, []
-        self._begun = self._moment()
-        return sum(self._between(*span) for span in spans)
+        self._start = self._timestamp()
+        return sum(self._elapsed(*span) for span in spans)
 
 
 class Meter:
-    """What a rank tells of its pace. `report(kind, **fields)` sends."""
+    """Samples this rank's utilization and sends it with `report(kind, **fields)`."""
 
     def __init__(self, report: Callable[..., None]) -> None:
         self._report = report
-        self._votes = False
+        self._has_voted = False
         self._work = 0.0
-        self._every = EVERY
-        self._begun: tuple[float, float, dict[str, Link]] | None = None
+        self._interval = REPORT_INTERVAL
+        self._start: tuple[float, float, dict[str, Link]] | None = None
 
     def on_optimizer_step(self) -> None:
-        """An optimizer steps: the end of a period in a program without votes."""
-        if not self._votes:
-            self._tell({})
+        """Sends a report if one is due. A program that uses torchft reports at its votes instead."""
+        if not self._has_voted:
+            self._report_if_due({})
 
     def on_vote(self, work: float | None) -> None:
-        """A vote of torchft's is over, before which it worked for so many seconds. None: this time was no usual one."""
-        self._votes = True
+        """Adds `work` seconds of compute time at a commit vote. None discards the period, after a heal or a failure."""
+        self._has_voted = True
         if work is None:
-            self._begin()
+            self._start_period()
         else:
             self._work += work
-            self._tell({"work": self._work})
+            self._report_if_due({"work": self._work})
 
-    def _begin(self) -> None:
-        spent = time.thread_time()  # not what others on a busy host have taken meanwhile
-        self._begun, self._work = (time.monotonic(), runnable_seconds(), links()), 0.0
-        self._every = max(EVERY, (time.thread_time() - spent) / SHARE)
+    def _start_period(self) -> None:
+        cpu_start = time.thread_time()  # CPU time, so that other load on the node does not count
+        self._start, self._work = (time.monotonic(), runnable_seconds(), links()), 0.0
+        self._interval = max(REPORT_INTERVAL, (time.thread_time() - cpu_start) / MAX_OVERHEAD)
 
-    def _tell(self, seconds: dict[str, float]) -> None:
-        if self._begun is None:
-            self._begin()
+    def _report_if_due(self, seconds: dict[str, float]) -> None:
+        if self._start is None:
+            self._start_period()
             return
-        (since, ran, before), now = self._begun, time.monotonic()
-        if now - since < self._every:
+        (since, ran, before), now = self._start, time.monotonic()
+        if now - since < self._interval:
             return
-        self._begin()
-        seconds["runs"] = self._begun[1] - ran
+        self._start_period()
+        seconds["runs"] = self._start[1] - ran
         shares = {name: round(min(1.0, value / (now - since)), 4) for name, value in seconds.items()}
-        self._report("pace", **shares, links=link_utilization(before, self._begun[2], now - since))
+        self._report("pace", **shares, links=link_utilization(before, self._start[2], now - since))
 
 
 meter: Meter | None = None
-"""This rank's; None outside a run."""
+"""This rank's meter, or None outside a run."""
 
 
 def runnable_seconds() -> float:
-    """The seconds in which this thread has run, or was ready to: also when its quota was used up."""
+    """Returns how long this thread has been running or waiting for a CPU, including time throttled by a quota."""
     try:
         with open("/proc/thread-self/schedstat", encoding="ascii") as file:
             ran, waited, _ = map(int, file.read().split())
@@ -124,54 +128,54 @@ def runnable_seconds() -> float:
 
 
 Link = tuple[str, float, int]
-"""A connection's ends, the seconds in which data was on its way, and the bytes that have arrived."""
+"""A TCP connection: "source>destination", seconds with data in flight, and acknowledged bytes."""
 
 
 def links() -> dict[str, Link]:
-    """The connections of this process to other hosts."""
-    found = {}
+    """Returns this process's TCP connections to other nodes, by socket inode."""
+    result = {}
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError, struct.error):
             if (target := os.readlink(f"/proc/self/fd/{name}")).startswith("socket:"):
                 with socket.socket(fileno=os.dup(int(name))) as connection:
                     if link := _link(connection):
-                        found[target] = link
-    return found
+                        result[target] = link
+    return result
 
 
 def _link(connection: socket.socket) -> Link | None:
     if connection.family not in (socket.AF_INET, socket.AF_INET6) or connection.type != socket.SOCK_STREAM:
         return None
-    here, there = connection.getsockname()[0], connection.getpeername()[0]
-    if here == there:
+    source, destination = connection.getsockname()[0], connection.getpeername()[0]
+    if source == destination:
         return None
     info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, LIMITED + 8)
     (acked,), (busy, limited) = struct.unpack_from("Q", info, ACKED), struct.unpack_from("2Q", info, BUSY)
-    return f"{here}>{there}", max(0, busy - limited) / 1e6, acked
+    return f"{source}>{destination}", max(0, busy - limited) / 1e6, acked
 
 
 def link_utilization(before: dict[str, Link], after: dict[str, Link], seconds: float) -> dict[str, float]:
-    """The share of these seconds in which each link was in use, of those that carry the most."""
+    """Returns the fraction of `seconds` in which each link had data in flight. Omits links with little traffic."""
     shares: dict[str, float] = {}
     sizes: dict[str, int] = {}
-    for connection, (ends, busy, acked) in after.items():
-        _, earlier, known = before.get(connection, (ends, 0.0, 0))
-        shares[ends] = max(shares.get(ends, 0.0), round(min(1.0, (busy - earlier) / seconds), 4))
-        sizes[ends] = sizes.get(ends, 0) + acked - known
-    least = SMALL * max(sizes.values(), default=0)
-    return {ends: share for ends, share in shares.items() if sizes[ends] > least}
+    for connection, (endpoints, busy, acked) in after.items():
+        _, busy_before, acked_before = before.get(connection, (endpoints, 0.0, 0))
+        shares[endpoints] = max(shares.get(endpoints, 0.0), round(min(1.0, (busy - busy_before) / seconds), 4))
+        sizes[endpoints] = sizes.get(endpoints, 0) + acked - acked_before
+    threshold = MIN_TRAFFIC * max(sizes.values(), default=0)
+    return {endpoints: share for endpoints, share in shares.items() if sizes[endpoints] > threshold}
 
 
 def watch(report: Callable[..., None], module: Any) -> None:
-    """Have this rank tell its pace, by the steps of its optimizers. `module` is torch.optim.optimizer."""
+    """Starts reporting utilization and step counts from an optimizer hook. `module` is torch.optim.optimizer."""
     global meter
-    meter = here = Meter(report)
+    meter = rank_meter = Meter(report)
     count, sent = 0, float("-inf")
 
     def step(*_: Any) -> None:
         nonlocal count, sent
-        if not module.torch.compiler.is_compiling():  # a compiled step is none of ours to trace
-            here.on_optimizer_step()
+        if not module.torch.compiler.is_compiling():  # keep this hook out of torch.compile's trace
+            rank_meter.on_optimizer_step()
             count += 1
             if time.monotonic() - sent >= STEPS_INTERVAL:
                 report("optimizer_steps", count=count)

@@ -1,16 +1,15 @@
-"""Tells the agent a few numbers of this rank's weights, by which the controller sees whether all have the same.
+"""Reports fingerprints of this rank's weights, from which the controller detects diverged replicas.
 
-For any program that uses torchft. Which weights must be equal, and when? After a vote that committed, when the next
-optimizer is about to step, its parameters are those that all members of the quorum share: what the step before has led
-to, the average that LocalSGD has just taken, or for DiLoCo, whose outer optimizer steps next, the parameters of the
-last synchronisation. The numbers are SUMS sums of all elements, each with signs of its own that depend on the element's
-place alone: how far those of two ranks lie apart tells how far their weights do (core/divergence.py).
+This works for any program that uses torchft. Just before the first optimizer step after a commit, that optimizer's
+parameters must be equal across the quorum. They are the result of the previous training step, LocalSGD's new average,
+or, for DiLoCo's outer optimizer, the weights of the last sync step.
 
-That is one pass over the parameters, and it is made as seldom as it must be to cost less than MAX_OVERHEAD of the time: every
-n-th commit, where n is a power of two, so that ranks which choose differently meet again and again.
+A fingerprint is the norm and SUMS sums of all elements, with pseudorandom signs that depend only on the element's
+index. The distance between two fingerprints estimates the distance between the weights (core/divergence.py). Computing
+one reads all parameters, so only every n-th commit is sampled. n is a power of two, so ranks with different n still
+have samples in common.
 
-It also tells that the program trains at all, and whether it has loaded a checkpoint before. Like bootstrap.py this file
-uses the standard library alone; torch is the program's own.
+Like hooks.py, this module needs only the standard library. It uses the torch that the program has imported.
 """
 
 from __future__ import annotations
@@ -25,27 +24,30 @@ import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from slurm_ft.train.patches.torch_internals import is_flat_parameter
+
 MAX_OVERHEAD = 0.0005
-FREE = 0.02
-"""Seconds that a start of a program may spend on looks beyond its share: a short run is looked at too."""
+"""The fraction of training time that fingerprints may take."""
+STARTUP_BUDGET = 0.02
+"""Seconds that a process may spend on fingerprints beyond MAX_OVERHEAD, so that short runs are checked too."""
 SUMS = 8
 FOLD = 1021
-"""Elements that lie so many places apart have the same sign. A prime: no row of a matrix is as long."""
+"""The period of the sign pattern. It is a prime, so it does not line up with matrix rows."""
 STEPS = 3
-"""Steps of one optimizer that are training. torch itself makes one, without gradients, to fill an optimizer's state."""
+"""Steps of one optimizer after which the program counts as training. torch takes one itself to initialize state."""
 
 Report = Callable[..., None]
 
 
 class Vote(NamedTuple):
-    """A vote of torchft's that committed this step."""
+    """A committed sync step."""
 
     quorum_id: int
     step: int
 
 
 def sampling_interval(cost: float, step_seconds: float) -> int:
-    """With a look at the weights that takes `cost` seconds: look at each so many-th commit."""
+    """Returns the number of commits between fingerprints, if one fingerprint takes `cost` seconds."""
     if step_seconds <= 0:
         return 1
     wanted = cost / (MAX_OVERHEAD * step_seconds)
@@ -53,8 +55,11 @@ def sampling_interval(cost: float, step_seconds: float) -> int:
 
 
 class SamplingSchedule:
-    """When to look. Times are in seconds. The first two commits are always looked at: the first look is slow and tells
-    nothing of the next ones. Where a look takes next to nothing, so is each whose number is a power of two."""
+    """Decides at which commits to compute a fingerprint. Times are in seconds.
+
+    The first two commits are always sampled, because the first sample includes warm-up and does not show the real cost.
+    While the startup budget lasts, sync steps that are powers of two are sampled as well.
+    """
 
     def __init__(self) -> None:
         self.cost = self._spent = 0.0
@@ -63,16 +68,16 @@ class SamplingSchedule:
         self._commits = 0
 
     def due(self, step: int, now: float) -> bool:
-        """A step was committed `now`: is it one to look at?"""
+        """Returns whether to sample the sync step that was committed at time `now`."""
         if self._first is None:
             self._first = now
             return True
         self._commits += 1
-        early = self._spent < FREE and step & (step - 1) == 0
+        early = self._spent < STARTUP_BUDGET and step & (step - 1) == 0
         return early or step % sampling_interval(self.cost, (now - self._first) / self._commits) == 0
 
     def record_cost(self, seconds: float) -> None:
-        """What the last look took."""
+        """Records how long the last fingerprint took."""
         if self._warm:
             self.cost = seconds
             self._spent += seconds
@@ -80,65 +85,64 @@ class SamplingSchedule:
 
 
 def signs(torch: Any, device: Any) -> Any:
-    """SUMS rows of FOLD signs, the same in every process. The program's own random numbers are not touched."""
+    """Returns a SUMS x FOLD matrix of signs that is equal in all processes. Does not use the program's RNG."""
     bits = random.Random(0).getrandbits(SUMS * FOLD)
-    row = [1.0 if bits >> place & 1 else -1.0 for place in range(SUMS * FOLD)]
+    row = [1.0 if bits >> bit & 1 else -1.0 for bit in range(SUMS * FOLD)]
     return torch.tensor(row, device=device, dtype=torch.float32).view(SUMS, FOLD)
 
 
-def numbers(torch: Any, tensors: Iterable[Any], signs: Any) -> Any:
-    """The norm of all these tensors together, and their SUMS sums, as one tensor."""
+def fingerprint(torch: Any, tensors: Iterable[Any], signs: Any) -> Any:
+    """Returns a tensor with the overall norm of `tensors`, followed by their SUMS signed sums."""
     folded, squares = torch.zeros_like(signs[0]), torch.zeros_like(signs[0, 0])
     for tensor in tensors:
         flat = tensor.detach().reshape(-1)
-        whole = flat.numel() // FOLD * FOLD
-        folded += flat[:whole].view(-1, FOLD).sum(0, dtype=torch.float32)
-        folded[: flat.numel() - whole] += flat[whole:]
+        aligned = flat.numel() // FOLD * FOLD
+        folded += flat[:aligned].view(-1, FOLD).sum(0, dtype=torch.float32)
+        folded[: flat.numel() - aligned] += flat[aligned:]
         squares += torch.linalg.vector_norm(flat).float().square()
     return torch.cat([squares.sqrt().view(1), (signs * folded).sum(1)])
 
 
 def is_shard(parameter: Any) -> bool:
-    """Does this rank hold a part of the parameter only? FSDP's DTensors, and the flat ones of its first version."""
+    """Returns whether this rank holds only a shard of the parameter, as with FSDP1 or FSDP2."""
     placements = getattr(parameter, "placements", ())
-    flat = getattr(parameter, "_is_flat_param", False) or getattr(parameter, "_fsdp_flattened", False)
-    return bool(flat) or any(place.is_shard() for place in placements)
+    return is_flat_parameter(parameter) or any(placement.is_shard() for placement in placements)
 
 
-class Reading:
-    """Numbers on their way from an accelerator, and what they cost there. Nothing here waits for it."""
+class AsyncFingerprint:
+    """A fingerprint that an accelerator computes and copies to the host without blocking."""
 
-    def __init__(self, torch: Any, device: Any, take: Callable[[], Any]) -> None:
-        self._begun, self._done = (torch.Event(device=device, enable_timing=True) for _ in range(2))
-        self._begun.record()
-        numbers = take()
-        there = torch.empty_like(numbers, device="cpu", pin_memory=True)
-        self._numbers = there.copy_(numbers, non_blocking=True)
+    def __init__(self, torch: Any, device: Any, compute: Callable[[], Any]) -> None:
+        self._start, self._done = (torch.Event(device=device, enable_timing=True) for _ in range(2))
+        self._start.record()
+        values = compute()
+        pinned = torch.empty_like(values, device="cpu", pin_memory=True)
+        self._values = pinned.copy_(values, non_blocking=True)
         self._done.record()
 
-    def there(self) -> tuple[list[float], float] | None:
-        """The numbers and their seconds, as soon as they are there."""
-        return (self._numbers.tolist(), self._begun.elapsed_time(self._done) / 1000) if self._done.query() else None
+    def poll(self) -> tuple[list[float], float] | None:
+        """Returns the fingerprint and the seconds that it took on the device, or None if it is not ready."""
+        return (self._values.tolist(), self._start.elapsed_time(self._done) / 1000) if self._done.query() else None
 
 
-class Watch(logging.Handler):
-    """Watches a program's optimizers, and hears torchft's votes from its logger. `report(kind, **fields)` sends."""
+class WeightMonitor(logging.Handler):
+    """Observes optimizer steps and torchft's commit log, and sends fingerprints with `report(kind, **fields)`."""
 
     def __init__(self, report: Report) -> None:
         super().__init__(logging.INFO)
         self._report = report
         self._ranks = int(os.environ.get("WORLD_SIZE", "1"))
         self._steps: dict[int, int] = {}
-        self._trains = False
+        self._training = False
         self._vote: Vote | None = None
-        self._looks = True
-        self._rhythm = SamplingSchedule()
+        self._enabled = True
+        self._schedule = SamplingSchedule()
         self._signs: Any = None
-        self._on_its_way: tuple[dict[str, Any], Reading] | None = None
-        self._parallel: list[weakref.ref[Any]] = []
+        self._pending: tuple[dict[str, Any], AsyncFingerprint] | None = None
+        self._ddp_wrappers: list[weakref.ref[Any]] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        """A vote of torchft 0.2.0. Until the next optimizer steps, the weights are those that it was about."""
+        """Records a commit vote. The weights that it refers to stay unchanged until the next optimizer step."""
         fields = record.__dict__
         self._vote = None
         with contextlib.suppress(KeyError, TypeError, ValueError):
@@ -146,119 +150,88 @@ class Watch(logging.Handler):
                 self._vote = Vote(int(fields["quorum_id"]), int(fields["step"]))
 
     def watch_optimizers(self, module: Any) -> None:
-        """`module` is torch.optim.optimizer."""
+        """Registers the hooks. `module` is torch.optim.optimizer."""
         self._torch = module.torch
         module.register_optimizer_step_pre_hook(self._before_step)
         logging.getLogger("torchft_commits").addHandler(self)
 
-    def watch_parallel(self, module: Any) -> None:
-        """`module` is torch.nn.parallel.distributed: remember who has torch keep the ranks of a replica equal."""
-        original = module.DistributedDataParallel.__init__
-
-        @functools.wraps(original)
-        def __init__(wrapper: Any, *args: Any, **kwargs: Any) -> None:
-            original(wrapper, *args, **kwargs)
-            self._parallel.append(weakref.ref(wrapper))
-
-        module.DistributedDataParallel.__init__ = __init__
+    def add_ddp(self, wrapper: Any) -> None:
+        """Records a DistributedDataParallel, which keeps its parameters equal across ranks."""
+        self._ddp_wrappers.append(weakref.ref(wrapper))
 
     def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
-        if self._torch.compiler.is_compiling():  # a compiled step is none of ours to trace
+        if self._torch.compiler.is_compiling():  # keep this hook out of torch.compile's trace
             return
         vote, self._vote = self._vote, None
         try:
             optimizers.add(optimizer)
-            if not self._trains:
+            if not self._training:
                 self._count(optimizer)
-            if self._on_its_way:
-                self._fetch(*self._on_its_way)
-            elif vote and self._looks and self._rhythm.due(vote.step, time.monotonic()):
-                self._look(vote, [p for group in optimizer.param_groups for p in group["params"]])
-        except Exception:  # observing must not end a training: weights of a kind that we cannot read are let be
-            self._looks, self._on_its_way = False, None
+            if self._pending:
+                self._fetch(*self._pending)
+            elif vote and self._enabled and self._schedule.due(vote.step, time.monotonic()):
+                self._sample(vote, [p for group in optimizer.param_groups for p in group["params"]])
+        except Exception:  # an unsupported tensor type disables fingerprints and must not stop training
+            self._enabled, self._pending = False, None
 
     def _count(self, optimizer: Any) -> None:
-        """Say once that the program trains, and with how many ranks it shares its default group."""
+        """Reports once that the program is training, with the size of its default process group."""
         self._steps[id(optimizer)] = self._steps.get(id(optimizer), 0) + 1
         if self._steps[id(optimizer)] == STEPS:
-            self._trains = True
+            self._training = True
             self._report("stepped", world=self._group_size())
 
     def _group_size(self) -> int:
         group = self._torch.distributed
         return int(group.get_world_size()) if group.is_available() and group.is_initialized() else 1
 
-    def _look(self, vote: Vote, parameters: Sequence[Any]) -> None:
-        began = time.thread_time()  # not what others on a busy host have taken meanwhile
+    def _sample(self, vote: Vote, parameters: Sequence[Any]) -> None:
+        began = time.thread_time()  # CPU time, so that other load on the node does not count
         local = [p.to_local() if hasattr(p, "to_local") else p for p in parameters]
         device = next(tensor.device for tensor in local if tensor.numel())
         if device.type == "cuda" and self._torch.cuda.is_current_stream_capturing():
-            return  # what is done here would become part of the program's graph
+            return  # these operations would be captured in the program's CUDA graph
         tensors = [t for t in local if t.numel() and t.device == device and t.is_floating_point()]
         if self._signs is None:
             self._signs = signs(self._torch, device)
-        about = {
+        fields = {
             "quorum_id": vote.quorum_id,
             "step": vote.step,
             "size": sum(tensor.numel() for tensor in tensors),
             "eps": max(self._torch.finfo(tensor.dtype).eps for tensor in tensors),  # older controllers need it
-            "whole": self._is_whole(parameters),
+            "whole": self._is_replicated(parameters),
         }
-        take = functools.partial(numbers, self._torch, tensors, self._signs)
+        compute = functools.partial(fingerprint, self._torch, tensors, self._signs)
         if device.type == "cpu":
-            self._tell(about, take().tolist())
+            self._send(fields, compute().tolist())
         else:
-            self._on_its_way = about, Reading(self._torch, device, take)
-        self._rhythm.record_cost(time.thread_time() - began)
+            self._pending = fields, AsyncFingerprint(self._torch, device, compute)
+        self._schedule.record_cost(time.thread_time() - began)
 
-    def _fetch(self, about: dict[str, Any], reading: Reading) -> None:
-        found = reading.there()
-        if found:
-            self._on_its_way = None
-            self._rhythm.record_cost(max(self._rhythm.cost, found[1]))
-            self._tell(about, found[0])
+    def _fetch(self, fields: dict[str, Any], pending: AsyncFingerprint) -> None:
+        result = pending.poll()
+        if result:
+            self._pending = None
+            self._schedule.record_cost(max(self._schedule.cost, result[1]))
+            self._send(fields, result[0])
 
-    def _tell(self, about: dict[str, Any], found: list[float]) -> None:
-        self._report("weights", **about, norm=found[0], sums=found[1:])
+    def _send(self, fields: dict[str, Any], result: list[float]) -> None:
+        self._report("weights", **fields, norm=result[0], sums=result[1:])
 
-    def _is_whole(self, parameters: Sequence[Any]) -> bool:
-        """Must all ranks of this replica have the same weights? So it is when torch's DistributedDataParallel spans
-        them, and when they have no group at all: then nobody has shared the model out among them."""
+    def _is_replicated(self, parameters: Sequence[Any]) -> bool:
+        """Returns whether all ranks of this replica must have equal weights.
+
+        They must if DistributedDataParallel spans them, or if they have no process group and so cannot have split the
+        model.
+        """
         if self._ranks == 1 or any(map(is_shard, parameters)):
             return self._ranks == 1
         if self._group_size() == 1:
             return True
-        wrappers = [wrapper for reference in self._parallel if (wrapper := reference()) is not None]
+        wrappers = [wrapper for reference in self._ddp_wrappers if (wrapper := reference()) is not None]
         spanning = [wrapper for wrapper in wrappers if wrapper.process_group.size() == self._ranks]
         return any(p is parameters[0] for wrapper in spanning for p in wrapper.parameters())
 
 
 optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The optimizers that have stepped in this process. save.py checks their parameters for NaN."""
-
-_found: dict[str, Any] = {"loaded": False, "saved": None}
-
-
-def resumed() -> dict[str, Any]:
-    """`loaded`: torch.load was called in this process. `saved`: when the newest file that it read was written, in
-    seconds since 1970; None where it read none that has a name."""
-    return dict(_found)
-
-
-def watch_loading(module: Any) -> None:
-    """Take note of each call of `module.load` (torch.load), which torch's own distributed checkpoints use too."""
-    original = module.load
-    if getattr(original, "_watched", False):
-        return
-
-    @functools.wraps(original)
-    def load(f: Any, *args: Any, **kwargs: Any) -> Any:
-        value = original(f, *args, **kwargs)
-        _found["loaded"] = True
-        with contextlib.suppress(OSError, TypeError, ValueError):  # observing must not end a training
-            written = os.stat(getattr(f, "name", f)).st_mtime
-            _found["saved"] = max(written, _found["saved"] or 0.0)
-        return value
-
-    load._watched = True  # type: ignore[attr-defined]
-    module.load = load
+"""The optimizers that have stepped in this process. saver.py checks their parameters for NaN."""

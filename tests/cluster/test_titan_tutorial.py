@@ -49,7 +49,7 @@ def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp
     model = str(job.run / "titan" / "final" / f"step-{steps}")
     assert model in output and model in job.slurm_ft("report", str(job.run))
     logs = "".join(path.read_text() for path in job.run.glob("replicas/*/attempt_*/0.log"))
-    assert int(re.search(r"resumed from the save of step (\d+)", logs)[1]) >= saved
+    assert int(re.search(r"resumed from the checkpoint of step (\d+)", logs)[1]) >= saved
     first, second = re.findall(rf"validate step: +{steps} +loss: +([\d.]+)", logs)
     script = re.search(r"```python\n(.*?)```", PAGE, re.DOTALL)[1]
     environ = {**os.environ, "HF_HOME": str(tmp_path / "hf"), "HF_HUB_OFFLINE": "1"}

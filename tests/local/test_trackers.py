@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.train.mended import newest_step
+from slurm_ft.train.patches.wandb import newest_step
 from tests.local.running import Run
 
 WANDB = str(Path(sys.executable).with_name("wandb"))
@@ -98,9 +98,9 @@ def test_a_killed_rank_goes_on_in_the_same_run_of_wandb_and_tensorboard(run: Run
 SEVERAL = """
 import json
 import wandb
-from slurm_ft.train import mended
+from slurm_ft.train.patches.wandb import patch_init
 
-mended.resume_offline(wandb)
+patch_init(wandb)
 ids = []
 for settings in ({}, {}, {"id": "mine"}, {"fork_from": "other?_step=3"}):
     run = wandb.init(project="test", **settings)
@@ -121,4 +121,4 @@ def test_runs_that_a_rank_makes_one_after_the_other_stay_runs_of_their_own(tmp_p
     assert (first, second, chosen) == ("r-0-0", "r-0-0-2", "mine")
     assert not forked.startswith("r-0-0"), "W&B cannot resume a run that is to begin within another"
     steps = {file.stem: newest_step(file) for file in wandb_files(tmp_path)}
-    assert steps.items() >= {"run-r-0-0": 0, "run-r-0-0-2": 1, "run-mine": 2}.items(), "records longer than a block"
+    assert steps.items() >= {"run-r-0-0": 0, "run-r-0-0-2": 1, "run-mine": 2}.items(), "empty rows do not count"

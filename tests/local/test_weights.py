@@ -77,7 +77,7 @@ def test_a_replica_that_was_killed_and_heals_is_no_alarm(run: Run) -> None:
 
 @pytest.mark.parametrize("way", ["ddp", "fsdp"])
 def test_what_may_differ_is_no_alarm(run: Run, way: str) -> None:
-    """Dropout, BatchNorm's buffers and shards. DiLoCo and LocalSGD are in tests/train/test_weights_compared.py."""
+    """Dropout, BatchNorm's buffers and shards. DiLoCo and LocalSGD are in tests/train/test_weights.py."""
     # Both replicas take part in step 0, where torchft's init_sync would give each rank another source.
     train(run, "--steps=30", f"--way={way}", options=("--replicas=2", "--min-replicas=2", "--ranks-per-node=2"))
     assert code(run) == 0

@@ -1,4 +1,4 @@
-"""Runs of replicas for these tests. What cannot run here says why."""
+"""Fixtures that run replicas as local processes. The tests are skipped without the `train` extra."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture
 def start_run(tmp_path: Path) -> Iterator[Callable[..., Any]]:
-    """Makes a `replicas.Run` in a folder of its own and ends all its processes after the test."""
+    """Creates a `replicas.Run` in its own directory, and kills its processes after the test."""
     import replicas
 
     runs: list[Any] = []
@@ -46,15 +46,15 @@ def start_run(tmp_path: Path) -> Iterator[Callable[..., Any]]:
 
 @pytest.fixture
 def in_fork() -> Callable[..., None]:
-    """Runs a function of train_workers.py in a process that has torch, and fails with its traceback."""
+    """Runs a function in a forked process that has torch, and fails with its traceback."""
     import replicas
 
     def call(function: Callable[..., None], *arguments: Any) -> None:
-        here, there = multiprocessing.Pipe(duplex=False)
-        process = replicas.CONTEXT.Process(target=replicas.call_and_tell, args=(there, function, arguments))
+        receiver, sender = multiprocessing.Pipe(duplex=False)
+        process = replicas.CONTEXT.Process(target=replicas.call_and_report, args=(sender, function, arguments))
         process.start()
-        there.close()
-        failure = here.recv() if here.poll(replicas.DEADLINE) else "no answer within the deadline"
+        sender.close()
+        failure = receiver.recv() if receiver.poll(replicas.DEADLINE) else "no answer within the deadline"
         process.kill() if failure else process.join()
         process.join()
         if failure:

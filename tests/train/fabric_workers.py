@@ -1,4 +1,4 @@
-"""What the tests of states over libfabric do, in processes that have torch."""
+"""libfabric scenarios for test_transport.py. Each runs in a forked process."""
 
 from __future__ import annotations
 
@@ -11,19 +11,18 @@ import time
 from typing import Any
 from unittest import mock
 
-from transport_workers import LONG, Transport, big_state, dying_donor, expect, make, pretend_a_gpu, same
+from transport_workers import LONG, Transport, big_state, dying_donor, expect, make, same, simulate_gpu
 
 from slurm_ft.native import Unavailable
-from slurm_ft.train import transport, transport_fabric
-from slurm_ft.train.transport import PeerGone, TransportError
+from slurm_ft.train.transport import PeerGone, TransportError, fabric
 
-WAY = "fabric:tcp"
+BACKEND = "fabric:tcp"
 
 
-def a_state_is_put_into_place() -> None:
-    """New tensors and the receiver's own; a later step over an earlier one."""
+def fabric_writes_in_place() -> None:
+    """Receives two consecutive steps, into new tensors and into the receiver's own."""
     donor, own = make(chunk_bytes=1000), big_state(9)
-    for receiver in (make(way=WAY), make(way=WAY, into=lambda: own)):
+    for receiver in (make(way=BACKEND), make(backend=BACKEND, into=lambda: own)):
         for step in (1, 2):
             donor.send_checkpoint([1], step, big_state(step), LONG)
             assert same(receiver.recv_checkpoint(0, donor.metadata(), step, LONG), big_state(step))
@@ -32,9 +31,9 @@ def a_state_is_put_into_place() -> None:
     assert same(own["user"], big_state(2)["user"])
 
 
-def a_donor_dies_and_another_goes_on() -> None:
+def transfer_resumes_from_another_donor() -> None:
     own, state = big_state(9), big_state(3)
-    receiver = make(way=WAY, into=lambda: own, connections=2)
+    receiver = make(backend=BACKEND, into=lambda: own, connections=2)
     with dying_donor(state, 3) as address, expect(PeerGone, ""):
         receiver.recv_checkpoint(0, address, 3, LONG)
     assert receiver.torn and receiver.bytes_put
@@ -44,14 +43,14 @@ def a_donor_dies_and_another_goes_on() -> None:
     assert not receiver.torn and same(own["user"], state["user"])
 
 
-def a_receiver_dies_and_its_donor_goes_on() -> None:
-    """It is killed while the donor writes into its memory."""
+def donor_survives_a_killed_receiver() -> None:
+    """The receiver is killed while the donor writes to its memory."""
     donor, here, there = make(chunk_bytes=1000), *socket.socketpair()
     pid = os.fork()
     if not pid:
-        make(way=WAY).recv_checkpoint(0, here.recv(99).decode(), 3, LONG)
+        make(backend=BACKEND).recv_checkpoint(0, here.recv(99).decode(), 3, LONG)
         os._exit(1)
-    put, chunks = transport_fabric.Target.put, list[int]()
+    put, chunks = fabric.Target.put, list[int]()
 
     def kill_in_the_middle(target: Any, chunk: int, seconds: float) -> None:
         chunks.append(chunk)
@@ -60,7 +59,7 @@ def a_receiver_dies_and_its_donor_goes_on() -> None:
             os.waitpid(pid, 0)
         put(target, chunk, seconds)
 
-    transport_fabric.Target.put = kill_in_the_middle  # type: ignore[method-assign]
+    fabric.Target.put = kill_in_the_middle  # type: ignore[method-assign]
     donor.send_checkpoint([1], 3, big_state(3), LONG)
     there.sendall(donor.metadata().encode())
     while len(chunks) < 5:
@@ -68,8 +67,8 @@ def a_receiver_dies_and_its_donor_goes_on() -> None:
     began = time.monotonic()
     donor.disallow_checkpoint()
     assert time.monotonic() - began < donor._stall * 2
-    transport_fabric.Target.put = put  # type: ignore[method-assign]
-    arrives(donor, make(way=WAY))
+    fabric.Target.put = put  # type: ignore[method-assign]
+    arrives(donor, make(backend=BACKEND))
 
 
 def arrives(donor: Transport, receiver: Transport) -> None:
@@ -77,50 +76,54 @@ def arrives(donor: Transport, receiver: Transport) -> None:
     assert same(receiver.recv_checkpoint(0, donor.metadata(), 4, LONG), big_state(4))
 
 
-def what_cannot_be_opened_comes_by_tcp() -> None:
-    """A provider that is nowhere, one that the donor lacks, and no library at all."""
-    at_the_donor = mock.patch.object(transport, "Sender", side_effect=Unavailable("no such provider"))
+def unavailable_fabric_falls_back_to_tcp() -> None:
+    """Covers an unknown provider, a provider that the donor lacks, and a missing library."""
+    at_the_donor = mock.patch("slurm_ft.train.transport.donor.Sender", side_effect=Unavailable("no such provider"))
     no_library = mock.patch.dict(os.environ, SLURM_FT_NATIVE_LIB="/nowhere")
-    for way, lack in (("fabric:carrier-pigeon", contextlib.nullcontext()), (WAY, at_the_donor), (WAY, no_library)):
-        receiver = make(way=way)
+    for backend, lack in (
+        ("fabric:carrier-pigeon", contextlib.nullcontext()),
+        (BACKEND, at_the_donor),
+        (BACKEND, no_library),
+    ):
+        receiver = make(backend=backend)
         with lack:  # type: ignore[attr-defined]
             arrives(make(), receiver)
         assert not receiver.bytes_put and receiver.bytes_received
 
 
-def gpu_memory_comes_by_tcp_where_it_cannot_be_registered() -> None:
-    """As with every provider here."""
-    pretend_a_gpu()
-    receiver, own = make(way=WAY, into=lambda: own), big_state(9)
+def unregistered_gpu_memory_falls_back_to_tcp() -> None:
+    """No provider on a machine without a GPU can register GPU memory."""
+    simulate_gpu()
+    receiver, own = make(backend=BACKEND, into=lambda: own), big_state(9)
     arrives(make(chunk_bytes=1000), receiver)
     assert same(own["user"], big_state(4)["user"]) and not receiver.bytes_put and receiver.bytes_received
 
 
-def a_state_that_changes_on_its_way_never_arrives() -> None:
-    """A donor that goes on training during the transfer, against the rules: its digests are of what was offered."""
-    donor, receiver, state = make(chunk_bytes=1000), make(way=WAY), big_state(3)
-    put = transport_fabric.Target.put
+def state_modified_in_transit_is_rejected() -> None:
+    """The donor wrongly continues training during the transfer, so the checksums do not match."""
+    donor, receiver, state = make(chunk_bytes=1000), make(backend=BACKEND), big_state(3)
+    put = fabric.Target.put
 
     def train_on(target: Any, chunk: int, seconds: float) -> None:
         state["user"]["w"].add_(1)
         put(target, chunk, seconds)
 
-    transport_fabric.Target.put = train_on  # type: ignore[method-assign]
+    fabric.Target.put = train_on  # type: ignore[method-assign]
     donor.send_checkpoint([1], 3, state, LONG)
-    with expect(TransportError, "arrived damaged"):
+    with expect(TransportError, "has a wrong checksum"):
         receiver.recv_checkpoint(0, donor.metadata(), 3, LONG)
 
 
-def training_goes_on_when_the_last_byte_has_left() -> None:
+def disallow_waits_for_the_transfer() -> None:
     """`disallow_checkpoint` comes in the middle of a transfer, and the state changes at once when it returns."""
-    donor, receiver, state = make(chunk_bytes=1000), make(way=WAY), big_state(3)
-    put, begun = transport_fabric.Target.put, threading.Event()
+    donor, receiver, state = make(chunk_bytes=1000), make(backend=BACKEND), big_state(3)
+    put, begun = fabric.Target.put, threading.Event()
 
     def slow(target: Any, chunk: int, seconds: float) -> None:
         begun.set()
         put(target, chunk, seconds)
 
-    transport_fabric.Target.put = slow  # type: ignore[method-assign]
+    fabric.Target.put = slow  # type: ignore[method-assign]
     donor.send_checkpoint([1], 3, state, LONG)
 
     def update() -> None:

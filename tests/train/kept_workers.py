@@ -1,4 +1,4 @@
-"""A small training that uses everything random, for the tests of kept state. It runs in a process of its own."""
+"""A small training that uses every RNG, for test_kept.py."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def build(width: int = 48) -> tuple[Any, Any, Any]:
 
 
 def train(folder: str, environment: dict[str, str], mode: str, options: dict[str, Any]) -> None:
-    """Train STEPS steps; each start and the end leave a line in `told`."""
+    """Trains STEPS steps. Appends a line to the file `reports` at the start and at the end."""
     import random
 
     import numpy
@@ -50,9 +50,9 @@ def train(folder: str, environment: dict[str, str], mode: str, options: dict[str
     random.seed(1), numpy.random.seed(2)
     model, optimizer, schedule = build(options.get("width", 48))
     kept = keep(model, optimizer, extra={"schedule": schedule}, mode=mode, every=options.get("every"))
-    found = kept.restore()
-    tell(folder, source=found.source, step=found.step, why=found.why)
-    for _ in range(found.step, options.get("steps", STEPS)):
+    restored = kept.restore()
+    write_report(folder, source=restored.source, step=restored.step, why=restored.why)
+    for _ in range(restored.step, options.get("steps", STEPS)):
         inputs = torch.randn(32, 16) + torch.from_numpy(numpy.random.rand(32, 16)).float() * random.random()
         loss = model(inputs).square().mean()
         optimizer.zero_grad()
@@ -60,13 +60,13 @@ def train(folder: str, environment: dict[str, str], mode: str, options: dict[str
         with kept.step():
             optimizer.step()
             schedule.step()
-    tell(
+    write_report(
         folder, end=state_digest(model, optimizer), random=[random.random(), numpy.random.rand(), float(torch.rand(()))]
     )
     kept.close(drop=options.get("drop", True))
 
 
-def tell(folder: str, **line: Any) -> None:
-    handle = os.open(os.path.join(folder, "told"), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+def write_report(folder: str, **line: Any) -> None:
+    handle = os.open(os.path.join(folder, "reports"), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     os.write(handle, json.dumps(line).encode() + b"\n")
     os.close(handle)

@@ -1,9 +1,7 @@
-"""Replicas of a training as processes of this machine, with a real Lighthouse, for tests.
+"""Runs the replicas of a training as local processes, with a real Lighthouse.
 
-A replica is forked from one process that has imported everything (multiprocessing's forkserver), so a start
-costs milliseconds. It runs a function of `train_workers.py`. What it reports, by `progress.report` and by
-torchft's own loggers, arrives over the same kind of socket that an agent listens on, so a test waits for
-events and never sleeps.
+Ranks are forked from a forkserver that has imported everything, so they start in milliseconds. They report over the
+same kind of socket that an agent listens on, so tests can wait for events.
 """
 
 from __future__ import annotations
@@ -32,12 +30,12 @@ Event = dict[str, Any]
 
 CONTEXT = multiprocessing.get_context("forkserver")
 CONTEXT.set_forkserver_preload(
-    ["slurm_ft.train.titan_cpu", "slurm_ft.train.config_registry", "torchft.local_sgd", "torch._dynamo"]
+    ["slurm_ft.train.patches.torchtitan_compat", "slurm_ft.train.config_registry", "torchft.local_sgd", "torch._dynamo"]
 )
 
 
 class Agent:
-    """Hears what ranks report. `events` are packets, with `replica` and `attempt` put in."""
+    """Receives the ranks' packets into `events`, and adds `replica` and `attempt` to each."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []
@@ -45,44 +43,44 @@ class Agent:
         self._servers: list[socket.socket] = []
         self._connections: dict[int, socket.socket] = {}
 
-    def listen(self, **who: int) -> str:
-        """A new address for one rank; returns what SLURM_FT_SOCKET should hold."""
+    def listen(self, **identity: int) -> str:
+        """Opens a socket for one rank, and returns the value for SLURM_FT_SOCKET."""
         name = f"slurm-ft-test-{uuid.uuid4().hex}"
         server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         server.bind("\0" + name)
         server.listen(4)
         self._servers.append(server)
-        threading.Thread(target=self._serve, args=(server, who), daemon=True).start()
+        threading.Thread(target=self._serve, args=(server, identity), daemon=True).start()
         return "@" + name
 
-    def _serve(self, server: socket.socket, who: dict[str, int]) -> None:
+    def _serve(self, server: socket.socket, identity: dict[str, int]) -> None:
         with contextlib.suppress(OSError):
             while True:
                 connection, _ = server.accept()
-                self._connections[who["replica"]] = connection
-                threading.Thread(target=self._hear, args=(connection, who), daemon=True).start()
+                self._connections[identity["replica"]] = connection
+                threading.Thread(target=self._receive, args=(connection, identity), daemon=True).start()
 
-    def _hear(self, connection: socket.socket, who: dict[str, int]) -> None:
+    def _receive(self, connection: socket.socket, identity: dict[str, int]) -> None:
         with contextlib.suppress(OSError), connection:
             while packet := connection.recv(65536):
                 with self._changed:
-                    self.events.append({**json.loads(packet), **who})
+                    self.events.append({**json.loads(packet), **identity})
                     self._changed.notify_all()
 
-    def tell(self, replica: int, **order: object) -> None:
-        """Send an order to the newest rank of a replica."""
-        self._connections[replica].send(json.dumps(order).encode())
+    def send(self, replica: int, **command: object) -> None:
+        """Sends a command to the newest rank of a replica."""
+        self._connections[replica].send(json.dumps(command).encode())
 
     def wait(self, wanted: Callable[[Event], bool], seconds: float = DEADLINE, count: int = 1) -> list[Event]:
-        """Wait until `count` events are as wanted; returns them all. Fails the test at the deadline."""
+        """Waits until `count` events match, and returns all matches."""
         deadline = time.monotonic() + seconds
         with self._changed:
-            while len(found := [event for event in self.events if wanted(event)]) < count:
+            while len(matches := [event for event in self.events if wanted(event)]) < count:
                 left = deadline - time.monotonic()
                 tail = "\n".join(map(str, self.events[-12:]))
-                assert left > 0, f"{len(found)} of {count} events within {seconds} s; the last were:\n{tail}"
+                assert left > 0, f"{len(matches)} of {count} events within {seconds} s; the last were:\n{tail}"
                 self._changed.wait(left)
-            return found
+            return matches
 
     def close(self) -> None:
         for server in self._servers:
@@ -171,18 +169,17 @@ def _child(environment: dict[str, str], log: str, work: Callable[..., None], arg
     os.environ.update(environment)
     import torch
 
-    from slurm_ft.train import bootstrap, progress
+    from slurm_ft.train import hooks, progress
 
     torch.set_num_threads(1)
     channel = progress.channel()
     assert channel is not None
-    progress.observe_torchft(channel)
-    bootstrap._watch_torchft(channel)
+    hooks.watch_torchft(channel)
     work(*arguments)
 
 
 def losses(events: list[Event], replica: int) -> Iterator[tuple[int, float]]:
-    """(step, loss) of a replica in the order they were trained, without those that were trained again."""
+    """Yields a replica's (step, loss) pairs. For a repeated step, the last loss counts."""
     last: dict[int, float] = {}
     for event in events:
         if event["type"] == "progress" and event["replica"] == replica and event.get("loss") is not None:
@@ -191,12 +188,12 @@ def losses(events: list[Event], replica: int) -> Iterator[tuple[int, float]]:
 
 
 def mean_final_loss(events: list[Event], replicas: int, steps: int, last: int = 10) -> float:
-    """Mean loss of the last steps over all replicas: what a disturbed and an undisturbed run are compared by."""
+    """Returns the mean loss of the last steps over all replicas."""
     values = [loss for replica in range(replicas) for step, loss in losses(events, replica) if step > steps - last]
     return sum(values) / len(values)
 
 
-def call_and_tell(pipe: Any, function: Callable[..., None], arguments: Any) -> None:
+def call_and_report(pipe: Any, function: Callable[..., None], arguments: Any) -> None:
     """In a forked process: run the function and send its traceback, or an empty string."""
     gc.freeze()
     try:

@@ -1,4 +1,4 @@
-"""What the ranks of tests/train/test_replicated.py do. Each function runs in a process of its own; see replicas.py."""
+"""The rank programs of test_replicated.py. See replicas.py."""
 
 from __future__ import annotations
 
@@ -51,8 +51,8 @@ def digest(values: dict[str, Any]) -> str:
     return hashlib.sha256(b"".join(value.numpy().tobytes() for value in values.values())).hexdigest()
 
 
-def alone(steps: int) -> dict[str, Any]:
-    """What one process learns from the batches of all ranks of all replicas."""
+def reference_weights(steps: int) -> dict[str, Any]:
+    """Returns the weights of a single process that trains on the batches of all ranks."""
     import torch
 
     net = model("", seed=0)
@@ -66,9 +66,10 @@ def alone(steps: int) -> dict[str, Any]:
 
 
 def train(kind: str, steps: int, seeds: tuple[int, int] = (0, 0), dies_at: int = 0, together_from: int = 0) -> None:
-    """Train to this step, and tell a digest of the weights and how far they are from those of one process. The
-    last rank of the last replica dies in a reduction from `dies_at` on; from `together_from` on no step is
-    made without all replicas."""
+    """Trains, and reports a digest of the weights and their distance from the single-process reference.
+
+    The last rank dies in an all-reduce at step `dies_at`. From step `together_from`, a commit needs all replicas.
+    """
     import torch
     import torch.distributed as dist
 
@@ -85,9 +86,9 @@ def train(kind: str, steps: int, seeds: tuple[int, int] = (0, 0), dies_at: int =
         optimizer.zero_grad()
         loss(net, step, replica * RANKS + rank).backward()
         optimizer.step()
-    found = weights(net)
-    apart = max(float((value - found[name]).abs().max()) for name, value in alone(steps).items())
-    send("trained", digest=digest(found), apart=apart, heals=optimizer.manager.heals)
+    actual = weights(net)
+    apart = max(float((value - actual[name]).abs().max()) for name, value in reference_weights(steps).items())
+    send("trained", digest=digest(actual), apart=apart, heals=optimizer.manager.heals)
     dist.destroy_process_group()
 
 
@@ -142,11 +143,11 @@ def scaled() -> None:
 
 
 def die_in_reduction(manager: Any, step: int) -> None:
-    """Have this rank killed when it has begun to reduce in this step or a later one."""
+    """Kills this rank during its first all-reduce at or after `step`."""
     reduce = manager.allreduce
 
-    def allreduce(*tensors: Any, **named: Any) -> Any:
-        work = reduce(*tensors, **named)
+    def allreduce(*tensors: Any, **kwargs: Any) -> Any:
+        work = reduce(*tensors, **kwargs)
         if manager.current_step() >= step:
             send("dying")
             os.kill(os.getpid(), signal.SIGKILL)
@@ -156,7 +157,7 @@ def die_in_reduction(manager: Any, step: int) -> None:
 
 
 def refusals() -> None:
-    """What would train different models is refused where it is built, with the line that is right."""
+    """Setups that would train different models are rejected, with the fix in the message."""
     from types import SimpleNamespace
 
     import pytest
@@ -170,10 +171,12 @@ def refusals() -> None:
     right = "optimizer = slurm_ft.train.ReplicatedOptimizer"
     with pytest.raises(UsageError, match=right):
         ft.DistributedDataParallel(two, net)
-    with pytest.raises(UsageError, match=r"nothing joins the 2 ranks.*init_process_group"):
+    with pytest.raises(UsageError, match=r"2 ranks of this replica do not share gradients.*init_process_group"):
         local_sgd.LocalSGD(two, net, optimizer, 5)
     os.environ["WORLD_SIZE"] = "2"
-    with pytest.raises(UsageError, match=r"nothing joins the 2 ranks.*model = torch.nn.parallel.Distr"):
+    with pytest.raises(
+        UsageError, match=r"2 ranks of this replica do not share gradients.*model = torch.nn.parallel.Distr"
+    ):
         ReplicatedOptimizer(net, optimizer)
     os.environ["WORLD_SIZE"] = "1"
     with pytest.raises(UsageError, match="no Lighthouse"):
@@ -188,11 +191,11 @@ def refusals() -> None:
 
 
 def bundled() -> None:
-    """Small tensors go together up to the limit, and a large one alone; each is reduced once."""
+    """Small tensors share a bucket up to the limit, and a large one gets its own."""
     import torch
 
-    from slurm_ft.train.replicated import bundles
+    from slurm_ft.train.bucketing import buckets
 
     tensors = [torch.zeros(size, dtype=dtype) for dtype in (torch.float32, torch.bfloat16) for size in (2, 3, 40, 1, 0)]
-    found = [[tensor.numel() for tensor in bundle] for bundle in bundles(tensors, limit=40)]
-    assert found == [[2, 3], [40], [2, 3], [40], [1], [1]], found
+    actual = [[tensor.numel() for tensor in bucket] for bucket in buckets(tensors, limit=40)]
+    assert actual == [[2, 3], [40], [2, 3], [40], [1], [1]], actual

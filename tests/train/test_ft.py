@@ -1,4 +1,4 @@
-"""torchft's faults and their mends, over a real Lighthouse, with processes that really die."""
+"""Compares stock torchft with the patched classes, with a real Lighthouse and killed processes."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import pytest
 import train_workers as workers
 
 LONG, SHORT = 30.0, 3.0
-"""The time-out of a collective: nobody is to wait for the long one, and a test that waits for it has the short one."""
+"""Collective timeouts: LONG must never be reached, and SHORT is for tests that wait for it."""
 
 
-@pytest.mark.parametrize("kind", ["stock", "mended"])
+@pytest.mark.parametrize("kind", ["stock", "patched"])
 def test_a_dead_peer_does_not_kill_the_survivor(start_run, kind):
     run = start_run(2)
     [survivor] = run.start(workers.ddp, kind, False, replica=0)
@@ -17,7 +17,7 @@ def test_a_dead_peer_does_not_kill_the_survivor(start_run, kind):
     run.agent.wait(lambda event: event["type"] == "dying")
     [code] = run.join([survivor])
     if kind == "stock":
-        # Without the mend: torchft's hook asserts a future that a failed reduction has not.
+        # Unpatched: torchft's hook asserts a future that a failed reduction has not.
         assert code == 1
         assert "AssertionError" in run.log(0)
     else:
@@ -26,8 +26,8 @@ def test_a_dead_peer_does_not_kill_the_survivor(start_run, kind):
         assert trained["step"] == 5  # of six steps, the one with the death was not committed
 
 
-@pytest.mark.parametrize("kind", ["stock", "mended"])
-def test_a_death_frees_the_whole_ring(start_run, kind):
+@pytest.mark.parametrize("kind", ["stock", "patched"])
+def test_dead_peer_unblocks_the_whole_ring(start_run, kind):
     run = start_run(4, min_replicas=4)
     limit = SHORT if kind == "stock" else LONG
     for replica in range(3):
@@ -40,80 +40,78 @@ def test_a_death_frees_the_whole_ring(start_run, kind):
     assert all(event["failed"] for event in left)
     slowest = max(event["seconds"] for event in left)
     if kind == "stock":
-        # Without the mend: somebody waits for a healthy peer that has given up, until the time-out.
+        # Unpatched: somebody waits for a healthy peer that has given up, until the timeout.
         assert slowest > limit * 0.9
     else:
         assert slowest < limit * 0.9
 
 
-@pytest.mark.parametrize(("kind", "told"), [("stock", True), ("mended", True), ("stock", False)])
-def test_who_is_told_that_a_peer_is_gone_leaves_the_collective_with_it_at_once(start_run, kind, told):
-    """The peer is gone without a word, as one on a host that is cut off: its connections stay open."""
+@pytest.mark.parametrize(("kind", "notified"), [("stock", True), ("patched", True), ("stock", False)])
+def test_abort_command_unblocks_the_collective(start_run, kind, notified):
+    """The lost peer's connections stay open, as in a network partition."""
     run = start_run(4, min_replicas=4)
-    limit = LONG if told else SHORT
+    limit = LONG if notified else SHORT
     for replica in range(3):
         run.start(workers.ring, kind, False, limit, replica=replica)
     run.start(workers.ring, kind, True, limit, replica=3)
     members = run.agent.wait(lambda event: event["type"] == "member", count=4)
     names = {event["replica"]: event["id"] for event in members}
     entering = run.agent.wait(lambda event: event["type"] == "entering", count=4)
-    assert {event["leavable"] for event in entering} == {kind == "mended"}
+    assert {event["abortable"] for event in entering} == {kind == "patched"}
     for replica in range(3):
-        run.agent.tell(replica, type="abort", member="replica_3:of-another-attempt")
-        if told:
-            run.agent.tell(replica, type="abort", member=names[3])
-            run.agent.tell(replica, type="abort", member=names[3])  # a restarted controller says it again
+        run.agent.send(replica, type="abort", member="replica_3:of-another-attempt")
+        if notified:
+            run.agent.send(replica, type="abort", member=names[3])
+            run.agent.send(replica, type="abort", member=names[3])  # a restarted controller says it again
     left = run.agent.wait(lambda event: event["type"] == "left", count=3)
     assert all(event["failed"] for event in left)
     seconds = [event["seconds"] for event in left]
-    if told:
+    if notified:
         assert max(seconds) < limit * 0.9
     else:
         assert max(seconds) > limit * 0.9
 
 
 @pytest.mark.parametrize("waits", [True, False], ids=["waits for it", "gives the group up"])
-def test_a_reduction_of_which_a_part_was_sent_is_left_before_its_time_out(in_fork, waits):
-    """gloo forgets who waits for that when the connection closes, and the group's end waits for it too."""
+def test_partly_sent_collective_is_aborted(in_fork, waits):
+    """gloo does not fail such a collective when its connection closes, and the group's destructor waits for it."""
     in_fork(workers.half_sent, waits)
 
 
-def test_the_client_of_a_store_that_comes_late_is_made_and_has_its_whole_time_out(in_fork):
+def test_store_client_waits_for_a_late_store(in_fork):
     in_fork(workers.late_store)
 
 
-@pytest.mark.parametrize("use_async_quorum", [True, False], ids=["stock", "mended"])
+@pytest.mark.parametrize("use_async_quorum", [True, False], ids=["stock", "patched"])
 def test_the_donors_state_is_not_read_during_its_forward_pass(start_run, use_async_quorum):
     run = start_run(2, min_replicas=2)
     for replica in range(2):
         run.start(workers.donor, use_async_quorum, replica=replica)
-    told = run.agent.wait(lambda event: event["type"] == "donor", count=2)
-    assert [event["committed"] for event in told] == [True, True]
-    assert sum(event["heals"] for event in told) == 1
-    reads = [read for event in told for read in event["read_in_forward"]]
+    reports = run.agent.wait(lambda event: event["type"] == "donor", count=2)
+    assert [event["committed"] for event in reports] == [True, True]
+    assert sum(event["heals"] for event in reports) == 1
+    reads = [read for event in reports for read in event["read_in_forward"]]
     # torchtitan's per-step mode asks for the quorum in another thread; its donors crash by this.
     assert reads == [use_async_quorum]
     assert run.join() == [0, 0]
 
 
-@pytest.mark.parametrize("kept", [True, False], ids=["same host", "another host"])
-def test_nobody_waits_for_the_heartbeat_of_a_rank_that_was_started_again(start_run, kept):
-    """The heartbeat of the dead counts for longer than this test lasts, and so does the wait for those who
-    have not asked; with its name taken up again the quorum is complete. On its host that is so also when another agent
-    starts it."""
+@pytest.mark.parametrize("same_node", [True, False], ids=["same host", "another host"])
+def test_restart_on_the_same_node_does_not_wait_for_the_old_heartbeat(start_run, same_node):
+    """The heartbeat and join timeouts outlast the test, so the quorum forms only if the replica reuses its ID."""
     run = start_run(2, min_replicas=2, heartbeat_timeout_ms=600_000, join_timeout_ms=600_000)
     run.start(workers.commits, replica=0)
     [victim] = run.start(workers.commits, replica=1, host="node1")
     run.agent.wait(lambda event: event["type"] == "committed" and event["replica"] == 1, count=3)
     victim.kill()
     victim.join()
-    [second] = run.start(workers.commits, replica=1, host="node1" if kept else "node2")
+    [second] = run.start(workers.commits, replica=1, host="node1" if same_node else "node2")
 
     def by_both(event):
         return event["type"] == "committed" and event.get("pid") == second.pid and event["world"] == 2
 
-    if kept:
-        # The dead one's peer was in no failed step: the group is made anew because the new one says so.
+    if same_node:
+        # The survivor saw no failure, so it is the restarted replica that forces the new quorum ID.
         [first, *_] = run.agent.wait(by_both, count=3)
         assert first["quorum"] > 1
     else:
@@ -121,18 +119,19 @@ def test_nobody_waits_for_the_heartbeat_of_a_rank_that_was_started_again(start_r
             run.agent.wait(by_both, seconds=3, count=3)
 
 
-def test_the_lighthouse_page_is_understood(start_run):
+def test_status_page_is_parsed(start_run):
     run = start_run(1)
     run.start(workers.view, replica=0)
     assert run.join() == [0], run.log(0)
     [view] = run.agent.wait(lambda event: event["type"] == "view")
+    assert "slurm-ft: warning" not in run.log(0)
     assert view["before"] == [0, ["replica_0"]]
     assert view["after"] == {"replica_0": 0}
 
 
-def test_an_address_that_other_hosts_can_reach(in_fork):
+def test_own_address(in_fork):
     in_fork(workers.addresses)
 
 
-def test_the_environment_is_checked(in_fork):
-    in_fork(workers.places)
+def test_rank_info(in_fork):
+    in_fork(workers.rank_info)

@@ -1,4 +1,4 @@
-"""State in held memory, with real processes and real SIGKILL: what comes back, bit for bit, and what does not."""
+"""Kept state with a real keeper and SIGKILL."""
 
 from __future__ import annotations
 
@@ -42,34 +42,34 @@ class Trial:
         return process
 
     def run(self, mode: str, **options: Any) -> dict[str, Any]:
-        """To the end; gives what the process said at its start and at its end."""
+        """Trains to the end, and returns the merged start and end reports."""
         process = self.start(mode, **options)
         process.join(SECONDS)
-        assert process.exitcode == 0, self.told
-        return self.told[-2] | self.told[-1]
+        assert process.exitcode == 0, self.reports
+        return self.reports[-2] | self.reports[-1]
 
-    def run_with_kills(self, mode: str, seed: int, most: int, **options: Any) -> dict[str, Any]:
-        dice = random.Random(seed)
-        for _ in range(most):
-            before = len(self.told)
+    def run_with_kills(self, mode: str, seed: int, max_kills: int, **options: Any) -> dict[str, Any]:
+        rng = random.Random(seed)
+        for _ in range(max_kills):
+            before = len(self.reports)
             process = self.start(mode, **options)
-            wait_until(lambda before=before: len(self.told) > before, SECONDS)
-            process.join(dice.uniform(0.01, 0.2))
+            wait_until(lambda before=before: len(self.reports) > before, SECONDS)
+            process.join(rng.uniform(0.01, 0.2))
             if process.exitcode == 0:
-                return self.told[-1]
+                return self.reports[-1]
             process.kill()
             process.join()
         self.run(mode, **options)
-        return self.told[-1]
+        return self.reports[-1]
 
     @property
-    def told(self) -> list[dict[str, Any]]:
-        file = self.folder / "told"
+    def reports(self) -> list[dict[str, Any]]:
+        file = self.folder / "reports"
         return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
 
     @property
     def starts(self) -> list[dict[str, Any]]:
-        return [line for line in self.told if "source" in line]
+        return [line for line in self.reports if "source" in line]
 
     def close(self) -> None:
         self.keeper.terminate()
@@ -78,9 +78,9 @@ class Trial:
 
 @pytest.fixture
 def trial(tmp_path: Path) -> Iterator[Trial]:
-    found = Trial(tmp_path)
-    yield found
-    found.close()
+    result = Trial(tmp_path)
+    yield result
+    result.close()
 
 
 @pytest.fixture(scope="module")
@@ -90,47 +90,44 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     process = replicas.CONTEXT.Process(target=kept_workers.train, args=(str(folder), {}, "off", {}))
     process.start()
     process.join(SECONDS)
-    value: dict[str, Any] = json.loads((folder / "told").read_text().splitlines()[-1])
+    value: dict[str, Any] = json.loads((folder / "reports").read_text().splitlines()[-1])
     return value
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_live_a_training_that_is_killed_again_and_again_ends_as_the_undisturbed_one(
-    trial: Trial, undisturbed: dict[str, Any], seed: int
-) -> None:
-    """Whatever is random in it comes back: weights, moments, buffers, schedule and the next random numbers. A kill
-    within an optimizer step leaves nothing that could be used, and then the snapshot before is; from there the
-    same steps come out again."""
+def test_repeated_kills_give_the_undisturbed_result(trial: Trial, undisturbed: dict[str, Any], seed: int) -> None:
+    """Weights, moments, buffers, schedule and RNG states are restored. A kill during an optimizer step falls back to
+    the last snapshot."""
     assert trial.run_with_kills("both", seed, 12, every=5) == undisturbed
     assert any(start["source"] == "live" for start in trial.starts)
 
 
-def test_snapshot_the_training_goes_on_from_the_newest_whole_one(trial: Trial, undisturbed: dict[str, Any]) -> None:
+def test_resumes_from_the_newest_valid_snapshot(trial: Trial, undisturbed: dict[str, Any]) -> None:
     assert trial.run_with_kills("snapshot", 3, 12, every=3) == undisturbed
     sources = [start["source"] for start in trial.starts]
     assert "snapshot" in sources and set(sources) <= {"snapshot", "none"}
     assert all(start["step"] % 3 <= 1 for start in trial.starts if start["source"] == "snapshot"), trial.starts
 
 
-def test_a_live_state_is_that_of_the_last_whole_step(trial: Trial) -> None:
+def test_live_state_is_the_last_completed_step(trial: Trial) -> None:
     first = trial.run("live", steps=17, drop=False)
     again = trial.run("live", steps=17, drop=False)
-    assert (first["source"], first["step"], first["why"]) == ("none", 0, "no live state is held")
+    assert (first["source"], first["step"], first["why"]) == ("none", 0, "the keeper has no live state")
     assert (again["source"], again["step"]) == ("live", 17)
     assert again["end"] == first["end"] and again["random"] == first["random"]
 
 
-def test_a_state_of_another_model_is_not_taken_and_its_memory_is_given_back(trial: Trial) -> None:
+def test_state_of_another_model_is_dropped(trial: Trial) -> None:
     trial.run("both", steps=3, drop=False)
-    found = trial.run("both", steps=3, width=24)
-    assert found["source"] == "none"
-    assert "the live state that is held is of another model" in found["why"]
+    result = trial.run("both", steps=3, width=24)
+    assert result["source"] == "none"
+    assert "the kept live state belongs to another model" in result["why"]
     with KeeperClient.connect(trial.path) as client:
         assert client.names() == {}
 
 
-def test_without_its_keeper_a_training_goes_on_and_says_why(trial: Trial, undisturbed: dict[str, Any]) -> None:
+def test_training_continues_without_a_keeper(trial: Trial, undisturbed: dict[str, Any]) -> None:
     trial.close()
-    found = trial.run("both")
-    assert "the keeper does not answer" in found["why"]
-    assert found["end"] == undisturbed["end"]
+    result = trial.run("both")
+    assert "cannot connect to the keeper" in result["why"]
+    assert result["end"] == undisturbed["end"]

@@ -1,4 +1,4 @@
-"""Kept state when something goes wrong with keeping: what is not whole is never taken for whole, in one process."""
+"""An inconsistent kept state is never restored. These tests run in one process."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
-torch = pytest.importorskip("torch")
-
-from slurm_ft import env  # noqa: E402
-from slurm_ft.keeper.client import KeeperEntry  # noqa: E402
-from slurm_ft.keeper.protocol import KeeperRefused  # noqa: E402
-from slurm_ft.syscalls import memfd_create, seal_size  # noqa: E402
-from slurm_ft.train.kept import Kept, keep, live, snapshots, state  # noqa: E402
-from slurm_ft.train.kept.memory import Entry  # noqa: E402
-from slurm_ft.train.kept.state import Candidate, Sources, counts_on_host  # noqa: E402
-from slurm_ft.train.transport import PeerTransport, TransportError  # noqa: E402
+from slurm_ft import env
+from slurm_ft.keeper.client import KeeperEntry
+from slurm_ft.keeper.protocol import KeeperRefused
+from slurm_ft.syscalls import memfd_create, seal_size
+from slurm_ft.train.kept import Kept, keep, live_store, selection, snapshots
+from slurm_ft.train.kept.layout import Entry
+from slurm_ft.train.kept.selection import Candidate
+from slurm_ft.train.kept.sources import Sources, counts_on_host
+from slurm_ft.train.transport import PeerTransport, TransportError
 
 keeping = sys.modules[Kept.__module__]
 
 
 class Keeper:
-    """What a keeper does, in this process. `room` is how many memories it makes."""
+    """An in-process keeper. `room` is the number of allocations that succeed."""
 
     def __init__(self) -> None:
         self.held: dict[str, KeeperEntry] = {}
@@ -89,15 +89,15 @@ class Manager:
 
 
 def started(
-    mode: str, optimizer: Callable[..., Any] = torch.optim.AdamW, ranks: int = 1, **named: Any
+    mode: str, optimizer: Callable[..., Any] = torch.optim.AdamW, ranks: int = 1, **kwargs: Any
 ) -> tuple[Any, Any, Kept]:
-    """A process that begins, as the last one left what is held."""
+    """Simulates a restart: creates a new model, optimizer and Kept."""
     keeping._in_use.clear()
     torch.manual_seed(1)
     model = torch.nn.Linear(4, 4)
     inner = optimizer(model.parameters(), lr=0.1)
     environ = {env.KEEPER: "there", env.REPLICA: "0", "WORLD_SIZE": str(ranks)}
-    kept = keep(model, inner, mode=mode, every=1, environ=environ, **named)
+    kept = keep(model, inner, mode=mode, every=1, environ=environ, **kwargs)
     return model, inner, kept
 
 
@@ -110,7 +110,7 @@ def train(model: Any, optimizer: Any, kept: Kept, steps: int = 1) -> None:
 
 
 @pytest.mark.parametrize("mode", ["off", "live", "both"])
-def test_steps_are_counted_from_the_checkpoint_that_is_loaded_instead(keeper: Keeper, mode: str) -> None:
+def test_steps_count_from_a_newer_checkpoint(keeper: Keeper, mode: str) -> None:
     model, optimizer, kept = started(mode)
     assert kept.restore(newer_than=500)[:2] == ("none", 500)
     train(model, optimizer, kept, 2)
@@ -119,7 +119,7 @@ def test_steps_are_counted_from_the_checkpoint_that_is_loaded_instead(keeper: Ke
         assert started(mode)[2].restore(newer_than=500)[:2] == ("live", 502)
 
 
-def test_live_memory_that_is_given_up_and_trained_on_is_not_taken_for_whole(keeper: Keeper) -> None:
+def test_abandoned_live_state_is_not_restored(keeper: Keeper) -> None:
     keeper.room = 2  # the parameters and the optimizer's state; not the snapshot
     model, optimizer, kept = started("both")
     kept.restore()
@@ -127,11 +127,11 @@ def test_live_memory_that_is_given_up_and_trained_on_is_not_taken_for_whole(keep
     assert not kept.active
     *_, successor = started("live")
     found = successor.restore()
-    assert found.source == "none" and "an optimizer step was under way" in found.why
+    assert found.source == "none" and "during an optimizer step" in found.why
 
 
 @pytest.mark.parametrize("write", ["recv_checkpoint", "_apply_pending_state_dict"])
-def test_a_state_that_a_peers_is_written_over_is_not_whole(keeper: Keeper, write: str) -> None:
+def test_state_is_inconsistent_during_a_heal(keeper: Keeper, write: str) -> None:
     manager = Manager()
     model, optimizer, kept = started("live", manager=manager)
     kept.restore()
@@ -142,7 +142,7 @@ def test_a_state_that_a_peers_is_written_over_is_not_whole(keeper: Keeper, write
     assert started("live", manager=Manager())[2].restore()[:2] == ("live", 2)
 
 
-def test_nor_is_one_that_is_half_a_peers_until_a_transfer_has_succeeded(keeper: Keeper) -> None:
+def test_torn_state_is_not_committed(keeper: Keeper) -> None:
     manager = Manager()
     model, optimizer, kept = started("both", manager=manager)
     kept.restore()
@@ -157,17 +157,17 @@ def test_nor_is_one_that_is_half_a_peers_until_a_transfer_has_succeeded(keeper: 
     assert started("both", manager=Manager())[2].restore()[:2] == ("live", 4)
 
 
-def test_a_state_that_is_half_a_peers_is_not_given_to_others() -> None:
+def test_torn_state_is_not_sent() -> None:
     transport: PeerTransport[Any] = PeerTransport(timedelta(seconds=5), host="127.0.0.1", key=b"k" * 32)
     transport.torn = True
-    with pytest.raises(TransportError, match="half a peer's"):
+    with pytest.raises(TransportError, match="partly overwritten"):
         transport.send_checkpoint([1], 3, {"a": torch.ones(2)}, timedelta(seconds=5))
     assert transport.asked_while_torn
     transport.shutdown()
 
 
 def memories() -> int:
-    """How many descriptors of held memory this process and the pretended keeper have."""
+    """Returns the number of open descriptors of kept memory."""
     links = [
         os.readlink(path) for path in Path("/proc/self/fd").iterdir() if path.is_symlink() and os.path.lexists(path)
     ]
@@ -175,8 +175,8 @@ def memories() -> int:
 
 
 @pytest.mark.parametrize("mode", ["live", "snapshot"])
-def test_memory_of_an_older_form_is_given_back(keeper: Keeper, mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live, "ROOM", 0)  # so that a record outgrows its room
+def test_memory_is_freed_when_the_layout_changes(keeper: Keeper, mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live_store, "RECORD_HEADROOM", 0)  # so that a record outgrows its room
     counters = {"all": Counter()}
     model, optimizer, kept = started(mode, extra=counters)
     kept.restore()
@@ -202,17 +202,17 @@ class Counter:
         self.__dict__.update(state)
 
 
-def test_a_snapshot_is_of_one_step_in_all_its_parts(keeper: Keeper, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_parts_belong_to_one_step(keeper: Keeper, monkeypatch: pytest.MonkeyPatch) -> None:
     counter = Counter()
     model, optimizer, kept = started("snapshot", extra={"counter": counter})
     kept.restore()
     train(model, optimizer, kept)
-    checked, go_on = snapshots.checksum, threading.Event()
-    monkeypatch.setattr(snapshots, "checksum", lambda slot, *kind: go_on.wait(30) and checked(slot, *kind))
+    checked, proceed = snapshots.checksum, threading.Event()
+    monkeypatch.setattr(snapshots, "checksum", lambda slot, *kind: proceed.wait(30) and checked(slot, *kind))
     counter.count = 2
     train(model, optimizer, kept)
     counter.count = 3  # the next step has begun, and the snapshot of step 2 is not written yet
-    go_on.set()
+    proceed.set()
     assert kept._snapshots is not None and kept._snapshots.snapshots is not None
     kept._snapshots.snapshots.finish()
     other = Counter()
@@ -220,32 +220,30 @@ def test_a_snapshot_is_of_one_step_in_all_its_parts(keeper: Keeper, monkeypatch:
     assert other.count == 2
 
 
-def two_ranks_of_which_the_other_has(monkeypatch: pytest.MonkeyPatch, *steps: int) -> tuple[Any, Any, Kept]:
-    """This rank as it begins, when the other rank of its replica has snapshots of these steps."""
+def start_with_sibling(monkeypatch: pytest.MonkeyPatch, *steps: int) -> tuple[Any, Any, Kept]:
+    """Starts a rank whose sibling has snapshots of these steps."""
     others = [Candidate("snapshot", step, "settled") for step in steps]
-    monkeypatch.setattr(state, "exchange", lambda offers, *_: [list(offers), others])
+    monkeypatch.setattr(selection, "exchange", lambda offers, *_: [list(offers), others])
     return started("snapshot", ranks=2)
 
 
 @pytest.mark.parametrize(("other", "found"), [([2, 1], ("snapshot", 2)), ([], ("none", 0))])
-def test_a_snapshot_that_was_passed_over_is_not_put_beside_one_of_the_steps_as_they_were_done_again(
+def test_skipped_snapshot_is_invalidated(
     keeper: Keeper, monkeypatch: pytest.MonkeyPatch, other: list[int], found: tuple[str, int]
 ) -> None:
-    model, optimizer, kept = two_ranks_of_which_the_other_has(monkeypatch)
+    model, optimizer, kept = start_with_sibling(monkeypatch)
     kept.restore()
     train(model, optimizer, kept, 3)
     assert kept._snapshots is not None and kept._snapshots.snapshots is not None
     kept._snapshots.snapshots.finish()
-    *_, again = two_ranks_of_which_the_other_has(monkeypatch, *other)
+    *_, again = start_with_sibling(monkeypatch, *other)
     assert again.restore()[:2] == found
     # The other has done step 3 again when both are killed, and this one's snapshot of it had not begun.
-    *_, third = two_ranks_of_which_the_other_has(monkeypatch, 3, *other)
+    *_, third = start_with_sibling(monkeypatch, 3, *other)
     assert third.restore()[:2] == found
 
 
-def test_what_goes_wrong_with_a_snapshot_does_not_end_a_training(
-    keeper: Keeper, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_snapshot_error_does_not_stop_training(keeper: Keeper, monkeypatch: pytest.MonkeyPatch) -> None:
     model, optimizer, kept = started("snapshot")
     kept.restore()
     train(model, optimizer, kept)
@@ -254,7 +252,7 @@ def test_what_goes_wrong_with_a_snapshot_does_not_end_a_training(
     assert not kept.active
 
 
-def test_optimizer_states_of_an_earlier_life_do_not_come_back(keeper: Keeper) -> None:
+def test_stale_optimizer_state_is_not_restored(keeper: Keeper) -> None:
     model, optimizer, kept = started("live")
     kept.restore()
     train(model, optimizer, kept, 2)
@@ -271,17 +269,19 @@ def test_optimizer_states_of_an_earlier_life_do_not_come_back(keeper: Keeper) ->
     assert optimizer.state
 
 
-def test_a_snapshots_optimizer_state_goes_to_where_the_optimizer_would_have_made_it() -> None:
+def test_optimizer_state_is_restored_to_its_device() -> None:
     model = torch.nn.Linear(2, 2, device="meta")
-    for fused, place in ((False, "cpu"), (True, "meta")):
+    for fused, device in ((False, "cpu"), (True, "meta")):
         optimizer = torch.optim.AdamW(model.parameters())
         optimizer.param_groups[0]["fused"] = fused
         sources = Sources([model], [optimizer])
         assert counts_on_host(optimizer, model.weight) is not fused
         for key in ("step", "exp_avg"):
-            sources.make(Entry(f"optimizer.0.0.{key}", "", (), (), 0, False), torch.zeros(()), to_device=True)
+            sources.add_optimizer_tensor(
+                Entry(f"optimizer.0.0.{key}", "", (), (), 0, False), torch.zeros(()), to_device=True
+            )
         state = optimizer.state[model.weight]
-        assert (state["step"].device.type, state["exp_avg"].device.type) == (place, "meta")
+        assert (state["step"].device.type, state["exp_avg"].device.type) == (device, "meta")
 
 
 class Sync:
@@ -295,7 +295,7 @@ class Sync:
         self._fragment_id = 0
 
 
-def test_a_state_is_not_whole_while_a_reduction_is_under_way(keeper: Keeper) -> None:
+def test_state_is_inconsistent_during_an_all_reduce(keeper: Keeper) -> None:
     """Its result would be lost with the process."""
     sync = Sync()
     model, inner, kept = started("both", sync=sync)

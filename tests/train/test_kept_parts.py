@@ -1,4 +1,4 @@
-"""The parts of kept state: records, layouts, the two formats in memory, and what a kill in mid-write leaves."""
+"""Records, layouts, live memory and snapshots, including kills during a write."""
 
 from __future__ import annotations
 
@@ -8,32 +8,25 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-torch = pytest.importorskip("torch")
-
-from slurm_ft import native  # noqa: E402
-from slurm_ft.keeper.memory_format import COPIES, TENSORS  # noqa: E402
-from slurm_ft.syscalls import memfd_create, seal_size  # noqa: E402
-from slurm_ft.train.kept import state  # noqa: E402
-from slurm_ft.train.kept.live import Live, overlapping  # noqa: E402
-from slurm_ft.train.kept.memory import (  # noqa: E402
-    ALIGNMENT,
-    Damaged,
-    KeptMemory,
-    MemoryLayout,
-    Unkeepable,
-    decode,
-    digest,
-    encode,
-    plan,
-)
-from slurm_ft.train.kept.snapshots import KINDS, SnapshotPace, Snapshots, checksum, is_right, readable  # noqa: E402
-from slurm_ft.train.kept.state import Candidate  # noqa: E402
+from slurm_ft import native
+from slurm_ft.keeper.memory_format import COPIES, TENSORS
+from slurm_ft.syscalls import memfd_create, seal_size
+from slurm_ft.train.kept import selection
+from slurm_ft.train.kept.layout import ALIGNMENT, MemoryLayout, digest, plan
+from slurm_ft.train.kept.live import Live
+from slurm_ft.train.kept.live_store import overlapping
+from slurm_ft.train.kept.memory import InvalidState, KeptMemory
+from slurm_ft.train.kept.records import UnsupportedValue, decode, encode
+from slurm_ft.train.kept.selection import Candidate
+from slurm_ft.train.kept.snapshot_store import SnapshotSchedule
+from slurm_ft.train.kept.snapshots import KINDS, Snapshots, checksum, readable, verify_checksum
 
 
-class Maker:
+class Allocator:
     """Makes memory as the keeper does, in this process."""
 
     def make(self, size: int) -> int:
@@ -60,20 +53,20 @@ plain = st.recursive(
 
 
 @given(plain)
-def test_a_record_comes_back_as_it_was(value: Any) -> None:
+def test_record_round_trip(value: Any) -> None:
     assert decode(encode(value)) == value
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.bool, torch.int64, torch.complex64])
 @pytest.mark.parametrize("shape", [(), (0, 3), (2, 3)])
-def test_a_tensor_in_a_record_comes_back_bit_for_bit(dtype: Any, shape: tuple[int, ...]) -> None:
+def test_tensor_round_trip(dtype: Any, shape: tuple[int, ...]) -> None:
     tensor = torch.randn(shape).to(dtype)
     back = decode(encode({"t": tensor}))["t"]
     assert back.dtype == dtype and back.shape == tensor.shape and torch.equal(back, tensor)
 
 
-def test_what_a_record_cannot_hold_is_named() -> None:
-    with pytest.raises(Unkeepable, match=r"the state\['extra'\]\['loader'\] holds a function"):
+def test_unsupported_value_is_named() -> None:
+    with pytest.raises(UnsupportedValue, match=r"the state\['extra'\]\['loader'\] holds a function"):
         encode({"extra": {"loader": plan}})
 
 
@@ -81,12 +74,12 @@ shapes = st.lists(st.integers(0, 4), max_size=3).map(tuple)
 
 
 @given(st.dictionaries(st.text(min_size=1, max_size=5), shapes, max_size=6), st.randoms(use_true_random=False))
-def test_tensors_of_a_layout_lie_apart_and_keep_their_strides(forms: dict[str, tuple[int, ...]], dice: Any) -> None:
+def test_layout_has_no_overlaps_and_keeps_strides(signatures: dict[str, tuple[int, ...]], rng: Any) -> None:
     tensors = {}
-    for name, shape in forms.items():
-        tensor = torch.empty(shape, dtype=dice.choice([torch.float32, torch.int8, torch.float64]))
+    for name, shape in signatures.items():
+        tensor = torch.empty(shape, dtype=rng.choice([torch.float32, torch.int8, torch.float64]))
         order = list(range(len(shape)))
-        dice.shuffle(order)
+        rng.shuffle(order)
         tensors[name] = tensor.permute(order)
     layout = plan(tensors)
     assert MemoryLayout.from_bytes(layout.to_bytes(), layout.size) == layout
@@ -100,16 +93,16 @@ def test_tensors_of_a_layout_lie_apart_and_keep_their_strides(forms: dict[str, t
     assert layout.size >= end
 
 
-def test_another_name_type_or_shape_is_another_digest() -> None:
+def test_digest_depends_on_name_dtype_and_shape() -> None:
     base = [("a", "float32", (2, 3))]
     others = [[("b", "float32", (2, 3))], [("a", "float64", (2, 3))], [("a", "float32", (3, 2))], [*base, *base]]
     assert digest(base) == digest(list(base))
-    assert len({digest(forms) for forms in (base, *others)}) == 5
+    assert len({digest(signatures) for signatures in (base, *others)}) == 5
 
 
 @given(st.binary(max_size=300))
-def test_a_damaged_layout_is_an_error(text: bytes) -> None:
-    with pytest.raises(ValueError, match="the layout is damaged"):
+def test_corrupt_layout_is_rejected(text: bytes) -> None:
+    with pytest.raises(ValueError, match="the layout is corrupt"):
         MemoryLayout.from_bytes(text + b"]", 1000)
 
 
@@ -118,57 +111,57 @@ def test_a_damaged_layout_is_an_error(text: bytes) -> None:
 
 def live_of(values: list[float]) -> Live:
     tensors = {"w": torch.tensor(values)}
-    live = Live.create(Maker(), plan(tensors), 1000)
+    live = Live.create(Allocator(), plan(tensors), 1000)
     live.views["w"].copy_(tensors["w"])
     return live
 
 
-def again(live: Live) -> Live:
-    """As another process maps it."""
+def remap(live: Live) -> Live:
+    """Maps the state as a restarted process would."""
     return Live.adopt([os.dup(descriptor) for descriptor in live.descriptors])
 
 
 def test_live_memory_is_valid_between_commit_and_begin_only() -> None:
     live = live_of([1.0, 2.0])
-    with pytest.raises(Damaged):
-        again(live).record()
+    with pytest.raises(InvalidState):
+        remap(live).record()
     for step in range(1, 5):
         assert live.commit({"step": step})
-        assert again(live).record() == {"step": step}
+        assert remap(live).record() == {"step": step}
         live.begin()
         live.begin()
-        with pytest.raises(Damaged, match="while an optimizer step was under way"):
-            again(live).record()
-    assert again(live).views["w"].tolist() == [1.0, 2.0]
+        with pytest.raises(InvalidState, match="during an optimizer step"):
+            remap(live).record()
+    assert remap(live).views["w"].tolist() == [1.0, 2.0]
 
 
-def test_tensors_that_come_later_get_a_further_memory() -> None:
+def test_later_tensors_get_another_segment() -> None:
     live = live_of([1.0])
-    live.grow(Maker(), {"m": torch.zeros(2, 2)}, set())
+    live.grow(Allocator(), {"m": torch.zeros(2, 2)}, set())
     live.views["m"].fill_(3)
     live.commit({"step": 1})
-    assert again(live).views["m"].tolist() == [[3, 3], [3, 3]]
-    assert again(live).views["w"].tolist() == [1.0]
+    assert remap(live).views["m"].tolist() == [[3, 3], [3, 3]]
+    assert remap(live).views["w"].tolist() == [1.0]
 
 
-def test_a_record_that_has_no_room_is_not_written() -> None:
+def test_oversized_record_is_not_written() -> None:
     live = live_of([1.0])
     assert live.commit({"step": 1}) and not live.commit({"step": 2, "text": "x" * 5000})
-    assert again(live).record() == {"step": 1}
+    assert remap(live).record() == {"step": 1}
 
 
 @given(st.data())
-def test_memory_that_was_tampered_with_is_refused_and_crashes_nobody(data: Any) -> None:
+def test_corrupt_memory_is_rejected_without_a_crash(data: Any) -> None:
     live = live_of([1.0, 2.0, 3.0])
     live.commit({"step": 1})
     for _ in range(data.draw(st.integers(1, 4))):
         at = data.draw(st.one_of(st.integers(0, 80), st.integers(0, live.memories[0].size - 1)))
         live.memories[0]._map[at] = data.draw(st.integers(0, 255))
     try:
-        adopted = again(live)
+        adopted = remap(live)
         adopted.record()
         assert all(view.numel() == 3 for view in adopted.views.values())
-    except Damaged:
+    except InvalidState:
         pass
 
 
@@ -185,42 +178,42 @@ def library() -> Any:
 
 
 def on_device(library: Any) -> tuple[Live, Any]:
-    live = Live.create(Maker(), plan({}), 1000, on_gpu=True)
+    live = Live.create(Allocator(), plan({}), 1000, on_gpu=True)
     tensor = torch.arange(6.0).reshape(2, 3)
-    live.grow_on_device(Maker(), library, 0, {"w": tensor}, set())
+    live.grow_on_device(Allocator(), library, 0, {"w": tensor}, set())
     live.views["w"].copy_(tensor)
     return live, library
 
 
-def test_tensors_of_a_device_are_found_again_with_their_record(library: Any) -> None:
+def test_device_tensors_are_restored(library: Any) -> None:
     live, _ = on_device(library)
     for step in (1, 2, 3):
         live.begin()
         live.views["w"].add_(1)
         live.commit({"step": step})
-    found = Live.adopt([os.dup(descriptor) for descriptor in live.descriptors], lambda: library)
-    assert found.record() == {"step": 3}
-    assert found.views["w"].tolist() == [[3, 4, 5], [6, 7, 8]]
+    restored = Live.adopt([os.dup(descriptor) for descriptor in live.descriptors], lambda: library)
+    assert restored.record() == {"step": 3}
+    assert restored.views["w"].tolist() == [[3, 4, 5], [6, 7, 8]]
     live.begin()
-    with pytest.raises(Damaged, match="under way"):
-        found.record()
+    with pytest.raises(InvalidState, match="during an optimizer step"):
+        restored.record()
 
 
-def test_what_the_device_had_done_counts_and_not_what_the_host_had(library: Any) -> None:
-    """The host has gone on for three steps whose work on the device was never done."""
+def test_device_progress_selects_the_record(library: Any) -> None:
+    """The host has run ahead by steps that the device never executed."""
     live, _ = on_device(library)
     for step in (1, 2, 3, 4):
         live.commit({"step": step})
     for word, step in ((4, 2), (8, 4)):
-        live.devices[0].mark(word, 0)
+        live.devices[0].set_word(word, 0)
         assert live.record() == {"step": step}
-    live.devices[0].mark(5, 0)
-    with pytest.raises(Damaged, match="under way"):
+    live.devices[0].set_word(5, 0)
+    with pytest.raises(InvalidState, match="during an optimizer step"):
         live.record()
     for step in range(5, 14):
         live.commit({"step": step})
-    live.devices[0].mark(4, 0)  # so far behind that its record has been written over
-    with pytest.raises(Damaged, match="is not there"):
+    live.devices[0].set_word(4, 0)  # so far behind that its record has been written over
+    with pytest.raises(InvalidState, match="is missing"):
         live.record()
 
 
@@ -233,9 +226,8 @@ def tensors(value: float) -> dict[str, Any]:
 
 @given(st.integers(0, 13_000), st.integers(1, 4))
 def test_a_kill_at_any_byte_of_a_snapshot_leaves_the_one_before(budget: int, committed: int) -> None:
-    """What a kill leaves is a prefix of the stores. Here they are done one by one, up to a budget, onto a memory in
-    which `committed` snapshots are whole: the newest of them is read back, or the new one if all of it was stored."""
-    writer = Snapshots.create(Maker(), plan(tensors(0)), 500)
+    """A kill leaves a prefix of the stores. This replays the first `budget` stores on top of `committed` snapshots."""
+    writer = Snapshots.create(Allocator(), plan(tensors(0)), 500)
     for number in range(1, committed + 1):
         writer.take(tensors(number), {"step": number}, wait=True)
     before = bytes(writer.memory._map)
@@ -243,21 +235,21 @@ def test_a_kill_at_any_byte_of_a_snapshot_leaves_the_one_before(budget: int, com
     after = bytes(writer.memory._map)
     stores = stores_between(before, after, writer.memory, committed + 1)
     state = bytearray(before)
-    for at, piece in stores[:budget]:
-        state[at : at + len(piece)] = piece
+    for at, data in stores[:budget]:
+        state[at : at + len(data)] = data
     writer.memory._map[:] = bytes(state)
     descriptor = os.dup(writer.memory.descriptor)
-    found = readable(KeptMemory.adopt(descriptor, COPIES))
+    restored = readable(KeptMemory.adopt(descriptor, COPIES))
     whole = committed + (budget >= len(stores))
-    assert found and found[0].record["step"] == whole
+    assert restored and restored[0].record["step"] == whole
     value = float(whole)
-    assert torch.equal(found[0].tensors()["a"], torch.full((700,), value))
-    assert torch.equal(found[0].tensors()["b"], torch.full((3, 100), value + 0.5, dtype=torch.float64))
+    assert torch.equal(restored[0].tensors()["a"], torch.full((700,), value))
+    assert torch.equal(restored[0].tensors()["b"], torch.full((3, 100), value + 0.5, dtype=torch.float64))
     os.close(descriptor)
 
 
 def stores_between(before: bytes, after: bytes, memory: KeptMemory, number: int) -> list[tuple[int, bytes]]:
-    """The stores of one snapshot in their order: its record struck out; the slot; the record; its number; the word."""
+    """Returns a snapshot's stores in order: invalidation, slot, record, record number, commit word."""
     slot = memory.parts.data + (number % 2) * memory.slot_bytes
     record = memory.parts.records + (number % 2) * memory.parts.capacity
     slot_bytes = [(at, after[at : at + 1]) for at in range(slot, slot + memory.slot_bytes)]
@@ -269,21 +261,21 @@ def stores_between(before: bytes, after: bytes, memory: KeptMemory, number: int)
     ]  # fmt: skip
 
 
-def test_both_slots_can_be_read_and_a_damaged_one_is_passed_over() -> None:
-    writer = Snapshots.create(Maker(), plan(tensors(0)), 500)
+def test_corrupt_slot_is_skipped() -> None:
+    writer = Snapshots.create(Allocator(), plan(tensors(0)), 500)
     assert readable(writer.memory) == []
     for number in (1, 2, 3):
         writer.take(tensors(number), {"step": number}, wait=True)
-    assert [found.record["step"] for found in readable(writer.memory)] == [3, 2]
-    assert [found.record["step"] for found in readable(writer.memory, newest_only=True)] == [3]
+    assert [restored.record["step"] for restored in readable(writer.memory)] == [3, 2]
+    assert [restored.record["step"] for restored in readable(writer.memory, newest_only=True)] == [3]
     writer.memory.slot(1)[5] ^= 1
-    assert [found.record["step"] for found in readable(writer.memory, newest_only=True)] == [2]
-    assert [found.record["step"] for found in readable(writer.memory)] == [2]
+    assert [restored.record["step"] for restored in readable(writer.memory, newest_only=True)] == [2]
+    assert [restored.record["step"] for restored in readable(writer.memory)] == [2]
 
 
 def test_tensors_may_be_written_once_the_copy_is_done() -> None:
     source = tensors(1)
-    writer = Snapshots.create(Maker(), plan(source), 500)
+    writer = Snapshots.create(Allocator(), plan(source), 500)
     for _ in range(20):
         writer.take(source, {"step": 1})
         writer.wait_copied()
@@ -293,21 +285,21 @@ def test_tensors_may_be_written_once_the_copy_is_done() -> None:
         source["a"].fill_(1)
 
 
-def test_what_went_wrong_in_the_background_is_raised_by_the_next_snapshot() -> None:
-    writer = Snapshots.create(Maker(), plan(tensors(0)), 500)
+def test_next_snapshot_raises_a_background_error() -> None:
+    writer = Snapshots.create(Allocator(), plan(tensors(0)), 500)
     writer.take(tensors(1), {"step": 1, "text": "x" * 9000})
-    with pytest.raises(Damaged, match="no room"):
+    with pytest.raises(InvalidState, match="does not fit"):
         writer.take(tensors(2), {"step": 2})
     assert readable(writer.memory) == []
 
 
-def test_strided_and_half_precision_tensors_come_back() -> None:
+def test_strided_and_half_precision_round_trip() -> None:
     source = {"c": torch.randn(2, 3, 4, 5).to(memory_format=torch.channels_last), "h": torch.randn(7).bfloat16()}
-    writer = Snapshots.create(Maker(), plan(source), 500)
+    writer = Snapshots.create(Allocator(), plan(source), 500)
     writer.take(source, {"step": 1}, wait=True)
-    found = readable(writer.memory)[0].tensors()
-    assert torch.equal(found["c"], source["c"]) and found["c"].stride() == source["c"].stride()
-    assert torch.equal(found["h"], source["h"])
+    restored = readable(writer.memory)[0].tensors()
+    assert torch.equal(restored["c"], source["c"]) and restored["c"].stride() == source["c"].stride()
+    assert torch.equal(restored["h"], source["h"])
 
 
 @pytest.mark.parametrize("kind", sorted(KINDS))
@@ -316,73 +308,76 @@ def test_a_checksum_finds_one_wrong_bit(kind: str) -> None:
         pytest.importorskip("xxhash")
     data = bytearray(os.urandom(10_000))
     right = checksum(memoryview(data), kind)
-    assert is_right(memoryview(data), right)
+    assert verify_checksum(memoryview(data), right)
     data[5000] ^= 4
-    assert not is_right(memoryview(data), right)
-    assert not is_right(memoryview(data), "md17:00")
+    assert not verify_checksum(memoryview(data), right)
+    assert not verify_checksum(memoryview(data), "md17:00")
 
 
 def test_memory_of_the_other_kind_is_not_adopted() -> None:
-    memory = KeptMemory.create(Maker(), TENSORS, plan(tensors(0)), 100, 2)
-    with pytest.raises(Damaged, match="another kind"):
+    memory = KeptMemory.create(Allocator(), TENSORS, plan(tensors(0)), 100, 2)
+    with pytest.raises(InvalidState, match="another kind"):
         KeptMemory.adopt(memory.descriptor, COPIES)
 
 
-# --- agreement, pace, aliasing -------------------------------------------------------------------------------
+# --- agreement, rate, aliasing -------------------------------------------------------------------------------
 
 
-def test_ranks_go_on_from_the_newest_state_that_all_have() -> None:
+def test_ranks_choose_the_newest_common_state() -> None:
     first = [
         Candidate("live", 124, "settled"),
         Candidate("snapshot", 120, "settled"),
         Candidate("snapshot", 110, "settled"),
     ]
     second = [Candidate("snapshot", 120, "settled"), Candidate("live", 123, "settled")]
-    assert state.choose([first, second]) == Candidate("snapshot", 120, "settled")
-    assert state.choose([first, first]) == first[0]
-    assert state.choose([first, second], newer_than=120) is None
-    assert state.choose([first, []]) is None
-    chosen = state.choose([[Candidate("live", 5, "pending"), Candidate("snapshot", 5, "settled")]])
-    assert chosen is not None and chosen.mark == "settled"
-    assert state.mine([Candidate("snapshot", 5, "settled"), Candidate("live", 5, "settled")], chosen).source == "live"
+    assert selection.choose([first, second]) == Candidate("snapshot", 120, "settled")
+    assert selection.choose([first, first]) == first[0]
+    assert selection.choose([first, second], newer_than=120) is None
+    assert selection.choose([first, []]) is None
+    chosen = selection.choose([[Candidate("live", 5, "pending"), Candidate("snapshot", 5, "settled")]])
+    assert chosen is not None and chosen.status == "settled"
+    assert (
+        selection.local_candidate([Candidate("snapshot", 5, "settled"), Candidate("live", 5, "settled")], chosen).source
+        == "live"
+    )
 
 
-def test_ranks_tell_each_other_through_the_store_of_their_replica() -> None:
+def test_ranks_exchange_candidates() -> None:
     store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    offers = {0: [Candidate("live", 7, "settled")], 1: [Candidate("snapshot", 5, "settled")]}
+    candidates = {0: [Candidate("live", 7, "settled")], 1: [Candidate("snapshot", 5, "settled")]}
 
     def ask(rank: int) -> list[list[Candidate]]:
-        place = {"RANK": str(rank), "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port)}
-        return state.exchange(offers[rank], place)
+        environ = {"RANK": str(rank), "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port)}
+        return selection.exchange(candidates[rank], environ)
 
     with ThreadPoolExecutor(2) as pool:
         answers = list(pool.map(ask, (0, 1)))
-    assert answers == [[offers[0], offers[1]]] * 2
+    assert answers == [[candidates[0], candidates[1]]] * 2
 
 
-def test_two_trainings_of_a_process_tell_their_own_offers_each() -> None:
+def test_named_states_are_exchanged_separately() -> None:
     store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    place = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port)}
+    environ = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port)}
     first, second = [Candidate("live", 7, "settled")], [Candidate("live", 8, "settled")]
 
-    def ask(rank: int, name: str, offers: list[Candidate]) -> list[list[Candidate]]:
-        return state.exchange(offers, {**place, "RANK": str(rank)}, name)
+    def ask(rank: int, name: str, candidates: list[Candidate]) -> list[list[Candidate]]:
+        return selection.exchange(candidates, {**environ, "RANK": str(rank)}, name)
 
     with ThreadPoolExecutor(4) as pool:
         both = (("a", first), ("b", second))
-        asked = [pool.submit(ask, rank, name, offers) for rank in (0, 1) for name, offers in both]
+        asked = [pool.submit(ask, rank, name, candidates) for rank in (0, 1) for name, candidates in both]
         assert [answer.result() for answer in asked] == [[first] * 2, [second] * 2] * 2
 
 
 @given(st.floats(0.001, 10), st.floats(0.001, 10))
-def test_snapshots_cost_no_more_than_their_share(step_seconds: float, seconds: float) -> None:
-    pace = SnapshotPace(None)
-    pace.stepped(0.0)
-    pace.stepped(step_seconds)
-    pace.cost(seconds)
-    assert seconds <= 0.02 * step_seconds * pace.interval or pace.interval == 4096
-    assert pace.interval == 1 or seconds > 0.02 * step_seconds * pace.interval / 2
-    assert SnapshotPace(7).interval == 7 and SnapshotPace(None, ranks=2).interval == 32
+def test_snapshot_overhead_is_bounded(step_seconds: float, seconds: float) -> None:
+    schedule = SnapshotSchedule(None)
+    schedule.record_step(0.0)
+    schedule.record_step(step_seconds)
+    schedule.record_cost(seconds)
+    assert seconds <= 0.02 * step_seconds * schedule.interval or schedule.interval == 4096
+    assert schedule.interval == 1 or seconds > 0.02 * step_seconds * schedule.interval / 2
+    assert SnapshotSchedule(7).interval == 7 and SnapshotSchedule(None, ranks=2).interval == 32
 
 
 def test_tensors_that_share_memory_are_found() -> None:

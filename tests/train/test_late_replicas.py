@@ -1,4 +1,4 @@
-"""A Lighthouse gives way to a more patient one when the run's pace asks for that."""
+"""The Lighthouse restarts with a longer join timeout when the run's step time requires it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.waiting import wait_until
 
 @contextmanager
 def a_lighthouse(folder: Path) -> Iterator[subprocess.Popen[str]]:
-    """One that waits 5 s at least and 480 s at most, in a run that trains on between two synchronisations."""
+    """Starts a Lighthouse with a join timeout of 5 to 480 s, for a run that trains between sync steps."""
     address = folder / "address"
     address.write_text("")
     argv = [PYTHON, "-m", "slurm_ft.controller.lighthouse", "--host=127.0.0.1", f"--address-file={address}",
@@ -36,7 +36,7 @@ def trains(folder: Path, *seconds: float) -> None:
             log.write(Event(t, Kind.PROGRESS, 0, {"step": int(t)}).to_line())
 
 
-def test_a_lighthouse_leaves_when_replicas_differ_by_more_than_it_waits(tmp_path: Path) -> None:
+def test_lighthouse_exits_when_its_join_timeout_is_too_short(tmp_path: Path) -> None:
     trains(tmp_path, 1.0, 20.0)
     with a_lighthouse(tmp_path) as first:
         trains(tmp_path, 100.0)

@@ -1,5 +1,4 @@
-"""The Lighthouse dies under a training, again and again. Real runs on this machine, with a torchft script that knows
-nothing of slurm-ft."""
+"""Kills the Lighthouse repeatedly under an unmodified torchft script."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
 
 
 def lighthouse_pid(run: Run) -> int:
-    """The Lighthouse's process, once it has given its address out."""
+    """Returns the Lighthouse's pid once it has published its address."""
     run.wait_until(lambda: run.paths.lighthouse.read_text(), SECONDS, "the Lighthouse's address")
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -56,7 +55,7 @@ def newest_quorum(run: Run, replica: int) -> int:
     return max((event.data["quorum_id"] for event in commits(run, replica)), default=0)
 
 
-def test_ten_restarts_of_the_lighthouse_cost_no_replica_and_no_quorum_id_comes_twice(run: Run) -> None:
+def test_restarts_lose_no_replica_and_repeat_no_quorum_id(run: Run) -> None:
     run.start("--replicas", str(REPLICAS), command=(PYTHON, str(PROGRAM), "100000"))
     run.wait_until(lambda: all(newest_quorum(run, r) for r in range(REPLICAS)), SECONDS, "all train")
     address = run.paths.lighthouse.read_text()
@@ -72,15 +71,14 @@ def test_ten_restarts_of_the_lighthouse_cost_no_replica_and_no_quorum_id_comes_t
     assert {event.data["attempt"] for event in run.events(Kind.RANKS_STARTED)} == {1}
     for replica in range(REPLICAS):
         steps = [event.data["step"] for event in commits(run, replica)]
-        assert steps == sorted(set(steps)), "the steps go on, and none is done twice"
+        assert steps == sorted(set(steps)), "the steps increase, and none is done twice"
         ids = [event.data["quorum_id"] for event in run.events(Kind.QUORUM, replica)]
         assert ids == sorted(set(ids)), "a quorum id comes once"
     # Nobody was left behind: every quorum after a restart has all members.
     shared = Counter(event.data["quorum_id"] for event in run.events(Kind.QUORUM))
     assert [count for number, count in shared.items() if number > quorum_ids.MARGIN] == [REPLICAS] * RESTARTS
 
-    # RW-40: a replica that is back at once takes up its name, so its former self does not hold it up until the
-    # join time-out, as one of another name would that counts as alive.
+    # A restarted replica reuses its ID, so it does not wait out the join timeout for its previous attempt.
     run.inject(2, "kill")
     run.wait_until(lambda: any(e.data["attempt"] == 2 for e in commits(run, 2)), SECONDS, "replica 2 is back")
     first, second = run.events(Kind.MEMBER, 2)
@@ -92,7 +90,7 @@ def test_ten_restarts_of_the_lighthouse_cost_no_replica_and_no_quorum_id_comes_t
 
 
 @pytest.mark.parametrize("members", [1, 3])
-def test_a_fresh_lighthouse_is_brought_beyond_the_ids_that_were_seen_and_forgets_our_members(members: int) -> None:
+def test_new_lighthouse_advances_past_earlier_quorum_ids(members: int) -> None:
     path = lighthouse.extension_path()
     assert path is not None
     torchft = lighthouse._load(path)
@@ -121,7 +119,7 @@ def test_a_fresh_lighthouse_is_brought_beyond_the_ids_that_were_seen_and_forgets
 
 
 @pytest.mark.parametrize("taken", [False, True], ids=["free", "taken"])
-def test_a_lighthouse_comes_back_on_its_port_or_on_another_where_that_is_taken(tmp_path: Path, taken: bool) -> None:
+def test_restarted_lighthouse_reuses_its_port_if_free(tmp_path: Path, taken: bool) -> None:
     address, events = tmp_path / "lighthouse", tmp_path / "events.jsonl"
     events.write_text(Event(1.0, Kind.QUORUM, 0, {"quorum_id": 7}).to_line())
     with socket.create_server(("127.0.0.1", 0)) as other:

@@ -10,7 +10,7 @@ from torchft._torchft import LighthouseServer
 
 from slurm_ft import env
 from slurm_ft.train import ft
-from slurm_ft.train.kept.state import ManagerPart
+from slurm_ft.train.kept.sources import ManagerPart
 
 pytestmark = pytest.mark.filterwarnings("ignore:The 'warn' method is deprecated")  # called by torchft
 

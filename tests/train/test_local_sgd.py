@@ -1,4 +1,4 @@
-"""DiLoCo and LocalSGD that try a failed synchronisation again."""
+"""DiLoCo and LocalSGD retry a failed sync step."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ torchft = pytest.importorskip("torchft.local_sgd") and pytest.importorskip("torc
 
 
 from slurm_ft.rank_command import rank_argv  # noqa: E402
-from slurm_ft.train import ft, local_sgd  # noqa: E402
+from slurm_ft.train import ft, lighthouse, local_sgd  # noqa: E402
 
 SYNC = 4
 
 
 class Manager(ft.Manager):
-    """One whose votes end as told, in a group of its own; every reduction halves what is reduced."""
+    """A Manager with scripted votes, whose all-reduce halves the tensor."""
 
     def __init__(self, votes: Sequence[bool]) -> None:
         self.votes, self.quorums, self.step = list(votes), 0, 0
@@ -78,9 +78,9 @@ def trained(votes: Sequence[bool], steps: int, make: Callable[..., Any]) -> tupl
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-def test_an_intervals_work_survives_a_synchronisation_that_fails(parts: int) -> None:
-    def make(*given: Any) -> Any:
-        return diloco(*given, local_sgd.DiLoCo, parts, 0)
+def test_retry_keeps_the_work_of_the_interval(parts: int) -> None:
+    def make(*args: Any) -> Any:
+        return diloco(*args, local_sgd.DiLoCo, parts, 0)
 
     undisturbed, once = trained([], 3 * SYNC, make)
     weights, manager = trained([True, False, False], 3 * SYNC, make)
@@ -89,25 +89,25 @@ def test_an_intervals_work_survives_a_synchronisation_that_fails(parts: int) -> 
 
 
 @pytest.mark.parametrize(("parts", "delay"), [(1, 2), (2, 1)])
-def test_a_delayed_synchronisation_that_fails_is_done_again_at_once(parts: int, delay: int) -> None:
-    """What was learnt since its reduction began goes into the second one, so the weights are others."""
+def test_delayed_sync_is_retried_at_once(parts: int, delay: int) -> None:
+    """The retry includes the training steps since the first all-reduce, so the weights differ."""
     weights, manager = trained(
-        [True, False, False], 3 * SYNC, lambda *given: diloco(*given, local_sgd.DiLoCo, parts, delay)
+        [True, False, False], 3 * SYNC, lambda *args: diloco(*args, local_sgd.DiLoCo, parts, delay)
     )
-    stock, _ = trained([True, False], 3 * SYNC, lambda *given: diloco(*given, torchft.local_sgd.DiLoCo, parts, delay))
+    stock, _ = trained([True, False], 3 * SYNC, lambda *args: diloco(*args, torchft.local_sgd.DiLoCo, parts, delay))
     assert manager.step == 3 and not torch.equal(weights, stock)
 
 
-def test_after_so_many_tries_the_interval_is_dropped_as_torchft_does() -> None:
-    votes = [True, *[False] * local_sgd.TRIES]
-    weights, manager = trained(votes, 2 * SYNC, lambda *given: diloco(*given, local_sgd.DiLoCo, 1, 0))
-    stock, _ = trained([True, False], 2 * SYNC, lambda *given: diloco(*given, torchft.local_sgd.DiLoCo, 1, 0))
-    first, _ = trained([], SYNC, lambda *given: diloco(*given, local_sgd.DiLoCo, 1, 0))
+def test_interval_is_dropped_after_max_tries() -> None:
+    votes = [True, *[False] * local_sgd.MAX_TRIES]
+    weights, manager = trained(votes, 2 * SYNC, lambda *args: diloco(*args, local_sgd.DiLoCo, 1, 0))
+    stock, _ = trained([True, False], 2 * SYNC, lambda *args: diloco(*args, torchft.local_sgd.DiLoCo, 1, 0))
+    first, _ = trained([], SYNC, lambda *args: diloco(*args, local_sgd.DiLoCo, 1, 0))
     assert torch.equal(weights, stock) and torch.equal(weights, first)
-    assert manager.quorums == 1 + local_sgd.TRIES
+    assert manager.quorums == 1 + local_sgd.MAX_TRIES
 
 
-def test_local_sgd_averages_after_all() -> None:
+def test_local_sgd_retries() -> None:
     def make(manager: Manager, model: Any, inner: Any) -> Any:
         return local_sgd.LocalSGD(manager, model, inner, SYNC)
 
@@ -118,10 +118,9 @@ def test_local_sgd_averages_after_all() -> None:
 
 @pytest.mark.parametrize(("attempt", "loaded", "first"), [("1", 0, SYNC), ("2", 0, 1), ("2", 3, SYNC)])
 @pytest.mark.parametrize("delay", [0, 2])
-def test_a_replica_that_starts_again_without_a_state_synchronises_after_one_step(
+def test_restarted_replica_without_state_syncs_after_one_step(
     monkeypatch: pytest.MonkeyPatch, attempt: str, loaded: int, first: int, delay: int
 ) -> None:
-    """And is healed then, rather than after an interval that is thrown away; from then on as usual."""
     monkeypatch.setenv("SLURM_FT_ATTEMPT", attempt)
     begun: list[int] = []
 
@@ -142,7 +141,7 @@ def test_a_replica_that_starts_again_without_a_state_synchronises_after_one_step
     assert begun[1] == (first + SYNC if first == 1 else 2 * SYNC - delay)
 
 
-def test_torchfts_own_manager_which_tells_no_vote_is_refused() -> None:
+def test_stock_manager_is_rejected() -> None:
     class Stock:
         _use_async_quorum = False
         _group_world_size = 1
@@ -151,8 +150,8 @@ def test_torchfts_own_manager_which_tells_no_vote_is_refused() -> None:
         local_sgd.LocalSGD(Stock(), torch.nn.Linear(1, 1), torch.optim.SGD([torch.zeros(1)], lr=1.0), 2)
 
 
-@pytest.mark.parametrize("kind", ["stock", "mended"])
-def test_survivors_of_a_death_in_mid_synchronisation_do_no_step_twice(start_run: Any, kind: str) -> None:
+@pytest.mark.parametrize("kind", ["stock", "patched"])
+def test_survivors_repeat_no_training_step(start_run: Any, kind: str) -> None:
     run = start_run(3)
     survivors = [run.start(workers.diloco, kind, False, replica=replica)[0] for replica in range(2)]
     run.start(workers.diloco, kind, True, replica=2)
@@ -160,13 +159,13 @@ def test_survivors_of_a_death_in_mid_synchronisation_do_no_step_twice(start_run:
     assert run.join(survivors) == [0, 0], run.log(0) + run.log(1)
     steps = [event["steps"] for event in run.agent.events if event["type"] == "trained"]
     committed = workers.DILOCO_SYNCS * workers.DILOCO_EVERY
-    # Without the mend: the survivors throw a whole interval away, and train it again.
+    # Unpatched: the survivors throw a whole interval away, and train it again.
     assert steps == [committed + (workers.DILOCO_EVERY if kind == "stock" else 0)] * 2
     assert len({event["digest"] for event in run.agent.events if event["type"] == "trained"}) == 1
 
 
-def test_who_failed_commits_nothing_without_a_peer_that_may_have_committed(start_run: Any, tmp_path: Path) -> None:
-    """It would be as far as that peer then, and differ from it for good."""
+def test_no_commit_without_a_peer_that_may_have_committed(start_run: Any, tmp_path: Path) -> None:
+    """Both would reach the same sync step with different weights."""
     run = start_run(3, join_timeout_ms=2000)
     kept = [
         run.start(workers.diloco_half, role, str(tmp_path), replica=replica)[0]
@@ -185,26 +184,28 @@ def test_who_failed_commits_nothing_without_a_peer_that_may_have_committed(start
     [
         "import torchft.local_sgd",
         "import torchft",
+        "import slurm_ft.train.transport",
         "import slurm_ft.train.local_sgd",
         "from importlib.util import find_spec; find_spec('torchft'); find_spec('torchft.local_sgd')",
     ],
 )
-def test_a_program_of_a_run_that_takes_them_from_torchft_gets_ours(start_run: Any, first: str) -> None:
+def test_torchft_exports_the_subclasses_in_any_import_order(start_run: Any, first: str) -> None:
     code = f"{first}; import torchft, torchft.local_sgd as t; print(t.DiLoCo, t.LocalSGD, torchft.Manager)"
     address = start_run(1).agent.listen(replica=0)
     rank = {"SLURM_FT_SOCKET": address, "RANK": "1", "WORLD_SIZE": "2"}
     argv = rank_argv([sys.executable, "-c", code], sys.executable)
     out = subprocess.run(argv, env=os.environ | rank, capture_output=True, text=True, timeout=60)
     assert out.stdout == f"{local_sgd.DiLoCo} {local_sgd.LocalSGD} {ft.Manager}\n", out.stderr
+    assert "slurm-ft: warning" not in out.stderr
 
 
-def test_to_try_again_is_all_that_a_trainer_asks_for_that_does_it_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As `titan`, which makes torchft's DiLoCo, in a run has ours, and brings late replicas back by itself."""
+def test_enabling_retries_twice_does_not_nest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`titan` enables retries on a DiLoCo that is already the subclass inside a run."""
     monkeypatch.setenv("SLURM_FT_ATTEMPT", "2")
 
-    def make(*given: Any) -> Any:
-        sync = diloco(*given, local_sgd.DiLoCo, 1, 0)
-        local_sgd.synchronise_again(sync)
+    def make(*args: Any) -> Any:
+        sync = diloco(*args, local_sgd.DiLoCo, 1, 0)
+        local_sgd.retry_failed_syncs(sync)
         return sync
 
     _, manager = trained([True, False, False], 3 * SYNC, make)
@@ -222,7 +223,7 @@ def bare(step: int, max_step: int, members: Sequence[str], **more: Any) -> ft.Ma
 
 
 @pytest.mark.parametrize(
-    ("heartbeats", "told_gone", "absent"),
+    ("heartbeats", "reported_lost", "absent"),
     [
         ({"b": 0.1, "d": 5.0}, {}, ["b"]),
         ({"b": 0.1}, {"b": 0.05}, []),
@@ -230,40 +231,38 @@ def bare(step: int, max_step: int, members: Sequence[str], **more: Any) -> ft.Ma
         ({"b": 2.0}, {}, []),
         (None, {"d": 9.0}, ["b"]),
     ],
-    ids=["it lives", "the controller said so since", "it came back", "no sign of life", "nobody can say who lives"],
+    ids=["it lives", "the controller said so since", "it came back", "no heartbeat", "nobody can say who lives"],
 )
-def test_only_peers_that_live_are_waited_for(
+def test_only_live_members_are_required(
     monkeypatch: pytest.MonkeyPatch,
     heartbeats: dict[str, float] | None,
-    told_gone: dict[str, float],
+    reported_lost: dict[str, float],
     absent: list[str],
 ) -> None:
-    """`heartbeats` and `told_gone` are seconds ago. A peer that came back has the name under which it had died."""
-    view = None if heartbeats is None else ft.LighthouseView(heartbeats=heartbeats)
-    monkeypatch.setattr(ft, "view_lighthouse", lambda url: view)
+    """`heartbeats` and `reported_lost` are ages in seconds. A restarted peer keeps its ID."""
+    view = None if heartbeats is None else lighthouse.Status(heartbeats=heartbeats)
+    monkeypatch.setattr(lighthouse, "fetch_status", lambda url: view)
     now = time.monotonic()
     monkeypatch.setattr(ft, "time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr(ft.survivors, "gone", {name: now - ago for name, ago in told_gone.items()})
-    assert bare(1, 1, ["a"], not_without=frozenset({"a", "b", "d"}))._absent() == absent
+    monkeypatch.setattr(ft.survivors, "lost", {name: now - ago for name, ago in reported_lost.items()})
+    assert bare(1, 1, ["a"], required_members=frozenset({"a", "b", "d"}))._missing_members() == absent
 
 
 @pytest.mark.parametrize(
     ("step", "more", "ends"),
     [(0, {}, True), (3, {}, False), (0, {"_errored": "x"}, False), (0, {"_may_heal": False}, False)],
 )
-def test_a_rank_that_was_not_healed_with_the_others_of_its_replica_ends(
-    step: int, more: dict[str, Any], ends: bool
-) -> None:
+def test_rank_that_missed_the_heal_raises(step: int, more: dict[str, Any], ends: bool) -> None:
     manager = bare(step, 3, ["a"], **more)
     if ends:
-        with pytest.raises(RuntimeError, match="this rank is at step 0, its replica was healed to 3"):
+        with pytest.raises(RuntimeError, match="this rank is at sync step 0, but its replica was healed to 3"):
             manager._check_step()
     else:
         manager._check_step()
 
 
-def test_tries_do_not_count_against_the_retries_of_a_manager() -> None:
-    _, manager = trained([False, False, False, True], 2 * SYNC, lambda *given: diloco(*given, local_sgd.DiLoCo, 1, 0))
+def test_retries_do_not_count_against_max_retries() -> None:
+    _, manager = trained([False, False, False, True], 2 * SYNC, lambda *args: diloco(*args, local_sgd.DiLoCo, 1, 0))
     assert (manager._max_retries, manager._commit_failures, manager.limits) == (2, 0, [2, None, None, 2])
 
 
@@ -277,14 +276,14 @@ def test_tries_do_not_count_against_the_retries_of_a_manager() -> None:
     ],
     ids=["a peer lives elsewhere", "nobody else lives", "a peer has its state", "the run begins"],
 )
-def test_replicas_that_were_started_again_do_not_begin_from_nothing_while_a_peer_lives(
+def test_restarted_replicas_do_not_start_over_while_a_peer_is_alive(
     monkeypatch: pytest.MonkeyPatch, attempt: str, max_step: int, heartbeats: dict[str, float], waits: bool
 ) -> None:
     monkeypatch.setenv("SLURM_FT_ATTEMPT", attempt)
-    pages = [None, ft.LighthouseView(heartbeats={"b": 0.05}), ft.LighthouseView(heartbeats=heartbeats)]  # it is new
-    monkeypatch.setattr(ft, "view_lighthouse", lambda url: pages.pop(0))
+    pages = [None, lighthouse.Status(heartbeats={"b": 0.05}), lighthouse.Status(heartbeats=heartbeats)]  # it is new
+    monkeypatch.setattr(lighthouse, "fetch_status", lambda url: pages.pop(0))
     errors = list[Exception]()
-    logger = SimpleNamespace(warn=lambda words: None)
+    logger = SimpleNamespace(warn=lambda message: None)
     manager = bare(max_step, max_step, ["a"], _logger=logger, report_error=errors.append)
     manager._check_step()
     assert bool(errors) is waits

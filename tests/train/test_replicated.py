@@ -13,7 +13,7 @@ KINDS = pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 
 
 def trained(run: Any, processes: list[Any]) -> list[dict[str, Any]]:
-    """What these processes tell at their end. Fails with the log of the first that ends badly."""
+    """Returns the final reports of these processes. Fails with the logs if one exits with an error."""
     left = {process.sentinel: process for process in processes}
     while left:
         ended = wait(list(left), replicas.DEADLINE)
@@ -26,26 +26,26 @@ def trained(run: Any, processes: list[Any]) -> list[dict[str, Any]]:
 
 
 @KINDS
-def test_four_ranks_learn_what_one_process_learns_from_all_their_data(start_run, kind):
+def test_four_ranks_match_a_single_process(start_run, kind):
     run = start_run(2, min_replicas=2)
     ranks = [rank for replica in range(2) for rank in run.start(workers.train, kind, 8, replica=replica, ranks=2)]
-    told = trained(run, ranks)
-    assert len({event["digest"] for event in told}) == 1, told
-    assert max(event["apart"] for event in told) < 1e-5, told
+    reports = trained(run, ranks)
+    assert len({event["digest"] for event in reports}) == 1, reports
+    assert max(event["apart"] for event in reports) < 1e-5, reports
 
 
 @KINDS
-def test_replicas_that_begin_with_different_weights_take_those_of_one(start_run, kind):
+def test_initial_weights_come_from_one_replica(start_run, kind):
     """Each rank takes them from the same replica: torchft's `init_sync` has rank 1 take another's than rank 0."""
     run = start_run(2, min_replicas=2)
     work = (workers.train, kind, 4, (1, 2))
     ranks = [rank for replica in range(2) for rank in run.start(*work, replica=replica, ranks=2)]
-    told = trained(run, ranks)
-    assert len({event["digest"] for event in told}) == 1, told
+    reports = trained(run, ranks)
+    assert len({event["digest"] for event in reports}) == 1, reports
 
 
 @KINDS
-def test_a_replica_that_was_killed_has_its_peers_state_in_all_its_ranks(start_run, kind):
+def test_killed_replica_heals_in_all_ranks(start_run, kind):
     run = start_run(2)
     survivors = run.start(workers.train, kind, 30, (0, 0), 0, 20, replica=0, ranks=2)
     victims = run.start(workers.train, kind, 30, (0, 0), 5, 0, replica=1, ranks=2)
@@ -54,25 +54,25 @@ def test_a_replica_that_was_killed_has_its_peers_state_in_all_its_ranks(start_ru
         victim.kill()
         victim.join()
     again = run.start(workers.train, kind, 30, (0, 3), 0, 20, replica=1, ranks=2)
-    told = trained(run, survivors + again)
-    assert len({event["digest"] for event in told}) == 1, told
-    assert [event["heals"] for event in told if event["attempt"] == 3] == [1, 1]
+    reports = trained(run, survivors + again)
+    assert len({event["digest"] for event in reports}) == 1, reports
+    assert [event["heals"] for event in reports if event["attempt"] == 3] == [1, 1]
 
 
 @KINDS
-def test_a_training_goes_on_from_its_checkpoint_as_if_nothing_had_happened(start_run, tmp_path, kind):
+def test_resume_from_a_checkpoint_is_exact(start_run, tmp_path, kind):
     run = start_run(1)
     for load in (False, True):
-        told = trained(run, run.start(workers.checkpoint, kind, str(tmp_path / "checkpoint"), load, replica=0))
-    assert len({event["digest"] for event in told}) == 1 and len(run.processes) == 2
+        reports = trained(run, run.start(workers.checkpoint, kind, str(tmp_path / "checkpoint"), load, replica=0))
+    assert len({event["digest"] for event in reports}) == 1 and len(run.processes) == 2
 
 
-def test_a_step_that_a_grad_scaler_leaves_out_is_counted_and_changes_nothing(start_run):
+def test_step_skipped_by_grad_scaler_is_counted(start_run):
     run = start_run(1)
     trained(run, run.start(workers.scaled, replica=0))
 
 
-def test_what_would_train_different_models_is_refused_with_the_right_line(in_fork):
+def test_setups_that_would_diverge_are_rejected(in_fork):
     in_fork(workers.refusals)
 
 

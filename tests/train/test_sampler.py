@@ -10,7 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from slurm_ft.errors import UsageError  # noqa: E402
-from slurm_ft.train.replicated import StepSampler  # noqa: E402
+from slurm_ft.train.sampler import StepSampler  # noqa: E402
 
 DATA = range(100)
 RANKS = [
@@ -20,16 +20,16 @@ RANKS = [
 ]
 
 
-def sampler(step: int = 0, place: int = 0) -> tuple[StepSampler, SimpleNamespace]:
+def sampler(step: int = 0, rank: int = 0) -> tuple[StepSampler, SimpleNamespace]:
     training = SimpleNamespace(step=step)
     training.current_step = lambda: training.step
-    return StepSampler(DATA, 4, training, environ=RANKS[place]), training
+    return StepSampler(DATA, 4, training, environ=RANKS[rank]), training
 
 
 def test_in_an_epoch_no_two_ranks_have_the_same_example() -> None:
     per_epoch = len(DATA) // (4 * len(RANKS))
     epochs = [
-        [tuple(sampler(place=place)[0].batch(step)) for place in range(len(RANKS)) for step in steps]
+        [tuple(sampler(rank=rank)[0].batch(step)) for rank in range(len(RANKS)) for step in steps]
         for steps in (range(per_epoch), range(per_epoch, 2 * per_epoch))
     ]
     for epoch in epochs:
@@ -38,17 +38,17 @@ def test_in_an_epoch_no_two_ranks_have_the_same_example() -> None:
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_a_rank_that_begins_again_takes_up_its_place_when_it_has_its_peers_step(workers: int) -> None:
+def test_healed_rank_catches_up(workers: int) -> None:
     whole = [sampler()[0].batch(step) for step in range(60)]
     batches, training = sampler(step=2)
     loader = iter(torch.utils.data.DataLoader(DATA, batch_sampler=batches, num_workers=workers))
     assert next(loader).tolist() == whole[2]
     training.step = 50  # healed
-    found = [batch.tolist() for batch in islice(loader, 4)]
+    actual = [batch.tolist() for batch in islice(loader, 4)]
     ahead = 2 * workers  # asked for before
-    assert found[ahead:] == whole[50 : 54 - ahead]
+    assert actual[ahead:] == whole[50 : 54 - ahead]
 
 
-def test_data_that_is_not_enough_for_one_step_is_refused() -> None:
+def test_too_small_dataset_is_rejected() -> None:
     with pytest.raises(UsageError, match="100 examples are too few for a step: 6 ranks with batches of 17 need 102"):
         StepSampler(DATA, 17, sampler()[1], environ=RANKS[0])

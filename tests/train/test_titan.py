@@ -19,8 +19,7 @@ LOSS_TOLERANCE = 0.05
 
 
 def is_report(event):
-    """Is this the report of a step that has ended? One that begins is reported too, without a phase, and the phase
-    after a checkpoint, without a step."""
+    """Returns whether the event reports a finished training step. Other reports lack the phase or the step."""
     return event["type"] == "progress" and event.get("phase") == "train" and "step" in event
 
 
@@ -44,17 +43,17 @@ def report_after(run, heal):
 
 def digests(run):
     """Per (rank, step): the set of all replicas' digests."""
-    found = defaultdict(set)
+    by_step = defaultdict(set)
     for event in run.agent.events:
         if event["type"] == "digest":
-            found[event["rank"], event["step"]].add(event["value"])
-    return found
+            by_step[event["rank"], event["step"]].add(event["value"])
+    return by_step
 
 
 def assert_equal_replicas(run, after=0):
-    found = digests(run)
-    assert found
-    assert all(len(values) == 1 for (_, step), values in found.items() if step > after), found
+    by_step = digests(run)
+    assert by_step
+    assert all(len(values) == 1 for (_, step), values in by_step.items() if step > after), by_step
 
 
 @pytest.fixture(scope="module")
@@ -79,16 +78,16 @@ def curve(run, replica):
     return [item.step for item in EventAccumulator(folder).Reload().Scalars("loss_metrics/global_avg_loss")]
 
 
-def test_diloco_killed_between_synchronisations(start_run, undisturbed):
+def test_diloco_killed_between_sync_steps(start_run, undisturbed):
     run = start_run(2, min_replicas=2)  # the others wait for the victim's return
     traced = (*DILOCO, "--", "--metrics.enable_tensorboard", "--metrics.log_freq", "1")
-    [kept] = run.start(workers.titan, *traced, replica=0)
+    [surviving] = run.start(workers.titan, *traced, replica=0)
     [victim] = run.start(workers.titan, *traced, replica=1)
     run.agent.wait(step_of(1, SYNC + 2))
     victim.kill()
     victim.join()
     [again] = run.start(workers.titan, *traced, replica=1)
-    assert run.join([kept, again]) == [0, 0], run.log(0) + run.log(1)
+    assert run.join([surviving, again]) == [0, 0], run.log(0) + run.log(1)
 
     [heal] = [event for event in run.agent.events if healed(event)]
     report = report_after(run, heal)
@@ -105,7 +104,7 @@ def test_diloco_killed_between_synchronisations(start_run, undisturbed):
     assert curve(run, 1) == sorted(set(curve(run, 1))) and STEPS in curve(run, 1), "one run, whatever the attempt"
 
 
-def test_diloco_killed_in_mid_synchronisation_loses_no_work(start_run):
+def test_diloco_killed_during_a_sync_step_loses_no_work(start_run):
     run = start_run(3)
     survivors = [run.start(workers.titan, *DILOCO, replica=replica)[0] for replica in range(2)]
     [victim] = run.start(workers.titan_that_dies, 1, *DILOCO, replica=2)
@@ -124,13 +123,13 @@ def test_a_healed_replica_keeps_the_weights_of_its_peers(start_run):
     work = workers.titan
     options = ("--mode", "per-step", "--steps", "16", "--seq-len", "16", "--batch-size", "1")
     run = start_run(2, min_replicas=2)  # the others wait for the victim's return
-    [kept] = run.start(work, *options, replica=0)
+    [surviving] = run.start(work, *options, replica=0)
     [victim] = run.start(work, *options, replica=1)
     run.agent.wait(step_of(1, 4))
     victim.kill()
     victim.join()
     [again] = run.start(work, *options, replica=1)
-    assert run.join([kept, again]) == [0, 0], run.log(0) + run.log(1)
+    assert run.join([surviving, again]) == [0, 0], run.log(0) + run.log(1)
 
     assert not any(event["threaded"] for event in run.agent.events if event["type"] == "digest")
     [heal] = [event for event in run.agent.events if healed(event)]
@@ -154,7 +153,7 @@ def test_below_the_minimum_no_step_is_lost_or_counted(start_run):
 
 
 def test_local_sgd_below_the_minimum_waits_and_trains_nothing_twice(start_run):
-    """It goes back to nothing, so a second round over the same steps would come on top of the first."""
+    """LocalSGD does not roll back, so repeating the interval would apply its steps twice."""
     options = ("--mode", "local-sgd", "--steps", "4", "--sync-steps", "2", "--min-replicas", "2", "--seq-len", "16")
     run = start_run(2)
     [first] = run.start(workers.titan, *options, "--", "--fault_tolerance.gather_s", "0", replica=0)
@@ -168,16 +167,16 @@ def test_local_sgd_below_the_minimum_waits_and_trains_nothing_twice(start_run):
 
 
 @pytest.mark.parametrize("mode", [("--mode", "local-sgd"), ("--fragments", "2")], ids=["local-sgd", "fragments"])
-def test_other_ways_to_synchronise_heal_too(start_run, mode):
+def test_local_sgd_and_fragments_heal(start_run, mode):
     options = ("--steps", "16", "--sync-steps", "4", "--seq-len", "16", *mode)
     run = start_run(2, min_replicas=2)  # the others wait for the victim's return
-    [kept] = run.start(workers.titan, *options, replica=0)
+    [surviving] = run.start(workers.titan, *options, replica=0)
     [victim] = run.start(workers.titan, *options, replica=1)
     run.agent.wait(step_of(1, 5))
     victim.kill()
     victim.join()
     [again] = run.start(workers.titan, *options, replica=1)
-    assert run.join([kept, again]) == [0, 0], run.log(0) + run.log(1)
+    assert run.join([surviving, again]) == [0, 0], run.log(0) + run.log(1)
     [heal] = [event for event in run.agent.events if healed(event)]
     assert report_after(run, heal)["step"] % 2 == 0
     if "local-sgd" in mode:
@@ -188,21 +187,23 @@ def test_ranks_of_one_replica_heal_from_different_donors(start_run):
     # Three replicas of two ranks: at a heal, rank 0 and rank 1 take their shards from different replicas.
     options = ("--steps", "9", "--sync-steps", "3", "--seq-len", "16", "--batch-size", "1")
     run = start_run(3, min_replicas=3)  # the others wait for the victim's return
-    kept = [process for replica in range(2) for process in run.start(workers.titan, *options, replica=replica, ranks=2)]
+    surviving = [
+        process for replica in range(2) for process in run.start(workers.titan, *options, replica=replica, ranks=2)
+    ]
     victims = run.start(workers.titan, *options, replica=2, ranks=2)
     run.agent.wait(step_of(2, 4), count=2)
     for victim in victims:
         victim.kill()
         victim.join()
     again = run.start(workers.titan, *options, replica=2, ranks=2)
-    assert run.join([*kept, *again]) == [0] * 6, run.log(0) + run.log(2)
+    assert run.join([*surviving, *again]) == [0] * 6, run.log(0) + run.log(2)
     assert {event["rank"] for event in run.agent.events if healed(event)} == {0, 1}
     assert_equal_replicas(run)
     donors = {replica for replica in range(3) if "peers need recovery from us" in run.log(replica)}
     assert donors == {0, 1}
 
 
-def test_whoever_starts_after_the_end_stops_at_once(start_run):
+def test_replica_started_after_the_end_exits(start_run):
     run = start_run(2)
     options = ("--steps", "2", "--sync-steps", "2", "--seq-len", "16", "--", "--fault_tolerance.gather_s", "0")
     run.start(workers.titan, *options, replica=0)
@@ -213,7 +214,7 @@ def test_whoever_starts_after_the_end_stops_at_once(start_run):
     assert not any(step_of(1, 1)(event) for event in run.agent.events)
 
 
-def test_checkpoints_on_disk_are_written_by_one_and_taken_up(start_run):
+def test_one_replica_writes_checkpoints_and_all_resume(start_run):
     def options(steps):
         return ("--steps", str(steps), "--sync-steps", "2", "--seq-len", "16", "--checkpoint.enable",
                 "--checkpoint.interval", "2", "--checkpoint.no-last-save-model-only")  # fmt: skip
@@ -236,12 +237,12 @@ def test_checkpoints_on_disk_are_written_by_one_and_taken_up(start_run):
 def test_alone_under_the_bootstrap(tmp_path):
     bootstrap = Path(workers.__file__).parents[2] / "slurm_ft" / "train" / "bootstrap.py"
     environment = {**os.environ, "MASTER_PORT": str(replicas.free_port())}
-    words = ["-m", "slurm_ft.train.titan", "--steps", "3", "--sync-steps", "3", "--seq-len", "16",
+    argv = ["-m", "slurm_ft.train.titan", "--steps", "3", "--sync-steps", "3", "--seq-len", "16",
              "--dataset-path", str(tmp_path), "--", "--training.max_norm", "0.5", "--debug.print_config"]  # fmt: skip
     text = "A healthy host keeps its word. " * 60
     (tmp_path / "own.txt").write_text(text)
     done = subprocess.run(
-        [sys.executable, str(bootstrap), *words],
+        [sys.executable, str(bootstrap), *argv],
         cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout

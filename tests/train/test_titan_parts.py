@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 import train_workers as workers
 
-from slurm_ft.train import titan, titan_options
+from slurm_ft.errors import UsageError
+from slurm_ft.train import titan
+from slurm_ft.train.titan import options
 
 
-def test_state_goes_from_peer_to_peer_in_place(in_fork):
+def test_peer_state_loads_in_place(in_fork):
     in_fork(workers.peer_states)
 
 
@@ -26,44 +28,44 @@ def test_the_cpu_stands_in_for_a_gpu(in_fork):
     in_fork(workers.devices)
 
 
-def test_replicas_that_begin_again_at_once_count_the_steps_that_they_train(in_fork):
+def test_step_count_after_all_replicas_restart(in_fork):
     in_fork(workers.steps_are_counted)
 
 
-def test_they_synchronise_however_long_a_reduction_may_take(in_fork):
-    in_fork(workers.begun_again_with_a_delay)
+def test_all_replicas_restart_with_any_sync_delay(in_fork):
+    in_fork(workers.all_restart_with_a_delay)
 
 
-def test_a_training_goes_on_from_a_checkpoint_that_is_within_an_interval_of_now(in_fork):
+def test_resume_inside_an_interval(in_fork):
     in_fork(workers.disk_steps)
 
 
-def test_one_that_was_healed_goes_back_to_where_its_donor_does_when_that_was_not_committed(in_fork):
+def test_healed_replica_rolls_back_with_its_donor(in_fork):
     in_fork(workers.healed_and_not_committed)
 
 
-def test_one_that_was_healed_in_a_second_try_is_at_the_step_of_its_peers(in_fork):
+def test_heal_during_a_retry_aligns_the_step(in_fork):
     in_fork(workers.healed_in_a_second_try)
 
 
-def test_a_late_replica_looks_for_a_save_until_something_was_committed(in_fork):
+def test_late_replica_checks_for_a_checkpoint_at_its_first_commit(in_fork):
     in_fork(workers.late_until_committed)
 
 
-def test_steps_that_are_done_again_take_their_own_place_in_tensorboard(in_fork, tmp_path):
+def test_repeated_steps_replace_earlier_ones_in_tensorboard(in_fork, tmp_path):
     in_fork(workers.curves, tmp_path)
 
 
-def test_the_end_of_a_run_is_known(in_fork, tmp_path):
+def test_completion_marker(in_fork, tmp_path):
     in_fork(workers.run_ends, str(tmp_path))
 
 
-def test_a_training_that_is_finished_does_not_fail_because_that_cannot_be_written_down(in_fork, tmp_path):
+def test_unwritable_completion_marker_only_warns(in_fork, tmp_path):
     in_fork(workers.end_without_a_disk, str(tmp_path))
 
 
 @pytest.mark.parametrize(
-    ("words", "message", "hint"),
+    ("argv", "message", "hint"),
     [
         (["--sync-steps", "5", "--fragments", "2"], "not a multiple of --fragments 2", "use --sync-steps 6"),
         (["--steps", "0"], "'--steps'", "titan -h"),
@@ -71,8 +73,8 @@ def test_a_training_that_is_finished_does_not_fail_because_that_cannot_be_writte
         (["--dataset-path", "/no/such"], "'--dataset-path'", "titan -h"),
     ],
 )
-def test_mistakes_are_named_with_a_hint(words, message, hint, capsys):
-    assert titan.main(words) == 2
+def test_mistakes_are_named_with_a_hint(argv, message, hint, capsys):
+    assert titan.main(argv) == 2
     error = capsys.readouterr().err
     assert error.startswith("error: ") and message in error
     assert "hint: " in error and hint in error
@@ -83,9 +85,9 @@ def test_per_step_has_no_interval():
 
 
 @pytest.mark.parametrize("name", ["no_such_module:f", "json:nothing", "os:sep", "llama3_9b"])
-def test_a_config_that_is_not_there(name):
-    with pytest.raises(titan.UsageError) as refusal:
-        titan_options.find_config(name)
+def test_unknown_config(name):
+    with pytest.raises(UsageError) as refusal:
+        options.find_config(name)
     assert refusal.value.hint and name in str(refusal.value)
 
 
@@ -104,11 +106,15 @@ def test_assets_are_what_the_script_makes():
     assert done.returncode == 0, done.stderr
 
 
-def test_one_that_trained_a_moment_ago_is_not_taken_for_one_that_trains(in_fork):
+def test_stale_heartbeat_does_not_count_as_training(in_fork):
     in_fork(workers.starts)
 
 
-def test_texts_to_train_on_are_the_same_however_they_were_saved(in_fork, tmp_path):
+def test_text_encodings_and_line_endings(in_fork, tmp_path):
     for name, text in {"A.TXT": "one\ntwo", "b.jsonl": '{"text": "three"}\n{"text": "four"}'}.items():
         (tmp_path / name).write_bytes(text.replace("\n", "\r\n").encode("utf-16"))
     in_fork(workers.texts, str(tmp_path), ["one\ntwo\n", "three", "four"])
+
+
+def test_former_module_names_still_import(in_fork):
+    in_fork(workers.former_modules)

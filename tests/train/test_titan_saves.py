@@ -1,4 +1,4 @@
-"""`titan` saves when it is asked to, and the run goes on from there in another session."""
+"""`titan` writes requested checkpoints, and a later session resumes from them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def until(true: Any, process: subprocess.Popen[bytes], seconds: float = 90.0) ->
     return found
 
 
-def test_a_run_that_is_warned_goes_on_from_its_save_with_the_same_weights(tmp_path: Path) -> None:
+def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
     folder, titan = tmp_path / "run", ("--steps", "600", "--sync-steps", "6")
     first = start(folder, *titan)
     try:
@@ -63,13 +63,13 @@ def test_a_run_that_is_warned_goes_on_from_its_save_with_the_same_weights(tmp_pa
     commits = [e for e in events(folder, Kind.COMMIT) if e.data["attempt"] == 2]
     assert min(e.data["train_step"] for e in commits) > step
     logs = "".join(path.read_text() for path in folder.glob("replicas/*/attempt_2/0.log"))
-    assert logs.count(f"resumed from the save of step {step}") == 2
+    assert logs.count(f"resumed from the checkpoint of step {step}") == 2
     assert "healed" not in logs
     sums = [line.partition("sum of weights ")[2] for line in logs.splitlines() if "sum of weights" in line]
     assert len(sums) == 2 and len(set(sums)) == 1
 
 
-def test_replicas_that_all_die_at_once_before_any_save_count_no_step_that_they_did_not_train(tmp_path: Path) -> None:
+def test_losing_all_replicas_without_a_checkpoint_skips_no_steps(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     run = start(folder, "--steps", "60000", "--sync-steps", "6")
     try:
@@ -91,8 +91,8 @@ def test_replicas_that_all_die_at_once_before_any_save_count_no_step_that_they_d
         assert max(b - a for a, b in itertools.pairwise(steps)) <= 6, steps
 
 
-def test_replicas_that_all_die_at_once_go_on_from_the_last_save_and_not_from_nothing(tmp_path: Path) -> None:
-    """Each is back while the other's former self is still in the last quorum, under the name that both keep."""
+def test_losing_all_replicas_resumes_from_the_checkpoint(tmp_path: Path) -> None:
+    """Each replica restarts while the last quorum still lists its peer's previous attempt."""
     folder = tmp_path / "run"
     run = start(folder, "--steps", "60000", "--sync-steps", "6")
     try:
@@ -115,16 +115,16 @@ def test_replicas_that_all_die_at_once_go_on_from_the_last_save_and_not_from_not
     finally:
         run.kill()
     logs = [path.read_text() for path in folder.glob("replicas/*/attempt_2/0.log")]
-    assert len(logs) == 2 and all(f"resumed from the save of step {step}" in log for log in logs), logs
+    assert len(logs) == 2 and all(f"resumed from the checkpoint of step {step}" in log for log in logs), logs
 
 
-def test_a_full_disk_is_an_error_of_the_disk_and_is_not_filled_further(tmp_path: Path) -> None:
-    """torch closes its archive when a write has failed, and that raises in words of its own."""
+def test_full_disk_raises_oserror_and_leaves_no_file(tmp_path: Path) -> None:
+    """After a failed write, torch closes its archive, which raises a less helpful error."""
     program = f"""
 import resource, signal
 import torch
 from pathlib import Path
-from slurm_ft.train import titan_saves
+from slurm_ft.train.titan import saves as titan_saves
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, 100_000))
 try:

@@ -168,7 +168,7 @@ def test_every_changed_field_of_a_stock_config_is_logged(in_fork):
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("arguments", "message"),
     [
         ("--parallelism.tensor_parallel_degree 4", r"tensor_parallel_degree=4\) does not fit 2 ranks"),
         ("--training.global_batch_size 8", "8 is not a multiple of 6"),
@@ -177,8 +177,8 @@ def test_every_changed_field_of_a_stock_config_is_logged(in_fork):
         ("--fragments 3", "--sync-steps 10 is not a multiple of --fragments 3"),
     ],
 )
-def test_configs_that_cannot_run_are_refused(in_fork, words, message):
-    in_fork(workers.refused, words, message)
+def test_configs_that_cannot_run_are_refused(in_fork, arguments, message):
+    in_fork(workers.refused, arguments, message)
 
 
 def test_retention_keeps_the_resume_point_and_foreign_files(in_fork, tmp_path):

@@ -38,7 +38,7 @@ def _observe(name, kill_at=None):
     import torch
     from torchtitan.trainer import Trainer
 
-    from slurm_ft.train.titan_state import model_state
+    from slurm_ft.train.titan.state import model_state
 
     generate, close = Trainer.batch_generator, Trainer.close
 
@@ -63,7 +63,7 @@ def titan(kill_at, config, *arguments):
 
 
 def titan_killed_while_exporting(*arguments):
-    from slurm_ft.train.titan_storage import Storage
+    from slurm_ft.train.titan.storage import Storage
 
     Storage._export = lambda storage: os.kill(os.getpid(), signal.SIGKILL)
     titan(None, *arguments)
@@ -71,13 +71,13 @@ def titan_killed_while_exporting(*arguments):
 
 def titan_with_nan(step, *arguments):
     """One rank's optimizer state turns NaN while the loss is still finite."""
-    from slurm_ft.train.titan_ft import Trainer
+    from slurm_ft.train.titan.trainer import Trainer
 
     train_step = Trainer.train_step
 
     def poisoned(trainer, batches):
         train_step(trainer, batches)
-        if trainer.step == step and trainer.place.rank == 1:
+        if trainer.step == step and trainer.info.rank == 1:
             next(iter(trainer.optimizers.optimizers[0].state.values()))["exp_avg"].to_local().fill_(float("nan"))
 
     Trainer.train_step = poisoned
@@ -88,7 +88,7 @@ def plain(config, *arguments):
     """torchtitan by itself, with one data-parallel rank in place of each replica."""
     import torchtitan.train
 
-    from slurm_ft.train.titan import prepare_environment
+    from slurm_ft.train.titan.cli import prepare_environment
 
     prepare_environment()
     _observe("plain")
@@ -125,7 +125,7 @@ def loaders_resume(folder, kind):
     from torchtitan.hf_datasets import text_datasets as stock
 
     from slurm_ft.train.config_registry import ASSETS
-    from slurm_ft.train.titan_data import ReplicaLoader
+    from slurm_ft.train.titan.data import ReplicaLoader
 
     datasets.config.HF_DATASETS_CACHE, datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = folder / "cache", False
     (folder / "text").mkdir()
@@ -159,13 +159,13 @@ def loaders_resume(folder, kind):
     assert trained == expected, [expected.index(batch) if batch in expected else None for batch in trained]
 
 
-def _config(*words, **place):
+def _config(*arguments, **info):
     from slurm_ft.train import titan as command
-    from slurm_ft.train import titan_config
-    from slurm_ft.train.titan_state import TrainerPlace
+    from slurm_ft.train.titan import config as titan_config
+    from slurm_ft.train.titan.rank_info import RankInfo
 
-    options = command.command.make_context("titan", list(words)).params
-    return titan_config.build(options, options["rest"], TrainerPlace(fault_tolerant=True, run=Path("/run"), **place))
+    options = command.command.make_context("titan", list(arguments)).params
+    return titan_config.build(options, options["rest"], RankInfo(fault_tolerant=True, run=Path("/run"), **info))
 
 
 def _fields(config, prefix=""):
@@ -179,9 +179,10 @@ def _fields(config, prefix=""):
 def stock_fields_hold():
     from torchtitan.models.llama3.config_registry import llama3_8b
 
-    from slurm_ft.train import titan_config, titan_cpu
+    from slurm_ft.train.patches import torchtitan_compat
+    from slurm_ft.train.titan import config as titan_config
 
-    titan_cpu.has_accelerator = lambda: True
+    torchtitan_compat.has_accelerator = lambda: True
     logged = []
     titan_config.logger.addFilter(lambda record: logged.append(record.getMessage().split()[1]))
     config = _config("--config", "llama3_8b", "--batch-size", "2", replicas=16, ranks=8)
@@ -197,17 +198,17 @@ def stock_fields_hold():
     assert _config("--config", "llama3_torchft_debugmodel").fault_tolerance.num_fragments == 2
 
 
-def refused(words, message):
+def refused(arguments, message):
     import pytest
 
     from slurm_ft.errors import UsageError
 
     with pytest.raises(UsageError, match=message):
-        _config("--config", "llama3_8b_tiny", *words.split(), replicas=3, ranks=2)
+        _config("--config", "llama3_8b_tiny", *arguments.split(), replicas=3, ranks=2)
 
 
 def prunes(folder):
-    from slurm_ft.train import titan_saves
+    from slurm_ft.train.titan import saves as titan_saves
 
     for step, ranks in ((1, 2), (2, 2), (3, 2), (4, 2), (5, 1), (6, 1)):
         for rank in range(ranks):

@@ -1,4 +1,4 @@
-"""What the processes of the tests do. Each function runs in a process of its own; see replicas.py."""
+"""Programs that the tests run in forked processes. See replicas.py."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from slurm_ft.train.connections import open_connections, shut_down
 from slurm_ft.train.progress import channel
+from slurm_ft.train.titan import completion
+from slurm_ft.train.titan.rank_info import RankInfo
 
 
 def send(kind: str, **fields: Any) -> None:
@@ -28,7 +31,7 @@ def send(kind: str, **fields: Any) -> None:
 
 
 def digest(parts: Any) -> str:
-    from slurm_ft.train import titan_state
+    from slurm_ft.train.titan import state as titan_state
 
     total = hashlib.sha256()
     for state in titan_state.model_state(list(parts)):
@@ -39,14 +42,14 @@ def digest(parts: Any) -> str:
 
 
 def titan(*arguments: str) -> None:
-    """The command `titan`, which also tells a digest of its weights after each committed synchronisation."""
+    """Runs `titan`, and reports a digest of the weights after each commit."""
     from slurm_ft.train import titan as command
-    from slurm_ft.train import titan_ft
+    from slurm_ft.train.titan import trainer as titan_trainer
 
-    settle = titan_ft.Trainer._settle
+    finish_step = titan_trainer.Trainer._finish_step
 
-    def settle_and_tell(trainer: Any) -> bool:
-        synced = settle(trainer)
+    def finish_and_report(trainer: Any) -> bool:
+        synced = finish_step(trainer)
         if synced and trainer.manager.committed:
             rates = [group["lr"] for optimizer in trainer.optimizers for group in optimizer.param_groups]
             send(
@@ -55,7 +58,7 @@ def titan(*arguments: str) -> None:
             )  # fmt: skip
         return synced
 
-    titan_ft.Trainer._settle = settle_and_tell  # type: ignore[method-assign]
+    titan_trainer.Trainer._finish_step = finish_and_report  # type: ignore[method-assign]
     sys.exit(command.main(list(arguments)))
 
 
@@ -65,14 +68,14 @@ def titan_that_dies(manager_step: int, *arguments: str) -> None:
 
     reduce, done = ft.Manager.allreduce, 0
 
-    def allreduce(manager: Any, tensor: Any, *rest: Any, **named: Any) -> Any:
+    def allreduce(manager: Any, tensor: Any, *rest: Any, **kwargs: Any) -> Any:
         nonlocal done
         if manager.current_step() == manager_step:
             done += 1
             if done == 3:
                 send("dying")
                 os.kill(os.getpid(), signal.SIGKILL)
-        return reduce(manager, tensor, *rest, **named)
+        return reduce(manager, tensor, *rest, **kwargs)
 
     ft.Manager.allreduce = allreduce  # type: ignore[method-assign]
     titan(*arguments)
@@ -81,16 +84,16 @@ def titan_that_dies(manager_step: int, *arguments: str) -> None:
 # -- torchft alone
 
 
-def _manager(kind: str, pg_seconds: float = 10.0, **named: Any) -> Any:
-    """A Manager, `stock` or `mended`, with its own store, as replica REPLICA_GROUP_ID."""
+def _manager(kind: str, pg_seconds: float = 10.0, **kwargs: Any) -> Any:
+    """A Manager, `stock` or "patched", with its own store, as replica REPLICA_GROUP_ID."""
     import torchft
     from torch.distributed import TCPStore
 
     from slurm_ft.train import ft
 
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    kept.append(store)
-    manager_class = ft.Manager if kind == "mended" else torchft.Manager
+    stores.append(store)
+    manager_class = ft.Manager if kind == "patched" else torchft.Manager
     limit = timedelta(seconds=30)
     settings = {"use_async_quorum": False, "state_dict": dict, "load_state_dict": len, "init_sync": False}
     return manager_class(
@@ -99,11 +102,11 @@ def _manager(kind: str, pg_seconds: float = 10.0, **named: Any) -> Any:
         rank=0, world_size=1, store_addr="127.0.0.1", store_port=store.port, hostname="127.0.0.1",
         replica_id=f"replica_{os.environ['REPLICA_GROUP_ID']}",
         checkpoint_transport=ft.PeerTransport(limit, host="127.0.0.1"),
-        **{**settings, **named},
+        **{**settings, **kwargs},
     )  # fmt: skip
 
 
-kept: list[Any] = []
+stores: list[Any] = []
 
 
 def _real_group(manager: Any) -> Any:
@@ -115,10 +118,10 @@ def _real_group(manager: Any) -> Any:
 
 
 def _gather(count: int) -> None:
-    """Return when the Lighthouse has heard of `count` replicas: a quorum after that waits for them all."""
-    from slurm_ft.train import ft
+    """Waits until the Lighthouse has heartbeats from `count` replicas, so that the next quorum includes them all."""
+    from slurm_ft.train import lighthouse
 
-    while not (view := ft.view_lighthouse(ft.lighthouse_url())) or len(view.replicas) < count:
+    while not (view := lighthouse.fetch_status(lighthouse.configured_url())) or len(view.replicas) < count:
         pass
 
 
@@ -131,8 +134,8 @@ def ddp(kind: str, victim: bool) -> None:
 
     torch.manual_seed(0)
     model = torch.nn.Linear(8, 8)
-    manager = _manager("mended")  # early abort in both cases: only the hook differs
-    wrapper = ft.DistributedDataParallel if kind == "mended" else torchft.DistributedDataParallel
+    manager = _manager("patched")  # early abort in both cases: only the hook differs
+    wrapper = ft.DistributedDataParallel if kind == "patched" else torchft.DistributedDataParallel
     net = wrapper(manager, model)
     optimizer = torchft.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1))
     _gather(2)
@@ -160,22 +163,22 @@ def diloco(kind: str, victim: bool) -> None:
 
     torch.manual_seed(0)
     model = torch.nn.Linear(8, 8)
-    manager = _manager("mended")  # early abort in both cases: only the context differs
+    manager = _manager("patched")  # early abort in both cases: only the context differs
     reduce = manager.allreduce
 
-    def allreduce(*tensors: Any, **named: Any) -> Any:
+    def allreduce(*tensors: Any, **kwargs: Any) -> Any:
         if victim and manager.current_step() == 1:
             send("dying")
             os.kill(os.getpid(), signal.SIGKILL)
-        return reduce(*tensors, **named)
+        return reduce(*tensors, **kwargs)
 
     manager.allreduce = allreduce
-    made = local_sgd.DiLoCo if kind == "mended" else torchft.local_sgd.DiLoCo
+    create = local_sgd.DiLoCo if kind == "patched" else torchft.local_sgd.DiLoCo
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
     _gather(3)
     steps = 0
-    with made(manager, [model], inner, outer, DILOCO_EVERY):
+    with create(manager, [model], inner, outer, DILOCO_EVERY):
         while manager.current_step() < DILOCO_SYNCS:
             inner.zero_grad()
             model(torch.ones(2, 8)).sum().backward()
@@ -187,9 +190,11 @@ def diloco(kind: str, victim: bool) -> None:
 
 
 def diloco_half(role: str, folder: str) -> None:
-    """Trains by DiLoCo with two peers. In the second synchronisation one `dies`, one `fails` and one `commits`; the
-    latter goes on only after the one that failed has tried again with the one that is `back`. As where all train
-    equally fast, these are not ahead of it then: they wait for its next synchronisation."""
+    """Trains DiLoCo with three replicas. In the second sync step one `dies`, one `fails` and one `commits`.
+
+    The one that commits pauses until the failed one has retried with the restarted one (`back`). Those two then wait
+    for its next sync step, as they would at equal step times.
+    """
     import torch
 
     from slurm_ft.train import local_sgd
@@ -197,10 +202,10 @@ def diloco_half(role: str, folder: str) -> None:
     committed_it, tried, asks = Path(folder, "committed"), Path(folder, "tried"), Path(folder, "asks")
     torch.manual_seed(0)
     model = torch.nn.Linear(8, 8)
-    manager = _manager("mended", state_dict=model.state_dict, load_state_dict=model.load_state_dict)
+    manager = _manager("patched", state_dict=model.state_dict, load_state_dict=model.load_state_dict)
     vote = manager.should_commit
 
-    def should_commit(*given: Any, **named: Any) -> bool:
+    def should_commit(*args: Any, **kwargs: Any) -> bool:
         second = manager.current_step() == 1
         if second and role == "dies":
             send("dying")
@@ -209,7 +214,7 @@ def diloco_half(role: str, folder: str) -> None:
             while not committed_it.exists():
                 time.sleep(0.01)
             manager.report_error(RuntimeError("a chunk of the dead one is missing"))
-        committed = bool(vote(*given, **named))
+        committed = bool(vote(*args, **kwargs))
         if second and role == "commits":
             assert committed, "it had all it needed"
             committed_it.touch()
@@ -239,7 +244,7 @@ def diloco_half(role: str, folder: str) -> None:
 
 
 def ring(kind: str, victim: bool, seconds: float) -> None:
-    """One reduction among all replicas, which the victim never enters. Its time-out is `seconds`."""
+    """Runs one all-reduce with a timeout of `seconds`. The victim never joins it."""
     import torch
 
     from slurm_ft.train import survivors
@@ -248,8 +253,8 @@ def ring(kind: str, victim: bool, seconds: float) -> None:
     manager.start_quorum()
     assert manager.errored() is None, "no group was made"
     _real_group(manager)._get_backend(torch.device("cpu"))._set_default_timeout(timedelta(seconds=seconds))
-    leavable = getattr(survivors.watched(manager), "reductions", None) is not None
-    send("entering", world=manager.num_participants(), leavable=leavable)
+    abortable = getattr(survivors.watched(manager), "reductions", None) is not None
+    send("entering", world=manager.num_participants(), abortable=abortable)
     if victim:
         threading.Event().wait()
     begin = time.monotonic()
@@ -268,9 +273,9 @@ def late_store() -> None:
     from slurm_ft.train import survivors
 
     survivors.install_store(process_group)
-    with socket.socket() as place:
-        place.bind(("127.0.0.1", 0))
-        port = place.getsockname()[1]
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
     limit = timedelta(seconds=30)
     with ThreadPoolExecutor() as pool:
         client = pool.submit(process_group.create_store_client, f"127.0.0.1:{port}/some/prefix", limit)
@@ -281,37 +286,35 @@ def late_store() -> None:
 
 
 def half_sent(waits: bool) -> None:
-    """A reduction whose peer stops when a part of it is sent, and whose connections are shut then. The rank waits for
-    it, or has another error by then and gives the group up."""
+    """Stops the peer during a collective and shuts down the connections. The rank then waits, or aborts the group."""
     import torch
     import torchft
     from torch.distributed import BroadcastOptions, TCPStore
 
-    from slurm_ft.train import survivors
     from slurm_ft.train.reductions import Reductions
 
     limit = timedelta(seconds=20)
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     peer = os.fork()
     group = torchft.ProcessGroupGloo(timeout=limit)
-    before = frozenset(survivors.open_connections())
+    before = frozenset(open_connections())
     group.configure(f"127.0.0.1:{store.port}/group", "replica", 0 if peer else 1, 2)
     data, options = torch.ones(40_000_000), BroadcastOptions()
     if not peer:
         group.broadcast([data], options).wait()
         os._exit(0)
     try:
-        connections = frozenset(survivors.open_connections()) - before
+        connections = frozenset(open_connections()) - before
         reductions = Reductions(group)
         work = group.broadcast([data], options)
-        while not any(_unsent(fd) for inode, fd in survivors.open_connections().items() if inode in connections):
+        while not any(_unsent(fd) for inode, fd in open_connections().items() if inode in connections):
             os.sched_yield()
         os.kill(peer, signal.SIGSTOP)
-        survivors.shut(connections)
-        reductions.leave()
+        shut_down(connections)
+        reductions.abort()
         began = time.monotonic()
         with contextlib.suppress(ConnectionAbortedError):
-            assert not waits or not work.wait(), "a broken reduction has ended well"
+            assert not waits or not work.wait(), "a broken reduction succeeded"
         group.abort()
         assert time.monotonic() - began < limit.total_seconds() / 2
     finally:
@@ -327,7 +330,7 @@ def _unsent(descriptor: int) -> int:
 
 
 def donor(use_async_quorum: bool) -> None:
-    """One step at which all replicas but one heal. Tells whether the state was read during `forward`."""
+    """Runs one step in which the peers heal. Reports whether the state was read during the forward pass."""
     import torch
 
     forward, served = threading.Event(), threading.Event()
@@ -339,7 +342,7 @@ def donor(use_async_quorum: bool) -> None:
         return {"weights": 1}
 
     manager = _manager(
-        "mended", state_dict=state, load_state_dict=len, init_sync=True, use_async_quorum=use_async_quorum
+        "patched", state_dict=state, load_state_dict=len, init_sync=True, use_async_quorum=use_async_quorum
     )
     if use_async_quorum:
         forward.set()  # the call returns at once, and this thread goes on to the forward pass
@@ -355,20 +358,20 @@ def donor(use_async_quorum: bool) -> None:
 
 def view() -> None:
     """The Lighthouse's page, read before and after a quorum."""
-    from slurm_ft.train import ft
+    from slurm_ft.train import lighthouse
 
-    manager = _manager("mended")
-    url = ft.lighthouse_url()
-    while not (before := ft.view_lighthouse(url)) or not before.replicas:
+    manager = _manager("patched")
+    url = lighthouse.configured_url()
+    while not (before := lighthouse.fetch_status(url)) or not before.replicas:
         pass
     manager.start_quorum()
     manager.should_commit()
-    after = ft.view_lighthouse(url)
+    after = lighthouse.fetch_status(url)
     assert after is not None
     steps = {name.split(":")[0]: step for name, step in after.members.items()}
     send("view", before=[len(before.training), sorted(before.replicas)], after=steps)
     assert after.training == set(after.members)
-    assert ft.view_lighthouse("http://127.0.0.1:1") is None
+    assert lighthouse.fetch_status("http://127.0.0.1:1") is None
     manager.shutdown(wait=False)
 
 
@@ -379,9 +382,9 @@ def peer_states() -> None:
     """Model and optimizer state: sent without copies, loaded in place, refused when it is another model's."""
     import torch
 
-    from slurm_ft.train import titan_state
+    from slurm_ft.train.titan import state as titan_state
 
-    def made(seed: int) -> Any:
+    def create(seed: int) -> Any:
         torch.manual_seed(seed)
         model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.1 * seed)
@@ -391,13 +394,13 @@ def peer_states() -> None:
             optimizer.zero_grad()
         return model, optimizer
 
-    (donor_model, donor_optimizer), (model, optimizer) = made(3), made(1)
+    (donor_model, donor_optimizer), (model, optimizer) = create(3), create(1)
     state = titan_state.model_state([donor_model])
     assert state[0]["0.weight"].data_ptr() == donor_model[0].weight.data_ptr()
-    places = [parameter.data_ptr() for parameter in model.parameters()]
+    pointers = [parameter.data_ptr() for parameter in model.parameters()]
     titan_state.load_model_state([model], state)
     titan_state.load_optimizer_state(optimizer, titan_state.optimizer_state(donor_optimizer))
-    assert places == [parameter.data_ptr() for parameter in model.parameters()]
+    assert pointers == [parameter.data_ptr() for parameter in model.parameters()]
     assert digest([model]) == digest([donor_model])
     assert "1.running_mean" in state[0]
     assert optimizer.param_groups[0]["lr"] == donor_optimizer.param_groups[0]["lr"]
@@ -412,9 +415,9 @@ def peer_states() -> None:
 
 
 def texts(folder: str, wanted: list[str]) -> None:
-    from slurm_ft.train import titan_parts
+    from slurm_ft.train.titan import text_loader
 
-    assert list(titan_parts._texts(Path(folder))) == wanted
+    assert list(text_loader._texts(Path(folder))) == wanted
 
 
 def loader(folder: str) -> None:
@@ -422,17 +425,17 @@ def loader(folder: str) -> None:
     import torch
 
     from slurm_ft.errors import UsageError
-    from slurm_ft.train import titan_parts
+    from slurm_ft.train.titan import text_loader
 
     class Letters:
         def encode(self, text: str, add_bos: bool, add_eos: bool) -> list[int]:
             return [ord(letter) for letter in text]
 
-    def made(rank: int, seed: int = 1, path: str = folder, seq_len: int = 8) -> Any:
-        config = titan_parts.TextLoader.Config(dataset_path=path, seed=seed)
+    def create(rank: int, seed: int = 1, path: str = folder, seq_len: int = 8) -> Any:
+        config = text_loader.TextLoader.Config(dataset_path=path, seed=seed)
         return config.build(dp_world_size=2, dp_rank=rank, tokenizer=Letters(), seq_len=seq_len, local_batch_size=2)
 
-    one, again, other, reseeded = made(0), made(0), made(1), made(0, seed=2)
+    one, again, other, reseeded = create(0), create(0), create(1), create(0, seed=2)
     first = [next(iter_) for iter_ in [iter(one)] for _ in range(5)]
     again.load_state_dict({"sequences": 6})
     inputs, labels = next(iter(again))
@@ -449,7 +452,7 @@ def loader(folder: str) -> None:
     assert len(set(seen)) == len(seen)
     for bad in ({"path": folder + "/absent"}, {"seq_len": 10_000}):
         try:
-            made(0, **bad)  # type: ignore[arg-type]
+            create(0, **bad)  # type: ignore[arg-type]
         except UsageError as refusal:
             assert refusal.hint
         else:
@@ -462,16 +465,16 @@ def devices() -> None:
     import torch.distributed
     from torchtitan.tools import utils
 
-    from slurm_ft.train import titan_cpu
+    from slurm_ft.train.patches import torchtitan_compat
 
-    assert utils.device_type == "cpu" and isinstance(utils.device_module, titan_cpu.CpuDevice)
+    assert utils.device_type == "cpu" and isinstance(utils.device_module, torchtitan_compat.CpuDevice)
     assert utils.device_module.get_device_properties().total_memory > 0
     assert utils.device_module.is_available() == torch.cpu.is_available()
     assert hasattr(torch.distributed, "set_timeout")
     before = utils.device_module
-    titan_cpu.has_accelerator = lambda: True
+    torchtitan_compat.has_accelerator = lambda: True
     utils.device_type, utils.device_module = "cuda", None
-    titan_cpu.install()
+    torchtitan_compat.install()
     assert utils.device_type == "cuda" and utils.device_module is None
     utils.device_module = before
 
@@ -480,82 +483,76 @@ def run_ends(folder: str) -> None:
     """The end of a run counts for those with as many steps, and not for a later session in the same folder."""
     from pathlib import Path
 
-    from slurm_ft.train import titan_state
-
-    place = titan_state.TrainerPlace(fault_tolerant=True, run=Path(folder))
-    assert not titan_state.is_over(place, 10)
+    info = RankInfo(fault_tolerant=True, run=Path(folder))
+    assert not completion.is_finished(info, 10)
     session = Path(folder) / "session.json"
-    titan_state.mark_end(place, 10)
-    assert titan_state.is_over(place, 10)  # a folder without a session, of a rank that was started by hand
+    completion.mark_finished(info, 10)
+    assert completion.is_finished(info, 10)  # a folder without a session, of a rank that was started by hand
     session.write_text('{"id": "first"}')
-    titan_state.mark_end(place, 10)
-    assert titan_state.is_over(place, 10) and not titan_state.is_over(place, 11)
+    completion.mark_finished(info, 10)
+    assert completion.is_finished(info, 10) and not completion.is_finished(info, 11)
     session.write_text('{"id": "second"}')
-    assert not titan_state.is_over(place, 10)
-    titan_state.mark_end(titan_state.TrainerPlace(), 10)  # no run folder: nothing happens
+    assert not completion.is_finished(info, 10)
+    completion.mark_finished(RankInfo(), 10)  # no run folder: nothing happens
 
 
 def end_without_a_disk(folder: str) -> None:
     """The run folder's `titan` cannot be made. One warning says so, and nothing is raised."""
     import logging
 
-    from slurm_ft.train import titan_state
-
-    place = titan_state.TrainerPlace(fault_tolerant=True, run=Path(folder))
+    info = RankInfo(fault_tolerant=True, run=Path(folder))
     (Path(folder) / "titan").touch()
-    told: list[logging.LogRecord] = []
-    titan_state.logger.addFilter(lambda record: told.append(record) or False)
-    titan_state.mark_end(place, 10)
-    [warning] = told
+    records: list[logging.LogRecord] = []
+    completion.logger.addFilter(lambda record: records.append(record) or False)
+    completion.mark_finished(info, 10)
+    [warning] = records
     assert warning.levelname == "WARNING" and "finished.json: File exists" in warning.getMessage()
-    assert not titan_state.is_over(place, 10)
+    assert not completion.is_finished(info, 10)
 
 
 def steps_are_counted() -> None:
-    """After all replicas have begun again at once, and for one that came late into the first interval of others."""
+    """Checks the step count after all replicas have restarted, and for a late replica in the first interval."""
     from types import SimpleNamespace
 
-    from slurm_ft.train.titan_ft import Trainer
+    from slurm_ft.train.titan.trainer import Trainer
 
     def trainer(step: int, synchronised: int, first: int) -> Any:
         manager = SimpleNamespace(current_step=lambda: synchronised, num_participants=lambda: 2)
-        known = {"_sync": object(), "interval": 6, "_first_step": first, "_heals": lambda: 0, "_heals_before_sync": 0}
+        known = {"sync": object(), "interval": 6, "step_offset": first, "heal_count": int, "_heals_before_sync": 0}
         return SimpleNamespace(manager=manager, step=step, _boundary=step - step % 6, **known)
 
     again = trainer(step=1, synchronised=1, first=0)
-    Trainer._align(again, begun_again=True)
+    Trainer._align(again, all_restarted=True)
     assert again.step == 1  # and not 6: nobody has trained an interval
-    after = trainer(step=6, synchronised=2, first=again._first_step)
-    Trainer._align(after, begun_again=False)
+    after = trainer(step=6, synchronised=2, first=again.step_offset)
+    Trainer._align(after, all_restarted=False)
     assert after.step == 6
     late = trainer(step=1, synchronised=1, first=0)
-    Trainer._align(late, begun_again=False)
+    Trainer._align(late, all_restarted=False)
     assert late.step == 6
 
 
 class Vote(NamedTuple):
-    """How a synchronisation of a `scripted` trainer goes. It takes the state of a donor, if of one, where its reduction
-    begins, or with `again` in a second try."""
+    """A scripted sync step. A heal from `donor` happens at the start of the all-reduce, or with `again` in a retry."""
 
     committed: bool
     donor: tuple[int, int] | None = None
-    """Its step and its Manager's."""
+    """The donor's training step and sync step."""
     again: bool = False
 
 
 def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "diloco") -> Any:
-    """A trainer in its loop, without a model. `trained` are its steps, `told` is where it stands after each vote: its
-    step and that of its learning rate."""
+    """Returns a trainer without a model. `trained` lists its steps, and `history` its step and scheduler step after
+    each vote."""
     from types import SimpleNamespace
 
-    from slurm_ft.train.titan_ft import Trainer
-    from slurm_ft.train.titan_state import TrainerPlace
+    from slurm_ft.train.titan.trainer import Trainer
 
     class Scripted(Trainer):
         manager = _ranks = None
 
         def __init__(self) -> None:
-            self.votes, self.trained, self.told, self.rate, self.resumed = list(votes), [], [], 0, 0
+            self.votes, self.trained, self.history, self.rate, self.resumed = list(votes), [], [], 0, 0
             self.reducing = False
             self.manager = SimpleNamespace(syncs=0, committed=False, heals=0, step=0, num_participants=lambda: 2)
             self.manager.current_step = lambda: self.manager.step
@@ -563,14 +560,14 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             sync = SimpleNamespace(
                 _sync_every=interval, _fragment_sync_delay=delay, _local_step=0, _fragments=[fragment]
             )
-            self._sync = sync if kind == "diloco" else None
-            self._keeping = SimpleNamespace(pending=False, settled=lambda: None)
+            self.sync = sync if kind == "diloco" else None
+            self._kept_state = SimpleNamespace(pending=False, commit=lambda: None)
             self.gc_handler = SimpleNamespace(run=lambda step: None)
-            self.place, self.batch_generator = TrainerPlace(), lambda _: None
+            self.info, self.batch_generator = RankInfo(), lambda _: None
             self.dataloader, self.manager.data_ended = SimpleNamespace(rewind=lambda: None), False
             self.config = SimpleNamespace(training=SimpleNamespace(steps=1000))
-            self.step = self._committed_step = self._first_step = self._heals_before_sync = self._syncs_seen = 0
-            self._peers_were_at, self._found_nobody = 9, False
+            self.step = self.committed_step = self.step_offset = self._heals_before_sync = self._syncs_seen = 0
+            self._peer_sync_step, self._found_no_donor = 9, False
 
         def run(self, start: str) -> None:
             if start == "late":
@@ -582,14 +579,14 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
 
         def train_step(self, _: Any) -> None:
             self.trained.append(self.step)
-            place = 1 if self._sync is None else self._sync._local_step + 1
-            every = interval if self._sync is not None else 1
-            if place == every - delay:
+            position = 1 if self.sync is None else self.sync._local_step + 1
+            every = interval if self.sync is not None else 1
+            if position == every - delay:
                 self.reducing = True
                 self.heal(again=False)
-            if self._sync is not None:
-                self._sync._local_step = place % every
-            if place == every:
+            if self.sync is not None:
+                self.sync._local_step = position % every
+            if position == every:
                 assert self.reducing, "nothing was reduced"
                 self.reducing = False
                 self.heal(again=True)
@@ -605,71 +602,71 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             manager = self.manager
             manager.syncs, manager.committed, manager.step = manager.syncs + 1, committed, manager.step + committed
 
-        def _settle(self) -> bool:
-            synced = super()._settle()
+        def _finish_step(self) -> bool:
+            synced = super()._finish_step()
             if synced:
-                self.told.append((self.step, self.rate))
+                self.history.append((self.step, self.rate))
             return synced
 
-        def _set_schedules(self, step: int) -> None:
+        def set_schedules(self, step: int) -> None:
             self.rate = step
 
         def _resume(self) -> bool:
             self.resumed += 1
             return False
 
-        def _left_behind(self) -> bool:
+        def _peers_finished(self) -> bool:
             return False
 
-        def _tell_checksum(self) -> None: ...
+        def _log_checksum(self) -> None: ...
         def _after_commit(self, data_ended: bool) -> None: ...
 
     return Scripted()
 
 
 def healed_and_not_committed() -> None:
-    """It goes back to where its donor does, with the same learning rate; and again when the next vote fails."""
+    """A healed replica rolls back to its donor's step and learning rate, after each failed vote."""
     for delay in range(6):
         fails = [Vote(False, donor=(18 - delay, 2)), Vote(False), Vote(False), Vote(True), Vote(True)]
         trainer = scripted(fails, 6, delay)
         trainer.run("late")
-        assert trainer.told == [(12, 12)] * 3 + [(18, 18), (24, 24)], (delay, trainer.told)
+        assert trainer.history == [(12, 12)] * 3 + [(18, 18), (24, 24)], (delay, trainer.history)
     trainer = scripted([Vote(False, donor=(8, 7)), Vote(False), Vote(True)], 1, kind="per-step")
     trainer.run("late")
-    assert trainer.told == [(7, 7), (7, 7), (8, 8)], trainer.told
+    assert trainer.history == [(7, 7), (7, 7), (8, 8)], trainer.history
 
 
 def healed_in_a_second_try() -> None:
-    """The donor's state is that of where its reduction began, and the commit is that of the boundary after it."""
+    """The donor's state dates from the start of its all-reduce, and the commit belongs to the next boundary."""
     for delay in range(6):
         trainer = scripted([Vote(True), Vote(True, donor=(18 - delay, 2), again=True), Vote(True)], 6, delay)
         trainer.run("together")
-        assert trainer.told == [(6, 6), (18, 18), (24, 24)], (delay, trainer.told)
+        assert trainer.history == [(6, 6), (18, 18), (24, 24)], (delay, trainer.history)
         trainer = scripted([Vote(True), Vote(False, donor=(18 - delay, 2), again=True), Vote(True)], 6, delay)
         trainer.run("together")
-        assert trainer.told == [(6, 6), (12, 12), (18, 18)], (delay, trainer.told)
+        assert trainer.history == [(6, 6), (12, 12), (18, 18)], (delay, trainer.history)
 
 
 def late_until_committed() -> None:
-    """A vote that failed says nothing of peers: the one after it looks for a save, and those after a commit do not."""
+    """A late replica checks for a checkpoint at its first commit only, and only if it was not healed."""
     trainer = scripted([Vote(False), Vote(False), Vote(True), Vote(True)])
     trainer.run("late")
-    assert trainer.resumed == 1 and trainer.told[-2:] == [(6, 6), (12, 12)], trainer.told
+    assert trainer.resumed == 1 and trainer.history[-2:] == [(6, 6), (12, 12)], trainer.history
     healed = scripted([Vote(False, donor=(18, 2)), Vote(True)])
     healed.run("late")
     assert healed.resumed == 0
 
 
-def begun_again_with_a_delay() -> None:
-    """However long a reduction may take: all have begun again at once, and each synchronisation has a reduction."""
+def all_restart_with_a_delay() -> None:
+    """After all replicas restart, each commit has an all-reduce, for every interval and delay."""
     for interval in range(1, 8):
         for delay in range(interval):
             trainer = scripted([Vote(True)] * 3, interval, delay)
             trainer.run("late")
-            first, *later = (step for step, _ in trainer.told)
+            first, *later = (step for step, _ in trainer.history)
             boundary = first // interval * interval
-            assert first in (0, delay + 1) and later == [boundary + interval, boundary + 2 * interval], trainer.told
-            assert all(step == rate for step, rate in trainer.told), trainer.told
+            assert first in (0, delay + 1) and later == [boundary + interval, boundary + 2 * interval], trainer.history
+            assert all(step == rate for step, rate in trainer.history), trainer.history
             assert trainer.trained[delay + 1] == first + 1
 
 
@@ -684,17 +681,17 @@ def disk_steps() -> None:
             trainer.step = step
             return True
 
-        trainer._storage, trainer._keeping.kept = SimpleNamespace(load=load), SimpleNamespace(begin=lambda: None)
+        trainer._storage, trainer._kept_state.kept = SimpleNamespace(load=load), SimpleNamespace(begin=lambda: None)
         trainer._load(loaded)
-        assert (trainer.step, trainer._committed_step, trainer._first_step) == (ends, ends, ends // 8 * 8)
+        assert (trainer.step, trainer.committed_step, trainer.step_offset) == (ends, ends, ends // 8 * 8)
         trainer.run("together")
 
 
 def commits() -> None:
-    """Commits steps for ever, with whoever is there."""
+    """Commits steps with any quorum until it is killed."""
     import torch
 
-    manager = _manager("mended", 5.0, state_dict=lambda: {"x": torch.ones(3)}, load_state_dict=len)
+    manager = _manager("patched", 5.0, state_dict=lambda: {"x": torch.ones(3)}, load_state_dict=len)
     while True:
         manager.start_quorum()
         manager.allreduce(torch.ones(3)).wait()
@@ -704,31 +701,30 @@ def commits() -> None:
 
 
 def addresses() -> None:
-    """The first host of a replica is known by MASTER_ADDR; another one by the way it would go there."""
+    """The first node of a replica advertises MASTER_ADDR, and others the source address of their route to it."""
     import socket
 
-    from slurm_ft.train import ft
+    from slurm_ft.train import ft, lighthouse
 
     assert ft.own_address({"MASTER_ADDR": "node7", "RANK": "1", "LOCAL_WORLD_SIZE": "2"}) == "node7"
     away = {"RANK": "2", "LOCAL_WORLD_SIZE": "2"}
     assert ft.own_address({"MASTER_ADDR": "127.0.0.1", **away}) == "127.0.0.1"
     assert ft.own_address({"MASTER_ADDR": "no.such.host.invalid", **away}) == socket.gethostname()
     assert ft.own_address({}) == socket.gethostname()
-    assert ft.read_status("<html>something else</html>") == ft.LighthouseView()
+    assert lighthouse.parse_status("<html>something else</html>") == lighthouse.Status()
 
 
-def places() -> None:
+def rank_info() -> None:
     from slurm_ft.errors import UsageError
-    from slurm_ft.train.titan_state import TrainerPlace
 
-    alone = TrainerPlace.of({})
+    alone = RankInfo.from_environ({})
     assert not alone.fault_tolerant and str(alone.folder) == "outputs"
     full = {"TORCHFT_LIGHTHOUSE": "http://x", "REPLICA_GROUP_ID": "2", "NUM_REPLICA_GROUPS": "4", "RANK": "1"}
-    place = TrainerPlace.of({**full, "SLURM_FT_RUN": "/r", "SLURM_FT_MIN_REPLICAS": "3", "WORLD_SIZE": "8"})
-    assert (place.replica, place.replicas, place.min_replicas, place.rank, place.ranks) == (2, 4, 3, 1, 8)
-    assert place.fault_tolerant and str(place.folder) == "/r/titan"
+    info = RankInfo.from_environ({**full, "SLURM_FT_RUN": "/r", "SLURM_FT_MIN_REPLICAS": "3", "WORLD_SIZE": "8"})
+    assert (info.replica, info.replicas, info.min_replicas, info.rank, info.ranks) == (2, 4, 3, 1, 8)
+    assert info.fault_tolerant and str(info.folder) == "/r/titan"
     try:
-        TrainerPlace.of({"REPLICA_GROUP_ID": "two"})
+        RankInfo.from_environ({"REPLICA_GROUP_ID": "two"})
     except UsageError as refusal:
         assert "REPLICA_GROUP_ID" in str(refusal)
     else:
@@ -736,10 +732,11 @@ def places() -> None:
 
 
 def starts() -> None:
-    """A member of the last quorum counts as training once it is heard while we look, not for what it was."""
+    """A member of the last quorum counts as training only after a new heartbeat."""
     from types import SimpleNamespace
 
-    from slurm_ft.train import ft, titan_ft, titan_state
+    from slurm_ft.train import lighthouse
+    from slurm_ft.train.titan import trainer as titan_trainer
 
     now = 0.0
 
@@ -747,33 +744,33 @@ def starts() -> None:
         nonlocal now
         now += seconds
 
-    titan_ft.time = SimpleNamespace(monotonic=lambda: now, sleep=sleep)
+    titan_trainer.time = SimpleNamespace(monotonic=lambda: now, sleep=sleep)
     config = SimpleNamespace(
         training=SimpleNamespace(steps=9), fault_tolerance=SimpleNamespace(gather_s=20.0)
     )  # fmt: skip
-    place = titan_state.TrainerPlace.of({"REPLICA_GROUP_ID": "0", "NUM_REPLICA_GROUPS": "2"})
+    info = RankInfo.from_environ({"REPLICA_GROUP_ID": "0", "NUM_REPLICA_GROUPS": "2"})
 
-    def start(last_heard: Callable[[], float]) -> tuple[str, float]:
+    def start(last_heartbeat: Callable[[], float]) -> tuple[str, float]:
         nonlocal now
         now = 0.0
         beats = {"replica_0:new": 0.0, "replica_1:new": 0.0}
-        ft.view_lighthouse = lambda url: ft.LighthouseView(
-            {"replica_1:old": 3}, {**beats, "replica_1:old": now - last_heard()}
+        lighthouse.fetch_status = lambda url: lighthouse.Status(
+            {"replica_1:old": 3}, {**beats, "replica_1:old": now - last_heartbeat()}
         )
-        return titan_ft.Trainer._look_around(SimpleNamespace(place=place, config=config)), now
+        return titan_trainer.Trainer._probe_peers(SimpleNamespace(info=info, config=config)), now
 
     dead = start(lambda: -0.01)
-    assert dead[0] == "together" and dead[1] < ft.FRESH_SECONDS + titan_ft.POLL_SECONDS
+    assert dead[0] == "together" and dead[1] < lighthouse.MAX_HEARTBEAT_AGE + titan_trainer.POLL_SECONDS
     alive = start(lambda: now - 0.03)
-    assert alive[0] == "late 3" and alive[1] <= titan_ft.POLL_SECONDS
+    assert alive[0] == "late 3" and alive[1] <= titan_trainer.POLL_SECONDS
     assert start(lambda: -5.0) == ("together", 0.0)
 
 
 def curves(folder: Path) -> None:
-    """Of each step TensorBoard shows what was done last: by the next attempt, or by the same that had to go back."""
+    """TensorBoard shows the last value of each step, after a restart or a rollback."""
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    from slurm_ft.train.titan_parts import TensorBoard
+    from slurm_ft.train.titan.metrics import TensorBoard
 
     def log(writer: Any, steps: range, value: float) -> None:
         for step in steps:
@@ -791,3 +788,10 @@ def curves(folder: Path) -> None:
     for name in ("loss", "validation"):
         values = [(item.step, item.value) for item in shown.Scalars(name)]
         assert values == [(step, 1 if step < 6 else 2 if step < 9 else 4) for step in range(1, 15)], values
+
+
+def former_modules() -> None:
+    from slurm_ft.train import config_registry, titan_ft, titan_parts
+
+    config = config_registry.llama3_debugmodel()
+    assert isinstance(config, titan_ft.Trainer.Config) and isinstance(config.dataloader, titan_parts.TextLoader.Config)

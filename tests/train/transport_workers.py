@@ -1,4 +1,4 @@
-"""What the tests of the checkpoint transport do, in processes that have torch."""
+"""TCP scenarios for test_transport.py. Each runs in a forked process."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from slurm_ft.train import transport_chunks
 from slurm_ft.train.transport import PeerGone, PeerTransport, Refused, TransportError
-from slurm_ft.train.transport_chunks import ChunkRow, byte_view
-from slurm_ft.train.transport_wire import put_together, take_apart
+from slurm_ft.train.transport import chunks as transport_chunks
+from slurm_ft.train.transport.chunks import ChunkedTensors, byte_view
+from slurm_ft.train.transport.skeleton import flatten, unflatten
 
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32
 LONG = timedelta(seconds=20)
@@ -31,13 +31,13 @@ SOON = timedelta(seconds=0.5)
 Transport = PeerTransport[Any]
 
 
-def pretend_a_gpu() -> None:
-    """Some of all tensors count as on a GPU from now on: their bytes are copied to host memory and back."""
+def simulate_gpu() -> None:
+    """Treats some tensors as GPU tensors, so that they pass through the staging buffers."""
     transport_chunks.on_gpu = lambda tensor: tensor.nbytes % 3 != 1
 
 
-def make(key: bytes = KEY, **named: Any) -> Transport:
-    return PeerTransport(LONG, host="127.0.0.1", key=key, **named)
+def make(key: bytes = KEY, **kwargs: Any) -> Transport:
+    return PeerTransport(LONG, host="127.0.0.1", key=key, **kwargs)
 
 
 def bits(tensor: torch.Tensor) -> bytes:
@@ -60,8 +60,11 @@ def same(one: Any, other: Any) -> bool:
 
 
 def big_state(seed: int, numbers: int = 3000) -> dict[str, Any]:
-    dice = torch.Generator().manual_seed(seed)
-    return {"user": {"w": torch.randn(numbers, generator=dice), "b": torch.randn(77, generator=dice)}, "step": seed}
+    generator = torch.Generator().manual_seed(seed)
+    return {
+        "user": {"w": torch.randn(numbers, generator=generator), "b": torch.randn(77, generator=generator)},
+        "step": seed,
+    }
 
 
 DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64, torch.uint8, torch.bool]
@@ -70,9 +73,9 @@ DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int
 @st.composite
 def tensors(draw: Any) -> torch.Tensor:
     shape = draw(st.lists(st.integers(0, 6), max_size=3))
-    dice = torch.Generator().manual_seed(draw(st.integers(0, 9)))
+    generator = torch.Generator().manual_seed(draw(st.integers(0, 9)))
     dtype = draw(st.sampled_from([*DTYPES, torch.complex64]))
-    tensor = (torch.randn(shape, generator=dice) * 100).to(dtype)
+    tensor = (torch.randn(shape, generator=generator) * 100).to(dtype)
     change = draw(st.sampled_from(["none", "transpose", "skip", "parameter", "conj"]))
     if change == "transpose" and tensor.ndim >= 2:
         return tensor.transpose(0, -1)
@@ -104,7 +107,7 @@ def any_state_arrives() -> None:
     @given(state=STATES, chunk=st.integers(1, 300), connections=st.integers(1, 4), in_place=st.booleans())
     @example(state=torch.ones(2, dtype=torch.bfloat16)[::2], chunk=1, connections=1, in_place=False)
     def arrives(state: Any, chunk: int, connections: int, in_place: bool) -> None:
-        own = put_together(take_apart(state)[0])[0]
+        own = unflatten(flatten(state)[0])[0]
         receiver.into, receiver._connections, donor._chunk_bytes = (
             (lambda: own) if in_place else None,
             connections,
@@ -127,14 +130,14 @@ def _without_wrappers(value: Any) -> Any:
     return type(value)(map(_without_wrappers, value)) if type(value) in (list, tuple) else value
 
 
-def rows_are_cut_exactly() -> None:
+def chunks_cover_all_bytes() -> None:
     @settings(max_examples=200, deadline=None, derandomize=True)
     @given(st.lists(st.integers(0, 40), max_size=8), st.integers(1, 50))
     def cut(sizes: list[int], chunk: int) -> None:
         made = [torch.arange(size, dtype=torch.uint8) for size in sizes]
-        row = ChunkRow(made, chunk)
+        row = ChunkedTensors(made, chunk)
         whole = b"".join(bits(tensor) for tensor in made)
-        chunks = [b"".join(row.pieces(number)) for number in range(row.chunks)]
+        chunks = [b"".join(row.buffers(number)) for number in range(row.chunks)]
         assert b"".join(chunks) == whole and row.bytes == len(whole)
         assert all(len(part) == chunk for part in chunks[:-1]) and all(chunks)
 
@@ -142,7 +145,7 @@ def rows_are_cut_exactly() -> None:
 
 
 def written_in_place() -> None:
-    """What fits is received where it will be used; what does not is new."""
+    """Matching tensors are received in place, and the others are allocated."""
     donor, sent = make(chunk_bytes=500), {"w": torch.randn(999), "v": torch.randn(5, 5), "n": torch.zeros(3)}
     own = {"w": torch.zeros(999), "v": torch.zeros(5, 5).t(), "n": torch.zeros(4)}
     receiver = make(into=lambda: own)
@@ -153,24 +156,24 @@ def written_in_place() -> None:
     assert not own["v"].any() and len(own["n"]) == 4
 
 
-def nothing_without_the_secret() -> None:
+def peers_without_the_secret_are_rejected() -> None:
     donor = make()
     donor.send_checkpoint([1], 1, big_state(1), LONG)
     for key in (OTHER_KEY, b""):
         with expect(PeerGone, "secret"):
             make(key).recv_checkpoint(0, donor.metadata(), 1, LONG)
-    # Who says nothing right gets a greeting with a random number, and is hung up on.
-    for words in (b"GET / HTTP/1.0\r\n\r\n" * 10, bytes(64), b"\xff" * 64):
+    # An unauthenticated client receives only the greeting and a nonce.
+    for text in (b"GET / HTTP/1.0\r\n\r\n" * 10, bytes(64), b"\xff" * 64):
         with socket.create_connection(("127.0.0.1", donor._donor.port)) as stranger:
-            stranger.sendall(words)
-            heard = b""
+            stranger.sendall(text)
+            received = b""
             with contextlib.suppress(ConnectionError):
                 while part := stranger.recv(65536):
-                    heard += part
-            assert len(heard) <= 53, heard
-    # And none of this keeps the rightful one away.
+                    received += part
+            assert len(received) <= 53, received
+    # A legitimate receiver still succeeds.
     assert same(make().recv_checkpoint(0, donor.metadata(), 1, LONG), big_state(1))
-    # A false donor is found out before anything it says is read.
+    # A donor with the wrong key is rejected before its data is read.
     false = make(OTHER_KEY)
     false.send_checkpoint([1], 1, big_state(2), LONG)
     with expect(TransportError, "secret"):
@@ -194,12 +197,12 @@ def a_donor_that_repeats_our_proof_is_refused() -> None:
             make().recv_checkpoint(0, f"slurm-ft://127.0.0.1:{server.getsockname()[1]}", 1, LONG)
 
 
-def only_the_step_that_was_asked_for() -> None:
+def only_the_requested_step_is_served() -> None:
     donor = make()
     with expect((Refused, TimeoutError), "time"):
         make().recv_checkpoint(0, donor.metadata(), 5, SOON)
     donor.send_checkpoint([1], 5, big_state(5), LONG)
-    with expect(Refused, "step 5 and not 6"):
+    with expect(Refused, "step 5, not 6"):
         make().recv_checkpoint(0, donor.metadata(), 6, LONG)
     assert same(make().recv_checkpoint(0, donor.metadata(), 5, LONG), big_state(5))
     donor.disallow_checkpoint()
@@ -213,15 +216,15 @@ def only_the_step_that_was_asked_for() -> None:
         make().recv_checkpoint(0, "http://127.0.0.1:80/checkpoint/", 6, LONG)
 
 
-class DyingRow(ChunkRow):
-    """Ends its process at the seventh chunk that is asked for, whichever it is: some were given by then."""
+class DyingRow(ChunkedTensors):
+    """Kills its process at the seventh requested chunk."""
 
     asked = itertools.count(1)
 
-    def pieces(self, chunk: int) -> list[memoryview]:
+    def buffers(self, chunk: int) -> list[memoryview]:
         if next(self.asked) == 7:
             os.kill(os.getpid(), signal.SIGKILL)
-        return super().pieces(chunk)
+        return super().buffers(chunk)
 
 
 @contextlib.contextmanager
@@ -232,9 +235,9 @@ def dying_donor(state: Any, step: int) -> Iterator[str]:
     if not pid:
         donor = make(chunk_bytes=1000)
         donor.send_checkpoint([1], step, state, LONG)
-        offer = donor._donor._offer
-        assert offer is not None
-        offer.row.__class__ = DyingRow
+        served = donor._donor._served
+        assert served is not None
+        served.data.__class__ = DyingRow
         there.sendall(donor.metadata().encode())
         time.sleep(60)
         os._exit(1)
@@ -244,7 +247,7 @@ def dying_donor(state: Any, step: int) -> Iterator[str]:
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGKILL
 
 
-def a_donor_dies_and_another_goes_on() -> None:
+def transfer_resumes_from_another_donor() -> None:
     state = big_state(3)
     for in_place in (False, True):
         own = big_state(9)
@@ -254,19 +257,19 @@ def a_donor_dies_and_another_goes_on() -> None:
             with expect(PeerGone, ""):
                 receiver.recv_checkpoint(0, address, 3, LONG)
             assert time.monotonic() - began < LONG.total_seconds() / 2
-        kept = receiver._kept
-        assert kept is not None and 0 < len(kept.chunks) < kept.row.chunks
-        arrived = sum(len(piece) for chunk in kept.chunks for piece in kept.row.pieces(chunk))
+        partial = receiver._partial
+        assert partial is not None and 0 < len(partial.chunks) < partial.data.chunks
+        arrived = sum(len(buffer) for chunk in partial.chunks for buffer in partial.data.buffers(chunk))
         assert receiver.torn == in_place
         second = make(chunk_bytes=1000)
         second.send_checkpoint([1], 3, state, LONG)
         assert same(receiver.recv_checkpoint(0, second.metadata(), 3, LONG), state)
-        assert receiver.bytes_received == kept.row.bytes - arrived  # not one byte twice
+        assert receiver.bytes_received == partial.data.bytes - arrived  # not one byte twice
         assert not receiver.torn and (not in_place or same(own["user"], state["user"]))
 
 
-def what_was_kept_is_not_taken_for_another_steps() -> None:
-    """The next donor may be a step further: what differs is sent, whatever has arrived before."""
+def stale_chunks_are_fetched_again() -> None:
+    """The second donor is one step ahead, so the chunks from the first do not match."""
     receiver = make(connections=1)
     with dying_donor(big_state(3), 3) as address, expect(PeerGone, ""):
         receiver.recv_checkpoint(0, address, 3, LONG)
@@ -276,8 +279,7 @@ def what_was_kept_is_not_taken_for_another_steps() -> None:
 
 
 class Cutter:
-    """A proxy before a donor that breaks each of the first `cuts` connections after some bytes. The first `mute` are
-    accepted, and nothing comes of them."""
+    """A proxy that breaks the first `cuts` connections after some bytes, and never responds to the first `mute`."""
 
     def __init__(self, donor: Transport, cuts: int, after: int, mute: int = 0) -> None:
         self._target, self._cuts, self._after = ("127.0.0.1", donor._donor.port), cuts, after
@@ -309,19 +311,19 @@ class Cutter:
                 end.shutdown(socket.SHUT_RDWR)
 
 
-def a_broken_connection_goes_on() -> None:
+def broken_connection_resumes() -> None:
     donor = make(chunk_bytes=500)
     donor.send_checkpoint([1], 2, big_state(2, 20_000), LONG)
     cutter, receiver = Cutter(donor, cuts=5, after=9000), make(connections=2)
     assert same(receiver.recv_checkpoint(0, cutter.address, 2, LONG), big_state(2, 20_000))
     assert cutter.connections > 5
-    kept = 80_000 + 77 * 4
-    assert receiver.bytes_received == kept  # whole chunks only are counted, and each once
+    partial = 80_000 + 77 * 4
+    assert receiver.bytes_received == partial  # whole chunks only are counted, and each once
 
 
-def a_donor_that_is_slow_to_greet_is_asked_again() -> None:
-    """Its host may be so busy that the handshake takes longer than a handshake may."""
-    from slurm_ft.train import transport_wire as wire
+def slow_handshake_is_retried() -> None:
+    """A busy donor may exceed the handshake timeout."""
+    from slurm_ft.train.transport import wire
 
     donor = make()
     donor.send_checkpoint([1], 2, big_state(2), LONG)
@@ -339,19 +341,19 @@ def a_donor_that_is_slow_to_greet_is_asked_again() -> None:
 def a_damaged_chunk_is_noticed() -> None:
     donor = make(chunk_bytes=1000)
     donor.send_checkpoint([1], 2, big_state(2), LONG)
-    offer = donor._donor._offer
-    assert offer is not None
-    offer.digests[3] = bytes(16)[:-1] + b"x"
-    with expect(PeerGone, "chunk 3 arrived damaged"):
+    served = donor._donor._served
+    assert served is not None
+    served.digests[3] = bytes(16)[:-1] + b"x"
+    with expect(PeerGone, "chunk 3 has a wrong checksum"):
         make().recv_checkpoint(0, donor.metadata(), 2, LONG)
 
 
-def the_donor_waits_for_its_readers_but_not_for_ever() -> None:
+def donor_disconnects_a_stalled_receiver() -> None:
     donor = make(stall=3.0)
     donor.send_checkpoint([1], 2, big_state(2), LONG)
     receiver = make()
     hanging = socket.create_connection(("127.0.0.1", donor._donor.port))
-    from slurm_ft.train import transport_wire as wire
+    from slurm_ft.train.transport import wire
 
     connection = wire.Connection(hanging, time.monotonic() + 20, 20)
     wire.client_handshake(connection, KEY)
@@ -366,7 +368,7 @@ def the_donor_waits_for_its_readers_but_not_for_ever() -> None:
 
 
 class Trap:
-    """Unpickled, it would leave a mark."""
+    """Creates a directory when it is unpickled."""
 
     def __reduce__(self) -> Any:
         return os.mkdir, (os.path.join(tempfile.gettempdir(), "sft-trap"),)
@@ -381,13 +383,13 @@ def a_donor_cannot_run_code_here() -> None:
 
 
 def damaged_skeletons_are_errors() -> None:
-    good, _ = take_apart({"a": [torch.zeros(2), 1]})
+    good, _ = flatten({"a": [torch.zeros(2), 1]})
     for bad in ({}, {"?": 1}, {"d": 3}, {"x": {"n": 0}}, {"x": {"n": 0, "dtype": "zip", "shape": []}}, {"l": [1]}):
         with expect(TransportError, ""):
-            put_together(bad)
+            unflatten(bad)
     with expect(TransportError, ""):
-        put_together({"x": {"n": 5, "dtype": "float32", "shape": [1]}})
-    assert same(put_together(good)[0]["a"][1], 1)
+        unflatten({"x": {"n": 5, "dtype": "float32", "shape": [1]}})
+    assert same(unflatten(good)[0]["a"][1], 1)
 
 
 def dtensors_arrive() -> None:
@@ -410,7 +412,7 @@ def dtensors_arrive() -> None:
         dist.destroy_process_group()
 
 
-def secrets_are_read_with_care(folder: str) -> None:
+def secret_file_is_validated(folder: str) -> None:
     from slurm_ft.channel import make_keys
     from slurm_ft.errors import UsageError
     from slurm_ft.paths import RunPaths
@@ -450,25 +452,31 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
     manager = object.__new__(ft.Manager)
     manager.syncs, manager.heals, manager._errored, manager._min_replica_size = 0, 0, None, 1
     manager._client, manager._quorum_future, manager._may_heal = mock.Mock(quorum=None), None, False
-    manager._commit_failures = manager._borrowed_failures = 0
+    manager._commit_failures = manager._synthetic_failures = 0
     manager._checkpoint_transport = mock.Mock(torn=True, asked_while_torn=False)
-    with mock.patch.object(torchft.Manager, "should_commit", return_value=True), expect(RuntimeError, "half the peer"):
+    with (
+        mock.patch.object(torchft.Manager, "should_commit", return_value=True),
+        expect(RuntimeError, "partly overwritten"),
+    ):
         manager.should_commit()
     manager._errored = object()  # healing was tried and failed: vote no, and try again at the next quorum
     with mock.patch.object(torchft.Manager, "should_commit", return_value=False):
         assert manager.should_commit() is False
     manager._checkpoint_transport.asked_while_torn = True  # there is no peer that has more, and it is asked for half
-    with mock.patch.object(torchft.Manager, "should_commit", return_value=False), expect(RuntimeError, "half the peer"):
+    with (
+        mock.patch.object(torchft.Manager, "should_commit", return_value=False),
+        expect(RuntimeError, "partly overwritten"),
+    ):
         manager.should_commit()
 
 
 @contextlib.contextmanager
-def expect(kind: type[BaseException] | tuple[type[BaseException], ...], words: str) -> Iterator[None]:
+def expect(kind: type[BaseException] | tuple[type[BaseException], ...], text: str) -> Iterator[None]:
     import re
 
     try:
         yield
     except kind as error:
-        assert re.search(words, str(error)), error
+        assert re.search(text, str(error)), error
     else:
         raise AssertionError(f"no {kind} was raised")

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from slurm_ft.train import last_save, on_save, progress, report, saved
-from slurm_ft.train import saver as save
+from slurm_ft.train.saver import saver
 
 MODE = sys.argv[1]
 REPLICA, RANK = os.environ["SLURM_FT_REPLICA"], os.environ["RANK"]
@@ -27,7 +27,7 @@ def write(step):
 
 def write_in_background(step, request="", final=False):
     """As titan does: replica 0 writes for all."""
-    pending = save.saver().begin(step, request, final)
+    pending = saver().begin(step, request, final)
     if REPLICA == "0":
         threading.Thread(target=lambda: pending.finish(write(step), model="exported")).start()
     else:
@@ -41,7 +41,7 @@ if MODE == "callback":
 if MODE == "defaults":
     on_save(write, every=5, keep=1)
 if MODE == "trainer":
-    save.saver()
+    saver()
     progress.channel().send("quorum", quorum_id=1, step=0)
 step = last.step if (last := last_save()) else 0
 print("starts at", step, flush=True)
@@ -50,7 +50,7 @@ while not Path("finish").exists() and str(step) not in sys.argv[2:]:
     report(step=step, loss=float("nan") if Path("nan").exists() else 1.0)
     if MODE == "own" and step % 10 == 0:
         saved(step, write(step))
-    if MODE == "trainer" and (request := save.saver().waiting):
+    if MODE == "trainer" and (request := saver().waiting):
         write_in_background(step, request)
     time.sleep(0.02)
 if MODE != "trainer":
@@ -60,4 +60,4 @@ elif REPLICA == "0":
 else:
     while Path("hold").exists() and not Path("leave").exists():
         time.sleep(0.02)
-    save.saver().expect_final(step)
+    saved(step, wrote=False, final=True)

@@ -14,7 +14,9 @@ import signal
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.train import config_registry, ft, titan_ft, titan_state
+from slurm_ft.train import config_registry, ft
+from slurm_ft.train.titan import state as titan_state
+from slurm_ft.train.titan.trainer import Trainer
 
 KILLS = json.loads(os.environ.get("KILLS", "[]"))
 _trainer: list[Any] = []
@@ -37,7 +39,7 @@ def _digest(trainer: Any) -> str:
     states = [*titan_state.model_state(trainer.model_parts)]
     for optimizer in trainer.optimizers:
         states += titan_state.optimizer_state(optimizer)["tensors"]
-    for fragment in getattr(trainer._sync, "_fragments", ()):
+    for fragment in getattr(trainer.sync, "_fragments", ()):
         states.append(fragment.original_parameters)
         states += titan_state.optimizer_state(fragment._outer_optimizer)["tensors"]
     for state in states:
@@ -49,13 +51,13 @@ def _digest(trainer: Any) -> str:
 
 
 def _leave_digest(trainer: Any) -> None:
-    place = trainer.place
-    Path(os.environ["SLURM_FT_RUN"], f"digest.{place.replica}.{place.rank}").write_text(
+    info = trainer.info
+    Path(os.environ["SLURM_FT_RUN"], f"digest.{info.replica}.{info.rank}").write_text(
         f"{trainer.step} {_digest(trainer)}\n"
     )
 
 
-_close = titan_ft.Trainer.close
+_close = Trainer.close
 
 
 def _digest_and_close(trainer: Any) -> None:
@@ -63,10 +65,10 @@ def _digest_and_close(trainer: Any) -> None:
     _close(trainer)
 
 
-titan_ft.Trainer.close = _digest_and_close  # type: ignore[method-assign]
+Trainer.close = _digest_and_close  # type: ignore[method-assign]
 
 
-_loop, _forward = titan_ft.Trainer._loop, titan_ft.Trainer.forward_backward_step
+_loop, _forward = Trainer._loop, Trainer.forward_backward_step
 _start_quorum, _should_commit = ft.Manager.start_quorum, ft.Manager.should_commit
 
 
@@ -93,7 +95,7 @@ def _should_commit_or_die(manager: Any, *arguments: Any, **named: Any) -> bool:
     return committed
 
 
-titan_ft.Trainer._loop = _loop_with_kills  # type: ignore[method-assign]
-titan_ft.Trainer.forward_backward_step = _forward_or_die
+Trainer._loop = _loop_with_kills  # type: ignore[method-assign]
+Trainer.forward_backward_step = _forward_or_die
 ft.Manager.start_quorum = _start_quorum_or_die  # type: ignore[method-assign]
 ft.Manager.should_commit = _should_commit_or_die  # type: ignore[method-assign]

@@ -23,9 +23,7 @@ from torch.distributed.tensor import DTensor
 import slurm_ft.train.ft
 import slurm_ft.train.weights
 
-slurm_ft.train.weights.MAX_OVERHEAD = (
-    1.0  # all commits are looked at, also where a look is slow: the tests wait for them
-)
+slurm_ft.train.weights.MAX_OVERHEAD = 1.0  # sample every commit, even on a slow machine
 WORDS = Path(os.environ["RUN_TEST"])
 REPLICA, RANK = int(os.environ["REPLICA_GROUP_ID"]), int(os.environ["RANK"])
 

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import slurm_ft.train.titan_cpu  # before anything else of torchtitan
+import slurm_ft.train.patches.torchtitan_compat  # before anything else of torchtitan
 
 # ruff: isort: split
 import datasets
@@ -26,7 +26,7 @@ def small() -> Any:
     config = llama3_torchft_debugmodel()
     for layer in config.model_spec.model.layers:
         layer.attention.inner_attention = ScaledDotProductAttention.Config()
-    config.hf_assets_path = str(Path(slurm_ft.train.titan_cpu.__file__).with_name("assets"))
+    config.hf_assets_path = str(Path(slurm_ft.train.__file__).with_name("assets"))
     config.dataloader.dataset_path, config.dump_folder = str(FOLDER / "data"), str(FOLDER / "outputs")
     config.training.seq_len, config.training.local_batch_size = 16, 1
     config.training.mixed_precision_param, config.training.disable_cuda_graphs = "float32", True

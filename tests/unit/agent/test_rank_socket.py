@@ -181,7 +181,7 @@ def test_busy_agent_neither_blocks_the_rank_nor_loses_packets(monkeypatch: pytes
         channel = progress.Channel(ranks.name)
         for step in range(3000):  # far more than the socket holds; the agent does not read meanwhile
             channel.send("progress", step=step, note="x" * 500)
-        assert channel._waiting
+        assert channel._queue
 
         def all_received() -> bool:
             channel.send("again")

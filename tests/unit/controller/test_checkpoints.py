@@ -20,7 +20,7 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.submitit_plugin.parameters import build_spec
 from slurm_ft.train import progress
 from slurm_ft.train.saver import Saver
-from tests.unit.train.test_save import Store
+from tests.unit.train.test_saver import Store
 
 
 @pytest.mark.parametrize(

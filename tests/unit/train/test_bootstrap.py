@@ -1,4 +1,4 @@
-"""What the bootstrap does to a program: nothing that it could notice. With real Pythons."""
+"""A program behaves the same with and without the bootstrap."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def as_rank(*arguments: str, **environment: str) -> subprocess.CompletedProcess[
 
 
 def same(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """What the program does as a rank; it must be the same as without the bootstrap."""
+    """Runs the program with and without the bootstrap, and asserts equal results."""
     plain, rank = call([sys.executable, *arguments]), as_rank(*arguments)
     assert (rank.returncode, rank.stdout, rank.stderr) == (plain.returncode, plain.stdout, plain.stderr)
     return rank
 
 
 PROGRAMS = {
-    "arguments and places": """
+    "arguments and paths": """
         import sys
         print(sys.argv, sys.path, sys.flags, __name__, __file__, __package__, __spec__, __doc__)
     """,
@@ -99,7 +99,7 @@ PROGRAMS = {
     """,
     "warnings of its own": "import warnings; warnings.warn('old', DeprecationWarning)",
     "an exit code": "import sys; sys.exit(77)",
-    "words at the exit": "import sys; sys.exit('that is it')",
+    "an exit message": "import sys; sys.exit('that is it')",
     "a traceback": """
         def f(x):
             return 1 / x
@@ -113,10 +113,10 @@ PROGRAMS = {
     """,
     "a traceback of a group": "raise ExceptionGroup('two', [ValueError(1), TypeError(2)])",
     "a syntax error": "x = (",
-    "an exception without words": "assert False",
+    "an exception without a message": "assert False",
     "its own excepthook": "import sys; sys.excepthook = lambda *a: print('mine'); 1 / 0",
     "what is done at the exit": "import atexit; atexit.register(print, 'bye'); raise SystemExit(3)",
-    "threads that go on": """
+    "threads that outlive main": """
         import threading, time
         done = threading.Event()
         threading.Thread(target=lambda: (done.wait(5), print('thread'))).start()
@@ -129,7 +129,7 @@ PROGRAMS = {
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_script_does_what_it_does_by_itself(folder: Path, name: str) -> None:
+def test_script_behaves_as_without_the_bootstrap(folder: Path, name: str) -> None:
     write(folder / "my code" / "train it's.py", PROGRAMS[name])
     write(folder / "my code" / "helper.py", "")
     same("my code/train it's.py", "a b", "$HOME", "-m", "")
@@ -146,33 +146,33 @@ def test_a_script_is_read_as_python_reads_it(folder: Path, source: bytes) -> Non
     assert (rank.returncode, rank.stdout) == (plain.returncode, plain.stdout)
 
 
-PLACES = "import sys; print(sys.argv, sys.path, __name__, __package__, __spec__ and __spec__.name)"
+PRINT_PATHS = "import sys; print(sys.argv, sys.path, __name__, __package__, __spec__ and __spec__.name)"
 
 
 @pytest.mark.parametrize("flags", [(), ("-u",), ("-P",), ("-I",), ("-B", "-O"), ("-W", "error"), ("-X", "utf8")])
-def test_flags_of_python_hold(folder: Path, flags: tuple[str, ...]) -> None:
-    write(folder / "code" / "x.py", PLACES + "; print(sys.flags, sys.warnoptions)")
+def test_python_flags_apply(folder: Path, flags: tuple[str, ...]) -> None:
+    write(folder / "code" / "x.py", PRINT_PATHS + "; print(sys.flags, sys.warnoptions)")
     same(*flags, "code/x.py", "a")
-    same(*flags, "-c", PLACES, "a")
+    same(*flags, "-c", PRINT_PATHS, "a")
 
 
 def test_code_in_the_command_line(folder: Path) -> None:
-    assert same("-c", PLACES, "-m", "a b").stdout.startswith("['-c', '-m', 'a b']")
+    assert same("-c", PRINT_PATHS, "-m", "a b").stdout.startswith("['-c', '-m', 'a b']")
     same("-c", "def f():\n    1 / 0\nf()")
     same("-c", "import nothing_like_this")
 
 
 def test_a_module(folder: Path) -> None:
     write(folder / "pkg" / "__init__.py", "")
-    write(folder / "pkg" / "mod.py", PLACES)
-    write(folder / "pkg" / "__main__.py", "from . import mod\nprint('main')\n" + PLACES)
+    write(folder / "pkg" / "mod.py", PRINT_PATHS)
+    write(folder / "pkg" / "__main__.py", "from . import mod\nprint('main')\n" + PRINT_PATHS)
     write(folder / "pkg" / "bad.py", "def f():\n    1 / 0\nf()\n")
     same("-m", "pkg.mod", "-c", "a b")
     same("-m", "pkg", "a")
     assert as_rank("-m", "pkg.bad").stderr.count("File") == 2  # the program's own, without runpy's
 
 
-def test_a_module_that_is_not_there(folder: Path) -> None:
+def test_missing_module(folder: Path) -> None:
     out = as_rank("-m", "nothing.like.this")
     assert out.returncode == 1
     assert "nothing" in out.stderr
@@ -184,8 +184,8 @@ def test_workers_that_are_spawned_from_a_module(folder: Path) -> None:
     assert same("-m", "pkg.mod").stdout == "[2, 4, 6]\n"
 
 
-def test_a_folder_and_a_zip_file_with_a_main(folder: Path) -> None:
-    write(folder / "app" / "__main__.py", "import part\n" + PLACES)
+def test_directory_and_zip_file(folder: Path) -> None:
+    write(folder / "app" / "__main__.py", "import part\n" + PRINT_PATHS)
     write(folder / "app" / "part.py", "print('part')")
     with zipfile.ZipFile(folder / "app.pyz", "w") as archive:
         for name in ("__main__.py", "part.py"):
@@ -221,7 +221,7 @@ def test_an_uncaught_exception_is_in_torch_elastics_error_file(folder: Path) -> 
 
 
 @pytest.mark.parametrize("code", ["raise SystemExit(3)", "raise KeyboardInterrupt", "import os; os._exit(3)", "pass"])
-def test_an_end_that_is_no_exception_leaves_no_error_file(folder: Path, code: str) -> None:
+def test_exit_without_an_exception_writes_no_error_file(folder: Path, code: str) -> None:
     _, file = fail(folder, code)
     assert not file.exists()
 
@@ -315,9 +315,9 @@ def test_torchfts_own_records_are_seen_and_not_printed(folder: Path) -> None:
     common = {"quorum_id": 7, "torchft_id": "r0:uuid"}
     for packet in packets:
         assert packet.pop("m") > 0
-    hello, *news = packets
+    hello, *messages = packets
     assert (hello["type"], hello["rank"]) == ("hello", 1)
-    assert news == [
+    assert messages == [
         {"type": "quorum", "step": 3, **common},
         {"type": "commit", "step": 3, "committed": True, **common},
         {"type": "commit", "step": 4, "committed": False, **common},
@@ -327,7 +327,7 @@ def test_torchfts_own_records_are_seen_and_not_printed(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "words",
+    "statement",
     [
         "from slurm_ft.train.progress import report; report(step=3, loss=1.5)",
         "from slurm_ft.train import progress; progress.report(step=3, loss=1.5)",
@@ -335,8 +335,8 @@ def test_torchfts_own_records_are_seen_and_not_printed(folder: Path) -> None:
         "import slurm_ft.train.progress as p; p.report(step=3, loss=1.5)",
     ],
 )
-def test_a_program_that_reports_does_so_on_the_ranks_one_connection(folder: Path, words: str) -> None:
-    packets, out = observed(folder, words)
+def test_program_shares_the_ranks_channel(folder: Path, statement: str) -> None:
+    packets, out = observed(folder, statement)
     assert out == ""
     assert [packet["type"] for packet in packets] == ["hello", "progress"]
     assert (packets[1]["step"], packets[1]["loss"]) == (3, 1.5)
@@ -373,7 +373,7 @@ def test_a_python_without_slurm_ft_is_observed_and_can_import_ours(folder: Path)
     assert slurm_ft.train.__file__ in out.splitlines()
 
 
-def test_all_that_a_script_needs_of_ours_stands_on_torch_and_torchft_alone(folder: Path) -> None:
+def test_training_api_needs_only_torch_and_torchft(folder: Path) -> None:
     code = (
         "import sys; sys.modules.update(dict.fromkeys(['click', 'cloudpickle', 'jinja2', 'submitit', 'zmq']))\n"
         "from slurm_ft.train import ft, kept, local_sgd, transport; print(ft.__file__)"
@@ -383,7 +383,7 @@ def test_all_that_a_script_needs_of_ours_stands_on_torch_and_torchft_alone(folde
     assert out.splitlines()[-1:] == [str(Path(slurm_ft.train.__file__).with_name("ft.py"))], out
 
 
-def test_a_slurm_ft_of_the_programs_own_python_wins(folder: Path) -> None:
+def test_installed_slurm_ft_takes_precedence(folder: Path) -> None:
     write(folder / "theirs" / "slurm_ft" / "__init__.py", "")
     code = "import slurm_ft; from slurm_ft.train.progress import report; report(step=1); print(slurm_ft.__file__)"
     packets, out = observed(folder, code, "-S", "x.py", PYTHONPATH=f"{folder}/theirs")
@@ -391,15 +391,15 @@ def test_a_slurm_ft_of_the_programs_own_python_wins(folder: Path) -> None:
     assert out == f"{folder}/theirs/slurm_ft/__init__.py\n"
 
 
-def test_a_python_that_is_too_old_for_our_package_is_observed_all_the_same(folder: Path) -> None:
+def test_hooks_work_in_an_old_python(folder: Path) -> None:
     write(folder / "old" / "sitecustomize.py", "import dataclasses; del dataclasses.dataclass")
     code = "import sys; assert 'slurm_ft.train.saver' not in sys.modules\n" + textwrap.dedent(TORCHFT)
     packets, out = observed(folder, code, PYTHONPATH=f"{folder}/old")
     assert len(packets) == 5, out
 
 
-def test_ranks_that_meet_in_a_file_find_nothing_of_another_attempt_or_replica(folder: Path) -> None:
-    """By which they would wait for a rank that is gone."""
+def test_file_rendezvous_is_separate_per_attempt_and_replica(folder: Path) -> None:
+    """A shared file would make ranks wait for a dead one."""
     code = """
         import os, signal
         from torch.distributed.rendezvous import rendezvous
@@ -408,19 +408,19 @@ def test_ranks_that_meet_in_a_file_find_nothing_of_another_attempt_or_replica(fo
         store.set("address", "here")
         os.kill(os.getpid(), signal.SIGKILL)
     """.format(str(folder).strip("/"))
-    place = {"MASTER_PORT": str(free_port())}
+    environ = {"MASTER_PORT": str(free_port())}
     for replica, attempt in (("0", "1"), ("0", "2"), ("1", "1")):
-        _, out = observed(folder, code, **place, SLURM_FT_REPLICA=replica, SLURM_FT_ATTEMPT=attempt)
+        _, out = observed(folder, code, **environ, SLURM_FT_REPLICA=replica, SLURM_FT_ATTEMPT=attempt)
         assert out == "False\n"
     assert (folder / "meet").exists()
 
 
 def test_a_program_that_imports_no_torch_pays_for_none(folder: Path) -> None:
-    packets, out = observed(folder, "import sys; print([name for name in sys.modules if 'torch' in name])", rank=0)
+    packets, out = observed(folder, "import sys; print([name for name in sys.modules if name[:5] == 'torch'])", rank=0)
     assert (out, len(packets)) == ("[]\n", 1)
 
 
-def test_a_signal_that_a_rank_is_deaf_to_looks_free_to_its_program(folder: Path) -> None:
+def test_ignored_signal_appears_as_default(folder: Path) -> None:
     write(
         folder / "p.py",
         """
@@ -432,7 +432,15 @@ def test_a_signal_that_a_rank_is_deaf_to_looks_free_to_its_program(folder: Path)
         os.kill(os.getpid(), signal.SIGUSR1)
         """,
     )
-    deaf = die_with_parent(os.getpid(), ignored_signal=signal.SIGUSR1)
+    ignore_signal = die_with_parent(os.getpid(), ignored_signal=signal.SIGUSR1)
     argv = rank_argv(("python", "p.py"), sys.executable)
-    done = subprocess.run(argv, env=CLEAN, capture_output=True, text=True, timeout=30, preexec_fn=deaf)
+    done = subprocess.run(argv, env=CLEAN, capture_output=True, text=True, timeout=30, preexec_fn=ignore_signal)
     assert (done.returncode, done.stdout) == (0, "True\nheard\n"), done.stderr
+
+
+def test_older_installed_slurm_ft_runs_its_own_bootstrap(folder: Path) -> None:
+    package = folder / "older" / "slurm_ft"
+    write(package / "__init__.py", "")
+    write(package / "train" / "__init__.py", "")
+    write(package / "train" / "bootstrap.py", "import sys\nOWN_FILES = set()\ndef main(): print('older', sys.argv[1:])")
+    assert as_rank("-S", "x.py", "a", PYTHONPATH=str(package.parent)).stdout == "older ['x.py', 'a']\n"

@@ -1,4 +1,4 @@
-"""What a rank does when it is told that a replica is gone: with real sockets, and a Manager that is pretended."""
+"""Aborting collectives with a lost replica, with real sockets and a fake Manager."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from typing import Any
 import pytest
 
 from slurm_ft.train import survivors
+from slurm_ft.train.connections import shut_down
+from slurm_ft.train.patches import registry
 from tests.waiting import wait_until
 
 
@@ -44,17 +46,17 @@ def peer() -> Iterator[Listener]:
 
 
 class ProcessGroupOther:
-    """As torchft's, for what is looked at here: `configure` opens connections."""
+    """A fake torchft process group whose `configure` opens connections."""
 
     def __init__(self, peer: Listener) -> None:
         self._timeout = timedelta(seconds=7)
         self.peer, self.connections, self.aborts = peer, [], 0
-        self.go_on = threading.Event()
-        self.go_on.set()
+        self.proceed = threading.Event()
+        self.proceed.set()
 
     def configure(self, *args: Any) -> None:
         self.connections = [self.peer.connect()]
-        self.go_on.wait(10)
+        self.proceed.wait(10)
         self.connections.append(self.peer.connect())
 
     def abort(self) -> None:
@@ -62,11 +64,11 @@ class ProcessGroupOther:
 
 
 class ProcessGroupGloo(ProcessGroupOther):
-    """One whose `abort` would wait for what hangs."""
+    """Recognized as gloo by its name. The real `abort` would block."""
 
 
 class Manager:
-    """torchft's, as far as it is watched."""
+    """The parts of torchft's Manager that the patch uses."""
 
     def __init__(
         self,
@@ -89,36 +91,36 @@ class Manager:
 
 @pytest.fixture
 def make(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Makes watched Managers; `make.told` is what was reported."""
+    """Creates tracked Managers. `make.reports` holds their reports."""
     monkeypatch.setattr(survivors, "_managers", weakref.WeakKeyDictionary())  # those of other tests may live on
     module = SimpleNamespace(Manager=type("Manager", (Manager,), {}))
-    told: list[tuple[str, dict[str, Any]]] = []
+    reports: list[tuple[str, dict[str, Any]]] = []
     defaults = {"timeout": 90, "quorum_timeout": 600, "connect_timeout": 10}
-    survivors.install(module, defaults, lambda kind, **fields: told.append((kind, fields)))
+    survivors.install(module, defaults, lambda kind, **fields: reports.append((kind, fields)))
 
     def build(*args: Any, **kwargs: Any) -> Any:
         return module.Manager(*args, **kwargs)
 
-    build.told = told  # type: ignore[attr-defined]
+    build.reports = reports  # type: ignore[attr-defined]
     build.module = module  # type: ignore[attr-defined]
     return build
 
 
-def test_the_agent_is_told_once_of_each_quorum_that_is_long_in_coming(make, peer, monkeypatch) -> None:
-    monkeypatch.setattr(survivors, "LONG", 0.01)
-    told = lambda: sum(kind == "waits" for kind, _ in make.told)  # noqa: E731
+def test_slow_quorum_is_reported_once(make, peer, monkeypatch) -> None:
+    monkeypatch.setattr(survivors, "SLOW_QUORUM", 0.01)
+    reports = lambda: sum(kind == "waits" for kind, _ in make.reports)  # noqa: E731
     manager = make(ProcessGroupGloo(peer))
     come = threading.Event()
-    manager._client._client._quorum = lambda: (come.wait(10), SimpleNamespace(replica_ids=[]))[1]
+    manager._client.inner._quorum = lambda: (come.wait(10), SimpleNamespace(replica_ids=[]))[1]
     for count in (1, 2):
         asks = threading.Thread(target=manager._client._quorum)
         asks.start()
-        while told() < count:
+        while reports() < count:
             come.wait(0.001)
         come.set()
         asks.join()
         come.clear()
-    assert told() == 2
+    assert reports() == 2
 
 
 def alive(connection: socket.socket) -> bool:
@@ -129,12 +131,12 @@ def alive(connection: socket.socket) -> bool:
         return True
 
 
-def test_the_connections_of_a_group_with_the_gone_member_are_closed_and_no_others(make, peer) -> None:
+def test_only_the_groups_connections_are_closed(make, peer) -> None:
     before = peer.connect()
     manager = make(ProcessGroupGloo(peer))
     manager.quorum("replica_0:aaaa", "replica_1:bbbb")
     after = peer.connect()
-    assert survivors.leave("replica_1:bbbb") == 1
+    assert survivors.abort_member("replica_1:bbbb") == 1
     assert [alive(c) for c in manager._pg.connections] == [False, False]
     assert alive(before) and alive(after)
     assert peer.server.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN), "what listens goes on listening"
@@ -142,40 +144,40 @@ def test_the_connections_of_a_group_with_the_gone_member_are_closed_and_no_other
 
 
 @pytest.mark.parametrize("gone", ["replica_1:cccc", "replica_1", "replica_2:bbbb", ""])
-def test_a_group_without_that_very_member_is_left_alone(make, peer, gone) -> None:
-    """RW-40: another attempt of the same replica is another member."""
+def test_group_without_the_member_is_untouched(make, peer, gone) -> None:
+    """Another attempt of the same replica is another member."""
     manager = make(ProcessGroupGloo(peer))
     manager.quorum("replica_0:aaaa", "replica_1:bbbb")
-    assert survivors.leave(gone) == 0
+    assert survivors.abort_member(gone) == 0
     assert all(alive(c) for c in manager._pg.connections)
 
 
-def test_an_order_that_comes_after_the_next_quorum_changes_nothing(make, peer) -> None:
+def test_abort_after_the_next_quorum_is_ignored(make, peer) -> None:
     manager = make(ProcessGroupGloo(peer))
     manager.quorum("replica_0:aaaa", "replica_1:bbbb")
     manager.quorum("replica_0:aaaa", "replica_1:cccc")
-    assert survivors.leave("replica_1:bbbb") == 0
+    assert survivors.abort_member("replica_1:bbbb") == 0
     assert all(alive(c) for c in manager._pg.connections)
 
 
-def test_an_order_before_any_quorum_and_a_second_order_do_nothing(make, peer) -> None:
+def test_early_and_repeated_aborts_are_ignored(make, peer) -> None:
     manager = make(ProcessGroupGloo(peer))
-    assert survivors.leave("replica_1:bbbb") == 0
+    assert survivors.abort_member("replica_1:bbbb") == 0
     manager.quorum("replica_0:aaaa", "replica_1:bbbb")
-    assert survivors.leave("replica_1:bbbb") == 1
-    assert survivors.leave("replica_1:bbbb") == 0
+    assert survivors.abort_member("replica_1:bbbb") == 1
+    assert survivors.abort_member("replica_1:bbbb") == 0
 
 
-def test_a_group_that_is_just_being_configured_is_freed_whatever_it_opens_next(make, peer) -> None:
+def test_abort_during_configure(make, peer) -> None:
     manager = make(ProcessGroupGloo(peer))
-    manager._pg.go_on.clear()
+    manager._pg.proceed.clear()
     configuring = threading.Thread(target=manager.quorum, args=("replica_0:aaaa", "replica_1:bbbb"))
     configuring.start()
     wait_until(lambda: manager._pg.connections, 5)
-    leaving = threading.Thread(target=survivors.leave, args=("replica_1:bbbb",))
+    leaving = threading.Thread(target=survivors.abort_member, args=("replica_1:bbbb",))
     leaving.start()
     wait_until(lambda: not alive(manager._pg.connections[0]), 5)
-    manager._pg.go_on.set()
+    manager._pg.proceed.set()
     configuring.join(5)
     leaving.join(5)
     assert not leaving.is_alive()
@@ -183,36 +185,36 @@ def test_a_group_that_is_just_being_configured_is_freed_whatever_it_opens_next(m
     assert all(alive(c) for c in manager._pg.connections), "the next group is not hit"
 
 
-def test_a_group_of_another_kind_is_aborted_and_a_wrapped_gloo_is_known(make, peer) -> None:
+def test_other_backends_use_their_own_abort(make, peer) -> None:
     manager = make(ProcessGroupOther(peer))
     manager.quorum("replica_0:aaaa", "replica_1:bbbb")
-    assert survivors.leave("replica_1:bbbb") == 1
+    assert survivors.abort_member("replica_1:bbbb") == 1
     assert manager._pg.aborts == 1
     assert survivors.is_gloo(SimpleNamespace(_pg=ProcessGroupGloo(peer)))
     assert not survivors.is_gloo(SimpleNamespace(_pg=None))
 
 
-def test_reductions_of_our_own_manager_are_left_until_the_next_group(make, peer) -> None:
-    manager, told = make(ProcessGroupGloo(peer)), []
+def test_reductions_are_aborted_per_group(make, peer) -> None:
+    manager, reports = make(ProcessGroupGloo(peer)), []
     watched = survivors.watched(manager)
-    watched.reductions = SimpleNamespace(begin=lambda: told.append("begin"), leave=lambda: told.append("leave"))
+    watched.reductions = SimpleNamespace(begin=lambda: reports.append("begin"), abort=lambda: reports.append("abort"))
     for _ in range(2):
         manager.quorum("replica_0:aaaa", "replica_1:bbbb")
-        survivors.leave("replica_1:bbbb")
-    assert told == ["begin", "leave"] * 2
+        survivors.abort_member("replica_1:bbbb")
+    assert reports == ["begin", "abort"] * 2
 
 
-def test_the_rest_of_the_client_is_as_it_was_and_the_member_and_the_time_outs_are_told(make, peer) -> None:
+def test_member_id_and_timeouts_are_reported(make, peer) -> None:
     manager = make(ProcessGroupGloo(peer))
     assert manager._client.other == 5
-    assert make.told == [
+    assert make.reports == [
         ("member", {"id": "replica_0:aaaa", "timeouts": {
             "timeout": 90.0, "quorum_timeout": 600.0, "connect_timeout": 10.0, "process_group": 7.0,
         }}),
     ]  # fmt: skip
 
 
-def test_a_time_out_that_the_program_gives_wins_and_so_does_torchfts_variable(make, peer, monkeypatch) -> None:
+def test_explicit_timeouts_override_defaults(make, peer, monkeypatch) -> None:
     monkeypatch.setenv("TORCHFT_QUORUM_TIMEOUT_SEC", "33")  # torchft reads it itself
     manager = make(ProcessGroupGloo(peer), timedelta(seconds=5), connect_timeout=timedelta(seconds=6))
     assert manager._timeout == timedelta(seconds=5)
@@ -220,13 +222,15 @@ def test_a_time_out_that_the_program_gives_wins_and_so_does_torchfts_variable(ma
     assert manager._quorum_timeout == timedelta(seconds=60)
 
 
-def test_a_manager_that_is_unlike_torchfts_is_not_watched_and_works(make) -> None:
-    manager = make(None)
-    assert manager._timeout == timedelta(seconds=90)
-    assert make.told == []
+def test_unsupported_manager_warns_once_and_works(make, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(registry, "_seen", set())
+    for _ in range(2):
+        assert make(None)._timeout == timedelta(seconds=90)
+    assert make.reports == []
+    assert capsys.readouterr().err.count("has no attribute 'configure'") == 1
 
 
-def test_watching_twice_is_watching_once(make, peer) -> None:
+def test_install_is_idempotent(make, peer) -> None:
     first = make.module.Manager.__init__
     survivors.install(make.module, {}, lambda kind, **fields: None)
     assert make.module.Manager.__init__ is first
@@ -236,17 +240,17 @@ def test_only_tcp_connections_are_shut(peer) -> None:
     ours, theirs = socket.socketpair()
     connection = peer.connect()
     inodes = {os.readlink(f"/proc/self/fd/{s.fileno()}") for s in (ours, connection, peer.server)}
-    assert survivors.shut(inodes) == 1
+    assert shut_down(inodes) == 1
     assert alive(ours) and not alive(connection)
     ours.close()
     theirs.close()
 
 
 class Stores:
-    """torchft.process_group, as far as its clients of stores are looked at: one is made at the try `works`."""
+    """A fake torchft.process_group whose store client connects on try number `works`."""
 
     def __init__(self, works: int = 1) -> None:
-        self.works, self.tries, self.whole = works, [], None
+        self.works, self.tries, self.timeout = works, [], None
 
     def create_store_client(self, store_addr: str, timeout: timedelta) -> Any:
         self.tries.append(timeout)
@@ -255,7 +259,7 @@ class Stores:
         return self
 
     def set_timeout(self, timeout: timedelta) -> None:
-        self.whole = timeout
+        self.timeout = timeout
 
 
 @pytest.fixture
@@ -267,11 +271,11 @@ def dead() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("when", ["before", "meanwhile"])
-def test_a_dead_store_is_given_up_when_a_member_is_gone(dead, peer, when) -> None:
+def test_abort_stops_waiting_for_a_dead_store(dead, peer, when) -> None:
     stores = Stores()
     survivors.install_store(stores)
     watched = survivors.WatchedManager(ProcessGroupGloo(peer))
-    watched.quorum(["replica_0:aaaa", "replica_1:bbbb"])
+    watched.on_quorum(["replica_0:aaaa", "replica_1:bbbb"])
     gone = "replica_1:bbbb"
     begun = threading.Event()
 
@@ -280,13 +284,13 @@ def test_a_dead_store_is_given_up_when_a_member_is_gone(dead, peer, when) -> Non
         stores.create_store_client(dead, timeout=timedelta(seconds=60))
 
     if when == "before":
-        assert watched.leave(gone)
+        assert watched.abort_member(gone)
     with ThreadPoolExecutor() as pool:
         made = pool.submit(watched.configure, create)
         assert begun.wait(5)
         if when == "meanwhile":
-            assert watched.leave(gone)
-        with pytest.raises(ConnectionAbortedError, match="is gone"):
+            assert watched.abort_member(gone)
+        with pytest.raises(ConnectionAbortedError, match="was lost"):
             made.result(10)
     assert not stores.tries
 
@@ -295,30 +299,30 @@ def test_the_next_quorum_may_make_a_group_again(peer) -> None:
     stores = Stores()
     survivors.install_store(stores)
     watched = survivors.WatchedManager(ProcessGroupGloo(peer))
-    watched.quorum(["replica_0:aaaa", "replica_1:bbbb"])
-    watched.leave("replica_1:bbbb")
-    watched.quorum(["replica_0:aaaa", "replica_1:cccc"])
+    watched.on_quorum(["replica_0:aaaa", "replica_1:bbbb"])
+    watched.abort_member("replica_1:bbbb")
+    watched.on_quorum(["replica_0:aaaa", "replica_1:cccc"])
     address = "{}:{}/a/prefix".format(*peer.server.getsockname())
     assert watched.configure(stores.create_store_client, address, timedelta(seconds=9)) is stores
 
 
-def test_a_dead_store_is_given_up_at_the_time_out_without_a_word(dead) -> None:
+def test_dead_store_times_out(dead) -> None:
     stores = Stores()
     survivors.install_store(stores)
     with pytest.raises(ConnectionRefusedError):
         stores.create_store_client(dead, timeout=timedelta(seconds=0.2))
 
 
-def test_a_client_is_tried_shortly_and_again_and_has_the_whole_time_out_afterwards(peer) -> None:
+def test_store_client_retries_then_gets_the_full_timeout(peer) -> None:
     stores = Stores(works=3)
     survivors.install_store(stores)
     address = "{}:{}/a/prefix".format(*peer.server.getsockname())
     assert stores.create_store_client(address, timeout=timedelta(seconds=60)) is stores
-    assert stores.tries == [timedelta(seconds=survivors.TRY)] * 3
-    assert stores.whole == timedelta(seconds=60)
+    assert stores.tries == [timedelta(seconds=survivors.CONNECT_TIMEOUT)] * 3
+    assert stores.timeout == timedelta(seconds=60)
 
 
-def test_the_last_error_of_torchs_client_is_raised_at_the_time_out(peer) -> None:
+def test_last_store_error_is_raised(peer) -> None:
     stores = Stores(works=10**9)
     survivors.install_store(stores)
     address = "{}:{}/a/prefix".format(*peer.server.getsockname())
@@ -326,11 +330,11 @@ def test_the_last_error_of_torchs_client_is_raised_at_the_time_out(peer) -> None
         stores.create_store_client(address, timeout=timedelta(0))
 
 
-def test_that_a_member_is_gone_is_known_until_a_quorum_has_it_again() -> None:
+def test_member_is_lost_until_it_rejoins() -> None:
     before = time.monotonic()
-    survivors.leave("replica_9:told")
-    assert before <= survivors.gone["replica_9:told"] <= time.monotonic()
-    survivors.WatchedManager(None).quorum(["replica_8:other"])
-    assert "replica_9:told" in survivors.gone
-    survivors.WatchedManager(None).quorum(["replica_9:told"])
-    assert "replica_9:told" not in survivors.gone
+    survivors.abort_member("replica_9:lost")
+    assert before <= survivors.lost["replica_9:lost"] <= time.monotonic()
+    survivors.WatchedManager(None).on_quorum(["replica_8:other"])
+    assert "replica_9:lost" in survivors.lost
+    survivors.WatchedManager(None).on_quorum(["replica_9:lost"])
+    assert "replica_9:lost" not in survivors.lost

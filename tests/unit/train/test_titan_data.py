@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from slurm_ft.train.titan_data import REPLAY_BATCHES, ReplicaLoader
+from slurm_ft.train.titan.data import REPLAY_BATCHES, ReplicaLoader
 
 
 class Numbers:

@@ -1,0 +1,47 @@
+"""Finds and shuts down this process's TCP connections, including those that C++ code has opened."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Iterable
+
+
+def open_connections() -> dict[str, int]:
+    """Returns the file descriptors of this process's sockets, by inode ("socket:[N]")."""
+    descriptors = {}
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):
+            target = os.readlink(f"/proc/self/fd/{name}")
+            if target.startswith("socket:"):
+                descriptors[target] = int(name)
+    return descriptors
+
+
+def shut_down(inodes: Iterable[str]) -> int:
+    """Shuts down the TCP connections with these inodes, and returns their number.
+
+    Listening sockets are skipped: they block no rank, and shutting down gloo's would abort the process.
+    """
+    wanted, count = set(inodes), 0
+    for inode, descriptor in open_connections().items():
+        if inode not in wanted:
+            continue
+        with contextlib.suppress(OSError):
+            copy = os.dup(descriptor)
+            try:
+                if os.readlink(f"/proc/self/fd/{copy}") == inode:  # the descriptor may have been reused
+                    count += _shut_down_tcp(copy)
+            finally:
+                os.close(copy)
+    return count
+
+
+def _shut_down_tcp(descriptor: int) -> bool:
+    with socket.socket(fileno=os.dup(descriptor)) as connection:
+        tcp = connection.family in (socket.AF_INET, socket.AF_INET6) and connection.type == socket.SOCK_STREAM
+        if not tcp or connection.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+            return False
+        connection.shutdown(socket.SHUT_RDWR)
+        return True

@@ -1,0 +1,117 @@
+"""Connects an unmodified training script to its agent, and applies the patches as the script imports their targets.
+
+This module and its imports need only the standard library, so a program without torch does not pay for importing it.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import importlib
+import os
+import sys
+from types import ModuleType
+from typing import Any
+
+from slurm_ft.train import progress, survivors, utilization, weights
+from slurm_ft.train.address import own_address, url_host
+from slurm_ft.train.load_tracker import LoadTracker
+from slurm_ft.train.patches import torch as torch_patches
+from slurm_ft.train.patches import torchft as torchft_patches
+from slurm_ft.train.patches import torchtitan as titan_patches
+from slurm_ft.train.patches import wandb as wandb_patches
+from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.patches.registry import applying
+
+_stores: list[Any] = []
+"""Keeps the replica's TCPStore alive until this process exits. Each attempt has its own port."""
+
+
+def install(channel: progress.Channel) -> None:
+    """Installs all hooks in this rank."""
+    faulthandler.register(progress.STACKS_SIGNAL, all_threads=True)
+    watch_torchft(channel)
+    _watch_training(channel)
+    # torchft's Manager expects a store at MASTER_ADDR:MASTER_PORT. Under torchrun, its agent serves one.
+    if os.environ["RANK"] == "0" and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
+        after_import("torch.distributed", _serve_store)
+    _apply_patches()
+    _substitute_torchft_classes()
+
+
+def watch_torchft(channel: progress.Channel) -> None:
+    """Reports torchft's quorums and commits to the agent, and lets the agent abort collectives with a lost replica."""
+    progress.observe_torchft(channel)
+    progress.COMMANDS["abort"] = _on_abort
+    after_import("torchft.process_group", survivors.install_store)
+    after_import(
+        "torchft.manager", lambda module: survivors.install(module, survivors.default_timeouts(), channel.send)
+    )
+
+
+def _on_abort(command: Any) -> None:
+    survivors.abort_member(str(command.get("member")))
+
+
+def _watch_training(channel: progress.Channel) -> None:
+    """Reports optimizer steps, weight fingerprints, utilization and loaded checkpoints to the agent."""
+    loads = LoadTracker()
+
+    def report(kind: str, **fields: Any) -> None:
+        channel.send(kind, **fields, **(loads.fields() if kind == "stepped" else {}))
+
+    monitor = weights.WeightMonitor(report)
+    after_import("torch", lambda module: torch_patches.on_load(module, loads.record))
+    after_import("torch.optim.optimizer", monitor.watch_optimizers)
+    after_import("torch.optim.optimizer", lambda module: utilization.watch(channel.send, module))
+    after_import("torch.nn.parallel.distributed", lambda module: torch_patches.on_ddp_created(module, monitor.add_ddp))
+
+
+def _serve_store(distributed: ModuleType) -> None:
+    if distributed.is_available():
+        address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+        _stores.append(distributed.TCPStore(address, port, is_master=True, wait_for_workers=False, multi_tenant=True))
+
+
+def _apply_patches() -> None:
+    def host() -> str:
+        return url_host(own_address(os.environ))
+
+    def peer_state(*parts: Any) -> Any:
+        from slurm_ft.train.titan.state import PeerState
+
+        return PeerState(*parts)
+
+    after_import("torch.nn.parallel.distributed", torch_patches.patch_ddp_teardown)
+    after_import("torch.distributed.rendezvous", torch_patches.patch_env_rendezvous)
+    after_import("torch.distributed.rendezvous", torch_patches.patch_file_rendezvous)
+    after_import(
+        "torchft.checkpointing.http_transport", lambda module: torchft_patches.patch_http_address(module, host)
+    )
+    after_import("torchtitan.experiments.torchft.manager", titan_patches.patch_synchronous_quorum)
+    after_import(
+        "torchtitan.experiments.torchft.checkpoint", lambda module: titan_patches.patch_peer_state(module, peer_state)
+    )
+    after_import("wandb", wandb_patches.patch_init)
+
+
+def _substitute_torchft_classes() -> None:
+    """Makes torchft export slurm-ft's subclasses, whichever of the two packages the program imports first."""
+    substitute = torchft_patches.substitute_classes
+    after_import("slurm_ft.train.ft", lambda module: substitute(module.Manager, module.DistributedDataParallel))
+    after_import("slurm_ft.train.local_sgd", lambda module: substitute(module.DiLoCo, module.LocalSGD))
+    after_import("torchft", _import_ft)
+    after_import("slurm_ft.train.transport", _import_ft)
+    after_import("torchft.local_sgd", _import_local_sgd)
+
+
+@applying("subclasses")
+def _import_ft(_: ModuleType) -> None:
+    # `ft` needs the transport. If the transport is what imports torchft, its own hook calls this function again.
+    transport = sys.modules.get("slurm_ft.train.transport")
+    if transport is None or hasattr(transport, "PeerTransport"):
+        importlib.import_module("slurm_ft.train.ft")
+
+
+@applying("subclasses")
+def _import_local_sgd(_: ModuleType) -> None:
+    importlib.import_module("slurm_ft.train.local_sgd")

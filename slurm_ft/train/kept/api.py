@@ -1,0 +1,293 @@
+"""The `keep` function and the `Kept` object that a training script uses."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from slurm_ft import env, native
+from slurm_ft.errors import UsageError
+from slurm_ft.keeper.client import KeeperClient
+from slurm_ft.keeper.protocol import KeeperRefused
+from slurm_ft.train.kept import selection
+from slurm_ft.train.kept.layout import digest
+from slurm_ft.train.kept.live_store import LiveStore
+from slurm_ft.train.kept.memory import InvalidState
+from slurm_ft.train.kept.records import UnsupportedValue
+from slurm_ft.train.kept.selection import LIVE, NEIGHBOR, NONE, SNAPSHOT, Candidate
+from slurm_ft.train.kept.snapshot_store import SnapshotSchedule, SnapshotStore
+from slurm_ft.train.kept.sources import ManagerPart, Sources, SyncPart, in_flight, sync_tensors
+from slurm_ft.train.patches.torchft import before_heal
+from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
+from slurm_ft.train.progress import report_phase
+from slurm_ft.train.shards import Stateful
+
+logger = logging.getLogger(__name__)
+
+FAILURES = (OSError, KeeperRefused, UnsupportedValue, InvalidState, native.NativeError)
+"""Errors after which training continues without the keeper."""
+SETTLED, PENDING = "settled", "pending"
+_in_use: set[str] = set()
+
+
+class Restored(NamedTuple):
+    """The result of `Kept.restore`.
+
+    Attributes:
+        source: `live`, `snapshot` (from this node or another), or `none` if nothing was restored.
+        step: The number of completed training steps.
+        pending: Whether the state was committed with `pending=True`, so that its sync step is still to be run.
+        why: Why no better state was available, or "".
+    """
+
+    source: str
+    step: int
+    pending: bool = False
+    why: str = ""
+
+
+def keep(
+    model: torch.nn.Module | Iterable[torch.nn.Module],
+    optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer],
+    extra: Mapping[str, Stateful] | None = None,
+    tensors: Callable[[], Mapping[str, torch.Tensor]] = dict,
+    manager: Any = None,
+    sync: Any = None,
+    mode: str | None = None,
+    every: int | None = None,
+    name: str = "",
+    environ: Mapping[str, str] = os.environ,
+) -> Kept:
+    """Keeps a training state in memory that outlives this process.
+
+    The state consists of parameters, buffers, optimizer state and hyperparameters, RNG states, and `extra`.
+
+    Args:
+        model: One or more modules.
+        optimizer: One or more optimizers.
+        extra: Other state by name, such as schedulers and data loaders: objects with `state_dict` and
+            `load_state_dict`.
+        tensors: A function that returns additional tensors by name.
+        manager: The torchft Manager, if the script uses one.
+        sync: The DiLoCo or LocalSGD, if the script uses one. It is needed to resume between two sync steps.
+        mode: `off`, `live`, `snapshot` or `both`. Defaults to the run's `--keeper`.
+        every: Training steps between snapshots. By default, a single rank spends about 2% of its time on them, and
+            larger replicas take one every 32 steps.
+        name: Distinguishes several kept states in one process.
+        environ: The rank's environment variables.
+
+    Returns:
+        The kept state. Call its `restore` before the first training step.
+
+    Raises:
+        UsageError: `mode` is unknown, or `name` is already in use in this process.
+    """
+    modules = [model] if isinstance(model, torch.nn.Module) else list(model)
+    optimizers = [optimizer] if isinstance(optimizer, torch.optim.Optimizer) else list(optimizer)
+    parts = dict(extra or {})
+    if manager is not None:
+        parts["torchft"] = ManagerPart(manager)
+    if sync is not None:
+        parts["sync"] = SyncPart(sync)
+        optimizers += [fragment.outer_optimizer for fragment in fragments(sync)]
+        tensors = sync_tensors(sync, tensors)
+    chosen = (environ.get(env.KEEPER_MODE) or "off") if mode is None else mode
+    modes = env.KEEPER_MODES.get(chosen)
+    if modes is None:
+        raise UsageError(f"unknown keeper mode {chosen!r}", f"use {', '.join(env.KEEPER_MODES)}")
+    replica, rank = environ.get(env.REPLICA, "0"), environ.get("RANK", "0")
+    key = ".".join(filter(None, (f"{replica}-{rank}", name)))
+    if key in _in_use:
+        raise UsageError(f"this process already keeps a state as {key}", "name each one with keep(name=...)")
+    sources = Sources(modules, optimizers, tensors, parts)
+    schedule = SnapshotSchedule(every, int(environ.get("WORLD_SIZE", "1")))
+    kept = Kept(sources, modes if environ.get(env.KEEPER) else frozenset(), key, schedule, environ, name)
+    if sync is not None:
+        kept.in_flight = functools.partial(in_flight, sync)
+    if manager is not None and kept.active:
+        kept.watch(manager)
+    return kept
+
+
+class Kept:
+    """A training state in the keeper's memory. Create it with `keep`."""
+
+    def __init__(
+        self,
+        sources: Sources,
+        modes: frozenset[str],
+        key: str,
+        schedule: SnapshotSchedule,
+        environ: Mapping[str, str],
+        name: str,
+    ) -> None:
+        self._sources, self._key, self._environ, self._name = sources, key, environ, name
+        self.in_flight: Callable[[], bool] = bool
+        """Returns whether an all-reduce is running, whose result would be lost with the process."""
+        self._client: KeeperClient | None = None
+        self._live: LiveStore | None = None
+        self._snapshots: SnapshotStore | None = None
+        self._reasons: list[str] = []
+        self._transport: Any = None
+        self.count = 0
+        """The number of completed training steps, including those of a checkpoint that the script has loaded."""
+        if modes:
+            _in_use.add(key)
+            self._connect(modes, schedule)
+
+    def _connect(self, modes: frozenset[str], schedule: SnapshotSchedule) -> None:
+        path = self._environ[env.KEEPER]
+        try:
+            self._client = KeeperClient.connect(path)
+        except OSError as error:
+            self._disable(f"cannot connect to the keeper at {path}: {error.strerror or error}")
+            return
+        common = (self._sources, digest(self._sources.signatures()), self._reasons)
+        if LIVE in modes:
+            self._live = LiveStore(self._client, f"{self._key}.{LIVE}", *common)
+        if SNAPSHOT in modes:
+            self._snapshots = SnapshotStore(self._client, f"{self._key}.{SNAPSHOT}", *common, schedule)
+
+    @property
+    def active(self) -> bool:
+        """Whether the state is being kept. False without a keeper, and after an error."""
+        return self._live is not None or self._snapshots is not None
+
+    def _disable(self, reason: str) -> None:
+        """Stops keeping the state. Live tensors stay in the keeper's memory, marked as inconsistent so that no restart
+        uses them."""
+        logger.warning("slurm-ft: continuing without the keeper: %s", reason)
+        self._reasons.append(reason)
+        live, self._live, self._snapshots = self._live, None, None
+        if live is not None:
+            with contextlib.suppress(*FAILURES):
+                live.begin()
+
+    def watch(self, manager: Any) -> None:
+        """Marks the state as inconsistent whenever the torchft Manager `manager` starts to heal this rank."""
+        self._transport = ManagerView(manager).transport
+        before_heal(manager, self.begin)
+
+    def restore(self, newer_than: int = -1) -> Restored:
+        """Restores the newest live state or snapshot that all ranks of this replica have.
+
+        It first waits for the previous process to exit, so the memory never has two writers.
+
+        Args:
+            newer_than: Ignore states up to this training step, such as the step of a checkpoint on disk.
+
+        Returns:
+            What was restored. If the source is `none`, the training state is unchanged.
+        """
+        if not self.active and not self._reasons:
+            self.count = max(newer_than, 0)
+            return Restored(NONE, self.count)  # no rank of this run keeps anything
+        candidates = self._find_candidates()
+        chosen = selection.choose(selection.exchange(candidates, self._environ, self._name), newer_than)
+        restored = (
+            self._restore_from(selection.local_candidate(candidates, chosen))
+            if chosen
+            else self._not_restored(candidates, newer_than)
+        )
+        self.count = restored.step
+        if self._snapshots is not None:
+            if restored.source == NONE:
+                self._snapshots.invalidate()
+            self._snapshots.available = []
+        if self._live is not None and restored.source != LIVE:
+            try:
+                self._live.move_to_keeper()
+            except FAILURES as error:
+                self._disable(str(error))
+        return restored
+
+    def _find_candidates(self) -> list[Candidate]:
+        candidates: list[Candidate] = []
+        try:
+            for store in (self._live, self._snapshots):
+                candidates += store.find() if store is not None else []
+        except FAILURES as error:
+            self._disable(str(error))
+            return []
+        return candidates
+
+    def _not_restored(self, candidates: list[Candidate], newer_than: int) -> Restored:
+        reason = (
+            "; ".join(self._reasons) if self._reasons or not candidates else "the ranks have no newer state in common"
+        )
+        logger.info("slurm-ft: no state restored from memory: %s", reason)
+        return Restored(NONE, max(newer_than, 0), why=reason)
+
+    def _restore_from(self, candidate: Candidate) -> Restored:
+        store = self._live if candidate.source == LIVE else self._snapshots
+        assert store is not None
+        self._sources.load_record(store.restore(candidate)["sources"])
+        source = NEIGHBOR if store.neighbor else candidate.source
+        report_phase("healed", source=source, step=candidate.step)
+        logger.info("slurm-ft: resuming from %s memory at step %d", source, candidate.step)
+        return Restored(candidate.source, candidate.step, candidate.status == PENDING, "; ".join(self._reasons))
+
+    @contextlib.contextmanager
+    def step(self) -> Iterator[None]:
+        """Wraps the code that updates the state, such as `optimizer.step()`, and counts one training step.
+
+        If that code raises, the live state stays inconsistent and is not restored after a restart.
+        """
+        self.begin()
+        yield
+        self.commit(self.count + 1)
+
+    def begin(self) -> None:
+        """Marks the state as being written, until the next `commit`. Repeated calls are harmless."""
+        for store in (self._snapshots, self._live):
+            if store is not None:
+                store.begin()
+
+    def commit(self, step: int, pending: bool = False, snapshot: bool = False) -> None:
+        """Marks the state as consistent. Keeper errors are logged and never raised.
+
+        Nothing is committed during an all-reduce, or after a failed transfer has partly overwritten the state.
+
+        Args:
+            step: The number of completed training steps.
+            pending: Whether the sync step that follows this training step is still to be run.
+            snapshot: Take a snapshot even if none is due.
+        """
+        self.count = step
+        if not self.active or getattr(self._transport, "torn", False) or self.in_flight():
+            return
+        try:
+            tensors = self._sources.tensors()
+            record = {"step": step, "mark": PENDING if pending else SETTLED, "sources": self._sources.record()}
+            if self._live is not None:
+                self._live.commit(tensors, record)
+            if self._snapshots is not None and not pending:
+                self._snapshots.commit(tensors, record, snapshot)
+        except FAILURES as error:
+            self._disable(str(error))
+
+    def close(self, drop: bool = True) -> None:
+        """Stops keeping the state. The tensors stay valid.
+
+        Args:
+            drop: Whether the keeper frees its memory. With False, a later process can still restore the state.
+        """
+        stores = [store for store in (self._live, self._snapshots) if store is not None]
+        self._live = self._snapshots = None
+        for store in stores:
+            try:
+                store.close()
+                if drop:
+                    store.drop()
+            except FAILURES as error:
+                logger.info("slurm-ft: %s", error)
+        if self._client is not None:
+            self._client.close()
+            self._client = None
+        _in_use.discard(self._key)

@@ -1,0 +1,51 @@
+"""Runs a callback when a module is imported, so that patching a package does not require importing it."""
+
+from __future__ import annotations
+
+import importlib.abc
+import importlib.machinery
+import importlib.util
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+
+class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+    """Calls `callback(module)` after one module is executed. A find_spec() without an import does not trigger it."""
+
+    def __init__(self, name: str, callback: Callable[[ModuleType], None]) -> None:
+        self._module_name, self._callback, self._searching = name, callback, False
+
+    def find_spec(self, fullname: str, path: Any, target: Any = None) -> importlib.machinery.ModuleSpec | None:
+        if fullname != self._module_name or self._searching:
+            return None
+        self._searching = True  # skip this finder in the nested search
+        try:
+            spec = importlib.util.find_spec(fullname)
+        finally:
+            self._searching = False
+        if spec is not None and spec.loader is not None:
+            self._loader, spec.loader = spec.loader, self
+        return spec
+
+    def create_module(self, spec: importlib.machinery.ModuleSpec) -> ModuleType | None:
+        return self._loader.create_module(spec)
+
+    def exec_module(self, module: ModuleType) -> None:
+        if self in sys.meta_path:  # the program may execute the same spec twice
+            sys.meta_path.remove(self)
+        module.__loader__ = self._loader  # importlib.resources needs the real loader
+        if module.__spec__ is not None:
+            module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        self._callback(module)
+
+
+def after_import(name: str, callback: Callable[[ModuleType], None]) -> None:
+    """Calls `callback(module)` once the module `name` is imported, or now if it already is."""
+    imported = sys.modules.get(name)
+    if imported is not None:  # preloaded by the zygote, for example
+        callback(imported)
+    else:
+        sys.meta_path.insert(0, _AfterImport(name, callback))

@@ -1,0 +1,322 @@
+"""Lists every patch, and warns about untested versions and failed patches. Importable without torch."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import os
+import re
+import sys
+from collections.abc import Iterator
+from typing import NamedTuple
+
+TESTED_VERSIONS = {
+    "torch": ("2.13", "2.14"),
+    "torchft": ("0.2.0",),
+    "torchtitan": ("0.3.0",),
+    "datasets": ("4.7",),
+    "wandb": ("0.31",),
+}
+"""A version such as 2.13 covers its patch releases and builds, such as 2.13.1+rocm7."""
+
+
+class Patch(NamedTuple):
+    """A change to another package, or a dependency on its internals.
+
+    Attributes:
+        package: The package's import name.
+        target: What is patched in that package.
+        reason: What the patch does.
+        without: What goes wrong without the patch.
+        required: Whether a failure raises after the warning, because training must not continue without the patch.
+    """
+
+    package: str
+    target: str
+    reason: str
+    without: str
+    required: bool = False
+
+    @property
+    def tested_versions(self) -> tuple[str, ...]:
+        return TESTED_VERSIONS[self.package]
+
+
+PATCHES = {
+    "ddp_teardown": Patch(
+        package="torch",
+        target="DistributedDataParallel.__init__",
+        reason="Releases the process group after the reducer.",
+        without="a rank that uses gloo can deadlock when it frees its model",
+    ),
+    "ddp_tracking": Patch(
+        package="torch",
+        target="DistributedDataParallel.__init__",
+        reason="Records which parameters must be equal in all ranks of a replica.",
+        without="diverged ranks within a replica go unnoticed",
+    ),
+    "load_tracking": Patch(
+        package="torch",
+        target="torch.load",
+        reason="Records whether the program has loaded a checkpoint.",
+        without="slurm-ft cannot tell whether a restarted program resumed or started over",
+    ),
+    "env_rendezvous": Patch(
+        package="torch",
+        target="the env:// rendezvous handler",
+        reason="Gives each init_process_group() its own prefix in the replica's store.",
+        without="a second init_process_group() can read stale addresses and hang",
+    ),
+    "file_rendezvous": Patch(
+        package="torch",
+        target="the file:// rendezvous handler",
+        reason="Gives each replica and attempt its own rendezvous file.",
+        without="ranks can read the addresses of a killed rank or of another replica",
+    ),
+    "set_timeout": Patch(
+        package="torch",
+        target="torch.distributed.set_timeout",
+        reason="Adds this function to torch 2.13, for `titan`.",
+        without="torchtitan fails after its first training step",
+        required=True,
+    ),
+    "microbatches": Patch(
+        package="torch",
+        target="the pipeline schedule's step",
+        reason="Accepts inputs that are already split into microbatches on torch 2.13, for `titan`.",
+        without="pipeline parallelism fails",
+        required=True,
+    ),
+    "fsdp_all_reduce": Patch(
+        package="torch",
+        target="FSDPParamGroup._all_reduce_hook",
+        reason="Averages gradients across replicas during the backward pass, for `titan --mode per-step`.",
+        without="replicas train different models",
+        required=True,
+    ),
+    "optimizer_hook_order": Patch(
+        package="torch",
+        target="Optimizer._optimizer_step_post_hooks",
+        reason="Commits the kept state of `titan` before torchft's hook waits for peers.",
+        without="the keeper can hold a state whose step count does not match its weights",
+        required=True,
+    ),
+    "subclasses": Patch(
+        package="torchft",
+        target="Manager, DistributedDataParallel, DiLoCo and LocalSGD",
+        reason="Replaces them with the subclasses in slurm_ft.train.ft and slurm_ft.train.local_sgd.",
+        without="commits are not fenced against network partitions, and a dead peer can crash or stall this rank",
+    ),
+    "manager_tracking": Patch(
+        package="torchft",
+        target="Manager.__init__ and ProcessGroup.configure",
+        reason="Applies the run's timeouts, and tracks the members and connections of each quorum.",
+        without="this rank waits for the process group timeout when a peer's node is lost",
+    ),
+    "manager_detection": Patch(
+        package="torchft",
+        target="Manager.__init__",
+        reason="Detects that a submitit function uses torchft.",
+        without="the submitit plugin cannot stop a replica before it joins a quorum",
+        required=True,
+    ),
+    "quorum_hooks": Patch(
+        package="torchft",
+        target="ManagerClient._quorum and Manager._apply_pending_state_dict",
+        reason="Adds the state's lineage to quorum requests, and counts heals.",
+        without="two results of one sync step can both survive a network partition",
+        required=True,
+    ),
+    "stable_replica_id": Patch(
+        package="torchft",
+        target="torchft.manager.uuid",
+        reason="Keeps a replica's ID across restarts on the same node.",
+        without="the quorum after a restart waits for the old heartbeat to expire",
+    ),
+    "store_client": Patch(
+        package="torchft",
+        target="process_group.create_store_client",
+        reason="Connects to a quorum's store in short tries that can be aborted.",
+        without="this rank can wait for a dead replica's store beyond its timeout",
+    ),
+    "abortable_work": Patch(
+        package="torchft",
+        target="ProcessGroupGloo._wrap_work",
+        reason="Stops waiting for a collective once its process group is aborted.",
+        without="a partly sent collective blocks until the process group timeout",
+    ),
+    "ddp_hook": Patch(
+        package="torchft",
+        target="DistributedDataParallel._comm_hook",
+        reason="Finishes the backward pass after a failed all-reduce.",
+        without="a peer that dies during an all-reduce crashes this rank",
+    ),
+    "first_error_only": Patch(
+        package="torchft",
+        target="Manager._logger",
+        reason="Logs only the first traceback of a sync step.",
+        without="a dead peer causes one traceback per parameter",
+    ),
+    "http_address": Patch(
+        package="torchft",
+        target="HTTPTransport.address",
+        reason="Advertises an address that peers can reach instead of the hostname.",
+        without="healing fails where hostnames do not resolve, as between Kubernetes pods",
+    ),
+    "state_writes": Patch(
+        package="torchft",
+        target="the methods that write weights in a heal or sync step",
+        reason="Marks the kept state as inconsistent before torchft writes to it.",
+        without="a restarted rank can resume from partly written weights",
+        required=True,
+    ),
+    "sync_retry": Patch(
+        package="torchft",
+        target="the optimizer hook of DiLoCo and LocalSGD",
+        reason="Retries a failed sync step with the locally trained weights, and lets a restarted replica heal early.",
+        without="all replicas lose a sync interval when one dies during a sync step",
+        required=True,
+    ),
+    "status_page": Patch(
+        package="torchft",
+        target="the Lighthouse status page",
+        reason="Reads the live replicas from HTML, because torchft has no API for them.",
+        without="a quorum can commit without a live peer that has a newer state",
+    ),
+    "synchronous_quorum": Patch(
+        package="torchtitan",
+        target="TorchFTManager.__init__",
+        reason="Gets the quorum before the forward pass instead of in a background thread.",
+        without="a donor can crash, because it reads weights for a peer while FSDP gathers them",
+    ),
+    "peer_state": Patch(
+        package="torchtitan",
+        target="TorchFTCheckpointManager.__init__",
+        reason="Sends healing peers the current state, without a collective.",
+        without="a healed replica gets the initial learning rate and diverges",
+        required=True,
+    ),
+    "cpu_device": Patch(
+        package="torchtitan",
+        target="tools.utils.device_module",
+        reason="Substitutes the CPU on a node without an accelerator.",
+        without="torchtitan fails without a GPU",
+        required=True,
+    ),
+    "token_buffers": Patch(
+        package="torchtitan",
+        target="HuggingFaceTextDataset.state_dict and ChatDataset.state_dict",
+        reason="Copies the token buffers into the state, for `titan`.",
+        without="a data loader with workers can repeat a document after a restart",
+    ),
+    "loss_reporting": Patch(
+        package="torchtitan",
+        target="MetricsProcessor.log",
+        reason="Captures the loss of `titan`, and skips training steps that a heal discards.",
+        without="the run's status shows no loss",
+    ),
+    "metric_loggers": Patch(
+        package="torchtitan",
+        target="MetricsProcessor._build_metric_logger",
+        reason="Writes the metrics of all attempts of `titan` to one directory.",
+        without="TensorBoard shows each attempt as a separate run",
+    ),
+    "per_step_sync": Patch(
+        package="torchtitan",
+        target="Trainer.forward_backward_step and the OptimizersContainer",
+        reason="Adds the quorum, all-reduce and commit to each training step of `titan --mode per-step`.",
+        without="replicas train different models",
+        required=True,
+    ),
+    "checkpoint_hooks": Patch(
+        package="torchtitan",
+        target="private methods of CheckpointManager",
+        reason="Saves at sync steps only, and adds data positions and DiLoCo's outer momentum.",
+        without="`titan` cannot resume correctly from torchtitan's checkpoints",
+        required=True,
+    ),
+    "config_parser": Patch(
+        package="torchtitan",
+        target="ConfigManager._load_config",
+        reason="Applies torchtitan's command-line options to the config that `titan` has prepared.",
+        without="`titan` cannot start",
+        required=True,
+    ),
+    "streaming_state": Patch(
+        package="datasets",
+        target="IterableDataset.load_state_dict",
+        reason="Makes state_dict() return the loaded position before the next read, for `titan`.",
+        without="a rarely sampled source of an interleaved loader repeats data after a second restart",
+    ),
+    "datasets_settings": Patch(
+        package="datasets",
+        target="datasets.config",
+        reason="Applies the cache directory of a `titan` rank that was forked from the zygote.",
+        without="replicas share one dataset cache and can corrupt it",
+    ),
+    "offline_resume": Patch(
+        package="wandb",
+        target="wandb.init",
+        reason="Skips the steps that earlier attempts have logged offline.",
+        without="the curves of an offline W&B run repeat steps after a restart",
+    ),
+}
+
+_seen: set[tuple[int, str]] = set()
+
+
+def _is_first(key: str) -> bool:
+    """Returns True once per key and process. A rank that is forked from the zygote warns again, in its own log."""
+    entry = os.getpid(), key
+    first = entry not in _seen
+    _seen.add(entry)
+    return first
+
+
+def _warn(message: str) -> None:
+    # Not `warnings` or `logging`: training scripts silence those, or turn warnings into errors.
+    with contextlib.suppress(OSError, ValueError):
+        print(f"slurm-ft: warning: {message}", file=sys.stderr, flush=True)
+
+
+def imported_version(package: str) -> str:
+    """Returns the version of the copy of `package` that this process has imported, or "unknown"."""
+    module = sys.modules.get(package)
+    if version := getattr(module, "__version__", None):
+        return str(version)
+    # Nightly builds have another distribution name, and may shadow a release further down sys.path.
+    directory = glob.escape(os.path.dirname(getattr(module, "__file__", None) or package))
+    for suffix in ("_nightly", ""):
+        for metadata in glob.glob(f"{directory}{suffix}-*.dist-info"):
+            return metadata.removesuffix(".dist-info").rpartition("-")[2]
+    return "unknown"
+
+
+def check_version(package: str) -> None:
+    """Warns once if this process has imported an untested version of `package`."""
+    if package not in sys.modules or not _is_first(package):
+        return
+    version, tested = imported_version(package), TESTED_VERSIONS[package]
+    if not any(re.fullmatch(rf"{re.escape(prefix)}(\.\d+)*(\+.*)?", version) for prefix in tested):
+        _warn(f"{package} version {version} is untested; slurm-ft's patches are tested with {' and '.join(tested)}")
+
+
+@contextlib.contextmanager
+def applying(name: str) -> Iterator[None]:
+    """Guards the code that applies the patch `name`, as a context manager or decorator.
+
+    An exception in that code causes one warning per process, and propagates only if the patch is required.
+    """
+    patch = PATCHES[name]
+    check_version(patch.package)
+    try:
+        yield
+    except Exception as error:
+        if _is_first(name):
+            _warn(
+                f"the patch of {patch.target} failed with {patch.package} version {imported_version(patch.package)} "
+                f"({type(error).__name__}: {error}). Without it, {patch.without}. "
+                f"Tested versions: {', '.join(patch.tested_versions)}."
+            )
+        if patch.required:
+            raise

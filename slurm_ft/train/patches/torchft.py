@@ -1,0 +1,137 @@
+"""Monkey patches of torchft. registry.py lists what each one protects against."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import sys
+import urllib.parse
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from types import SimpleNamespace
+from typing import Any
+
+from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.torchft_internals import FragmentView, fragments
+from slurm_ft.train.patches.wrapping import call_before, replace, wrap
+
+_EXPORTED_BY = {
+    "Manager": ("torchft", "torchft.manager"),
+    "DistributedDataParallel": ("torchft", "torchft.ddp"),
+    "DiLoCo": ("torchft.local_sgd",),
+    "LocalSGD": ("torchft.local_sgd",),
+}
+
+
+@applying("subclasses")
+def substitute_classes(*subclasses: type) -> None:
+    """Replaces torchft's classes with these subclasses of the same names."""
+    for subclass in subclasses:
+        for module in _EXPORTED_BY[subclass.__name__]:
+            replace(sys.modules[module], subclass.__name__, subclass)
+
+
+@applying("manager_tracking")
+def hook_manager_init(module: Any, defaults: Callable[[], Mapping[str, Any]], callback: Callable[[Any], None]) -> None:
+    """Fills in Manager's omitted arguments from `defaults()`, and passes each new Manager to `callback`.
+
+    `module` is torchft.manager.
+    """
+    signature = inspect.signature(module.Manager.__init__)
+
+    @wrap(module.Manager, "__init__")
+    def init(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+        omitted = signature.parameters.keys() - signature.bind_partial(self, *args, **kwargs).arguments.keys()
+        original(self, *args, **kwargs, **{name: value for name, value in defaults().items() if name in omitted})
+        with applying("manager_tracking"):
+            callback(self)
+
+
+@applying("manager_detection")
+def before_manager_init(module: Any, callback: Callable[[], None]) -> None:
+    """Calls `callback()` when the program is about to create a Manager. `module` is torchft.manager."""
+    call_before(module.Manager, "__init__", callback)
+
+
+def wrap_configure(group: Any, wrapper: Callable[..., Any]) -> None:
+    """Routes a process group's configure() through `wrapper(original, ...)`. Part of the `manager_tracking` patch."""
+    group.configure = functools.partial(wrapper, group.configure)
+
+
+@applying("store_client")
+def wrap_store_client(module: Any, wrapper: Callable[..., Any]) -> None:
+    """Routes create_store_client() through `wrapper(original, ...)`. `module` is torchft.process_group."""
+    wrap(module, "create_store_client")(wrapper)
+
+
+@applying("abortable_work")
+def wrap_work(group: Any, wrapper: Callable[[Any], Any]) -> None:
+    """Makes the collectives of a torchft process group return `wrapper(work)`."""
+    replace(group, "_wrap_work", lambda work, _: wrapper(work))
+
+
+@applying("http_address")
+def patch_http_address(module: Any, host: Callable[[], str]) -> None:
+    """Makes HTTPTransport advertise `host()`. `module` is torchft.checkpointing.http_transport."""
+
+    @wrap(module.HTTPTransport, "address")
+    def address(original: Any, self: Any) -> str:
+        url = urllib.parse.urlsplit(original(self))
+        return str(url._replace(netloc=f"{host()}:{url.port}").geturl())
+
+
+@contextlib.contextmanager
+def stable_replica_id(seed: str) -> Iterator[None]:
+    """Makes Managers created in this context derive their UUID from `seed`. With an empty seed it stays random."""
+    with contextlib.ExitStack() as stack:
+        if seed:
+            with applying("stable_replica_id"):
+                module = sys.modules["torchft.manager"]
+                stack.callback(setattr, module, "uuid", module.uuid)
+                replace(module, "uuid", SimpleNamespace(uuid4=lambda: uuid.uuid5(uuid.NAMESPACE_OID, seed)))
+        yield
+
+
+@applying("first_error_only")
+def log_first_error_only(manager: Any) -> None:
+    """Suppresses a Manager's tracebacks after the first error of a sync step."""
+
+    @wrap(manager._logger, "exception")
+    def exception(original: Any, msg: str) -> None:
+        if manager.errored() is None:
+            original(msg)
+
+
+@applying("state_writes")
+def before_heal(manager: Any, callback: Callable[[], None]) -> None:
+    """Calls `callback()` before a Manager receives a peer's state, which may be in place, and before it applies it."""
+    call_before(manager._checkpoint_transport, "recv_checkpoint", callback)
+    call_before(manager, "_apply_pending_state_dict", callback)
+
+
+@applying("state_writes")
+def before_sync_writes(sync: Any, callback: Callable[[], None]) -> None:
+    """Calls `callback()` before a sync step of DiLoCo or LocalSGD writes weights. Until then it waits for peers."""
+    for fragment in fragments(sync):
+        call_before(fragment.target, "restore_parameters", callback)
+    if not fragments(sync):
+        call_before(sync, "_perform_sync", callback)
+
+
+@applying("sync_retry")
+def set_sync_hook(sync: Any, hook: Callable[..., None]) -> None:
+    """Replaces the optimizer post-step hook of a DiLoCo or LocalSGD whose context has not been entered."""
+    replace(sync, "_step_post_hook", hook)
+
+
+@applying("sync_retry")
+def on_local_weights_discarded(sync: Any, callback: Callable[[FragmentView, dict[str, Any]], None]) -> None:
+    """Calls `callback(fragment, weights)` when DiLoCo discards its copy of a fragment's locally trained weights."""
+
+    def clear(fragment: FragmentView) -> None:
+        callback(fragment, fragment.target._local_parameters)
+        fragment.target._local_parameters = {}
+
+    for fragment in fragments(sync):
+        replace(fragment.target, "_clear_local_parameters", functools.partial(clear, fragment))

@@ -1,0 +1,84 @@
+"""Monkey patches of torchtitan. registry.py lists what each one protects against."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.torchft_internals import ManagerView
+from slurm_ft.train.patches.wrapping import call_before, replace, wrap
+
+
+@applying("synchronous_quorum")
+def patch_synchronous_quorum(module: Any) -> None:
+    """Makes the trainer get its quorum before the forward pass. `module` is torchtitan.experiments.torchft.manager."""
+
+    @wrap(module.TorchFTManager, "__init__")
+    def init(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+        original(self, *args, **kwargs)
+        with applying("synchronous_quorum"):
+            if self._manager is not None:
+                ManagerView(self._manager).use_async_quorum = False
+
+
+@applying("peer_state")
+def patch_peer_state(module: Any, make_state: Callable[..., Any]) -> None:
+    """Replaces the state that healing peers receive. `module` is torchtitan.experiments.torchft.checkpoint.
+
+    torchtitan's own state has the initial learning rate, and exists only if checkpoints are enabled. Reading it is a
+    collective, although some ranks of the donor may have no peer to heal.
+    """
+
+    @wrap(module.TorchFTCheckpointManager, "__init__")
+    def init(original: Any, self: Any, *args: Any, **parts: Any) -> None:
+        original(self, *args, **parts)
+        with applying("peer_state"):
+            manager = self.ft_manager  # a torchft Manager, despite the name
+            if manager is None:
+                return
+            for functions in (manager._load_state_dict_fns, manager._user_state_dicts):
+                functions.pop("set_state_dict_fns", None)
+            trainer = parts["states"]["train_state"]
+            state = make_state(parts["model_parts"], parts["optimizers"], parts["lr_schedulers"], trainer)
+            manager.register_state_dict_fn("titan", state.load_state_dict, state.state_dict)
+
+
+@applying("token_buffers")
+def patch_token_buffers() -> None:
+    """Makes torchtitan's datasets copy their token buffers into their state.
+
+    A data loader worker pickles the state in another thread, while the dataset appends the next document.
+    """
+    from torchtitan.hf_datasets import text_datasets
+
+    def state_dict(original: Any, self: Any) -> dict[str, Any]:
+        return {key: copy.copy(value) for key, value in original(self).items()}
+
+    for dataset in (text_datasets.HuggingFaceTextDataset, text_datasets.ChatDataset):
+        wrap(dataset, "state_dict")(state_dict)
+
+
+@applying("loss_reporting")
+def wrap_metrics_log(processor: Any, wrapper: Callable[..., None]) -> None:
+    """Routes a MetricsProcessor's log() through `wrapper(original, ...)`."""
+    wrap(processor, "log")(wrapper)
+
+
+@applying("per_step_sync")
+def after_backward(trainer: Any, callback: Callable[[], None]) -> None:
+    """Calls `callback()` after each forward and backward pass of a trainer."""
+
+    @wrap(trainer, "forward_backward_step")
+    def forward_backward_step(original: Any, **batch: Any) -> Any:
+        loss = original(**batch)
+        callback()
+        return loss
+
+
+@applying("per_step_sync")
+def hook_optimizers(optimizers: Any, before_zero_grad: Callable[[], None], step: Callable[[], None]) -> None:
+    """Adds a callback to the zero_grad() of an OptimizersContainer, and replaces its step()."""
+    call_before(optimizers, "zero_grad", before_zero_grad)
+    replace(optimizers, "step", step)

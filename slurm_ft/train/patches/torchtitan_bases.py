@@ -1,0 +1,89 @@
+"""Subclasses and accessors that give public names to the private parts of torchtitan's components."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
+
+# ruff: isort: split
+import torch
+from torchtitan.components import metrics
+from torchtitan.components.checkpoint import CheckpointManager
+from torchtitan.config import ConfigManager
+from torchtitan.experiments.torchft.manager import TorchFTManager
+
+from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.wrapping import replace, require
+
+
+def component_class(config: Any) -> Any:
+    """Returns the class that `config.build()` instantiates."""
+    return config._owner
+
+
+def parse_overrides(config: Any, arguments: list[str]) -> Any:
+    """Returns `config` with torchtitan's command-line options applied."""
+    parser = ConfigManager()
+    with applying("config_parser"):
+        replace(parser, "_load_config", lambda args: (config, args))
+    return parser.parse_args(arguments)
+
+
+class FTManagerBase(TorchFTManager):  # type: ignore[misc]
+    """A TorchFTManager around an existing torchft Manager. None disables fault tolerance."""
+
+    def __init__(self, manager: Any) -> None:
+        self._manager = manager
+
+
+class CheckpointManagerBase(CheckpointManager):  # type: ignore[misc]
+    """A CheckpointManager that writes on every save(), with hooks for extra state and for the step to resume from."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        with applying("checkpoint_hooks"):
+            require(super(), "_should_save", "_find_load_step", "_flattened_model_states_sd", "_create_checkpoint_id")
+
+    def newest_step(self) -> int:
+        """Returns the training step of the checkpoint to resume from, or -1."""
+        raise NotImplementedError
+
+    def extend_state(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Returns the state to save or to load into, given torchtitan's flattened state."""
+        raise NotImplementedError
+
+    def path_of(self, step: int) -> str:
+        """Returns the path or URL of the checkpoint of a training step."""
+        return str(self._create_checkpoint_id(step))
+
+    def load_from(self, path: str) -> None:
+        """Resumes from the checkpoint at `path`, which may be outside the configured directory."""
+        with torch.no_grad():
+            self.dcp_load(self._states_to_load(False), path, from_hf=False, from_quantized=False)
+
+    def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
+        return True
+
+    def _find_load_step(self, folder: str = "") -> int:
+        return self.newest_step()
+
+    def _flattened_model_states_sd(self, state_dict: dict[str, Any] | None = None) -> dict[str, Any]:
+        return self.extend_state(super()._flattened_model_states_sd(state_dict))
+
+
+class MetricsProcessorBase(metrics.MetricsProcessor):  # type: ignore[misc]
+    """A MetricsProcessor whose subclass creates the TensorBoard and W&B loggers."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        with applying("metric_loggers"):
+            require(super(), "_build_metric_logger")
+        super().__init__(*args, **kwargs)
+
+    def build_loggers(self, *, config: Any, metrics_rank: int, dump_folder: str, **options: Any) -> Any:
+        """Returns this rank's LoggerContainer. `metrics_rank` is the rank that has the loss."""
+        raise NotImplementedError
+
+    def _build_metric_logger(self, *, parallel_dims: Any, pp_schedule: str, **options: Any) -> Any:
+        rank = metrics._get_metrics_rank(parallel_dims=parallel_dims, pp_schedule=pp_schedule)
+        return self.build_loggers(metrics_rank=rank, **options)

@@ -1,0 +1,56 @@
+"""Replaces functions of other packages. A missing target raises, so that a renamed one does not go unnoticed."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+
+def require(owner: Any, *names: str) -> None:
+    """Raises AttributeError if `owner` lacks one of these attributes."""
+    for name in names:
+        getattr(owner, name)
+
+
+def replace(owner: Any, name: str, value: Any) -> None:
+    """Sets an existing attribute."""
+    require(owner, name)
+    setattr(owner, name, value)
+
+
+def wrap(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
+    """Returns a decorator that routes calls of `owner.name` through `wrapper(original, *args, **kwargs)`.
+
+    `owner` may also be a dict of functions. Applying the same wrapper again has no effect.
+    """
+
+    def decorator(wrapper: Callable[..., Any]) -> None:
+        original = owner[name] if isinstance(owner, dict) else getattr(owner, name)
+        applied = getattr(original, "slurm_ft_wrappers", ())
+        if wrapper.__qualname__ in applied:
+            return
+
+        @functools.wraps(original)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            return wrapper(original, *args, **kwargs)
+
+        vars(patched)["slurm_ft_wrappers"] = (*applied, wrapper.__qualname__)
+        if isinstance(owner, dict):
+            owner[name] = patched
+        else:
+            setattr(owner, name, patched)
+
+    return decorator
+
+
+def call_before(owner: Any, name: str, callback: Callable[[], None]) -> None:
+    """Calls `callback()` before every call of `owner.name`."""
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def patched(*args: Any, **kwargs: Any) -> Any:
+        callback()
+        return original(*args, **kwargs)
+
+    setattr(owner, name, patched)

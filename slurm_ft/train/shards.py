@@ -1,0 +1,98 @@
+"""Reads and writes this rank's shards of a model and optimizer, without collectives or hooks.
+
+Shards are plain tensors, so a replica that sends them to a peer sends nothing of its process groups.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch.distributed.tensor import DTensor
+
+from slurm_ft.train.patches.torch_internals import dtensor_shard, is_persistent_buffer, map_tensors
+
+State = dict[str, Any]
+Stateful = Any
+"""An object with `state_dict()` and `load_state_dict(state)`."""
+
+
+def local(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns the tensor object that owns the memory: a DTensor's local shard, or else `tensor` itself."""
+    return dtensor_shard(tensor) if isinstance(tensor, DTensor) else tensor
+
+
+def local_shard(value: Any) -> Any:
+    """Returns the detached local shard of a tensor, without copying. Other values are returned unchanged."""
+    if isinstance(value, DTensor):
+        return value.to_local().detach()
+    return value.detach() if isinstance(value, torch.Tensor) else value
+
+
+def module_buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Returns the persistent buffers by name."""
+    buffers: dict[str, torch.Tensor] = {}
+    for prefix, inner in module.named_modules():
+        for name, buffer in inner.named_buffers(recurse=False):
+            if is_persistent_buffer(inner, name):
+                buffers[f"{prefix}.{name}" if prefix else name] = buffer
+    return buffers
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _tensors(part: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Returns the parameters and persistent buffers by name."""
+    return dict(part.named_parameters()) | module_buffers(part)
+
+
+def model_state(part: torch.nn.Module) -> State:
+    """Returns this rank's shards of a module by name."""
+    with torch.no_grad():
+        return {name: local_shard(tensor) for name, tensor in _tensors(part).items()}
+
+
+def load_model_state(part: torch.nn.Module, state: State) -> None:
+    """Copies the result of `model_state` into a module. Raises ValueError if it belongs to another model."""
+    own = _tensors(part)
+    if own.keys() != state.keys():
+        names = ", ".join(sorted(own.keys() ^ state.keys())[:5])
+        raise ValueError(f"the peer trains another model; the first differences: {names}")
+    with torch.no_grad():
+        for name, tensor in own.items():
+            local_shard(tensor).copy_(state[name])
+
+
+def optimizer_state(optimizer: torch.optim.Optimizer) -> State:
+    """Returns `optimizer.state_dict()` with local shards instead of DTensors."""
+    with torch.no_grad():
+        state: State = map_tensors(local_shard, optimizer.state_dict())
+    return state
+
+
+def load_optimizer_state(optimizer: torch.optim.Optimizer, state: State) -> None:
+    """Loads the result of `optimizer_state`, even if the optimizer has not stepped yet."""
+    parameters = parameters_of(optimizer)
+    wrapped = {
+        number: {key: _as_sharded(value, parameters[number]) for key, value in entries.items()}
+        for number, entries in state["state"].items()
+    }
+    optimizer.load_state_dict({**state, "state": wrapped})
+
+
+def _as_sharded(value: Any, parameter: torch.Tensor) -> Any:
+    """Wraps a shard of optimizer state in a DTensor with the placements of its parameter."""
+    if not isinstance(parameter, DTensor) or not isinstance(value, torch.Tensor):
+        return value
+    if value.shape != parameter.to_local().shape:  # a step counter, for example
+        return value
+    return DTensor.from_local(
+        value.to(parameter.device),
+        parameter.device_mesh,
+        parameter.placements,
+        run_check=False,
+        shape=parameter.shape,
+        stride=parameter.stride(),
+    )

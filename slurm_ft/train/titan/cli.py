@@ -1,0 +1,219 @@
+"""The command line of `titan`. It imports torch only after parsing, so that `-h` and usage errors are fast."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import warnings
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from slurm_ft.errors import EXIT_USAGE, SlurmFTError, UsageError
+from slurm_ft.train.patches.datasets import reload_settings
+from slurm_ft.train.patches.torch_internals import DYNAMO_MODULE
+from slurm_ft.train.titan.options import MODES, UnavailableHere, check_schedule
+
+# Modules that the zygote imports before it forks ranks. torchtitan queries the GPU on import, which is unsafe before a
+# fork, so only nodes without a GPU preload it. The order matters.
+PRELOAD = ("torch", DYNAMO_MODULE, "torchft.local_sgd", "slurm_ft.train.kept", "datasets", "tokenizers")
+PRELOAD_WITHOUT_GPU = (*PRELOAD, "slurm_ft.train.patches.torchtitan_compat", "slurm_ft.train.config_registry")
+
+DEFAULT_CONFIG = "llama3_debugmodel"
+HELP_HINT = "python -m slurm_ft.train.titan -h lists the options"
+EPILOG = """
+\b
+Examples:
+  titan --steps 200 --sync-steps 20
+  titan --config llama3_8b --sync-steps 20 -- --checkpoint.last_save_in_hf
+  titan --steps 60 --mode per-step -- --training.max_norm 0.5 --optimizer.implementation foreach
+"""
+
+
+def prepare_environment() -> None:
+    """Sets defaults for the variables that torch, torchft and datasets read on import. The user's values win."""
+    run = os.environ.get("SLURM_FT_RUN")
+    if run and "HF_HOME" not in os.environ:
+        # Each replica has its own cache, because concurrent builds of one cache corrupt it.
+        cache = Path(run) / "titan" / "hf" / os.environ.get("REPLICA_GROUP_ID", "0") / "datasets"
+        os.environ.setdefault("HF_DATASETS_CACHE", str(cache))
+    # Otherwise datasets contacts the hub for local files too, and compute nodes are often offline.
+    os.environ.setdefault("HF_UPDATE_DOWNLOAD_COUNTS", "0")
+    if datasets := sys.modules.get("datasets"):  # imported before this process was forked
+        reload_settings(datasets)
+    os.environ.setdefault("RUST_LOG", "warn")  # torchft's servers write several lines per step otherwise
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # as torchrun does: ranks share the cores of a node
+    single_process = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
+    if "RANK" not in os.environ and "WORLD_SIZE" not in os.environ:
+        for name, value in single_process.items():
+            os.environ.setdefault(name, value)
+
+
+class _ShortLog(logging.Filter):
+    """Cuts torchtitan's model dump to its first line, and drops messages about unused features."""
+
+    NOISE = (
+        "Error running lspci",
+        "Peak flops undefined",
+        "initial_load_model_only=True has no effect",
+        "model.safetensors.index.json not found",
+        "Unable to reset NCCL flight recorder",
+    )
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        text = record.getMessage()
+        if record.levelno == logging.INFO and "\n" in text:
+            record.msg, record.args = text.partition("\n")[0] + " ...", ()
+        return not any(noise in text for noise in self.NOISE)
+
+
+def _check_options(options: dict[str, Any]) -> None:
+    if options["mode"] in (None, "diloco") and options["sync_steps"] and options["fragments"]:
+        check_schedule(options["sync_steps"], options["fragments"])
+
+
+def needs_check(arguments: Sequence[str]) -> bool:
+    """Returns whether only `--check`, which imports torch, can judge these arguments. Raises UsageError for the
+    mistakes that need no config."""
+    try:
+        options = command.make_context("titan", list(arguments)).params
+    except click.UsageError as failure:
+        if isinstance(failure, click.BadParameter) and failure.param and isinstance(failure.param.type, click.Path):
+            return False  # the path may exist on the compute nodes only
+        raise UsageError(f"titan: {failure.format_message()}", HELP_HINT) from None
+    _check_options(options)
+    return options["config"] != DEFAULT_CONFIG or any(options[name] for name in ("module", "rest", "fragments"))
+
+
+def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
+    """Runs the training in this process, as one rank."""
+    _check_options(options)
+    prepare_environment()
+    from torch import distributed
+    from torchtitan.tools.logging import init_logger, logger
+
+    from slurm_ft.train.progress import report_phase
+    from slurm_ft.train.titan.completion import is_finished
+    from slurm_ft.train.titan.config import build
+    from slurm_ft.train.titan.rank_info import RankInfo
+    from slurm_ft.train.titan.trainer import Trainer
+
+    # ruff: isort: split
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
+
+    warnings.filterwarnings("ignore", message="DTensor random operators may not have complete support")
+    init_logger()
+    for handler in logger.handlers:
+        handler.addFilter(_ShortLog())
+    report_phase("imported")
+    info = RankInfo.from_environ(os.environ)
+    config = build(options, rest, info)
+    if options["check"]:
+        return
+    if isinstance(config.tokenizer, HuggingFaceTokenizer.Config) and not os.path.isdir(config.hf_assets_path):
+        hint = "download the model's tokenizer files, and pass their directory as --tokenizer-path"
+        raise UsageError(f"the config's hf_assets_path {config.hf_assets_path} does not exist", hint)
+    # Several ranks must agree on this, so they check it in Trainer.train, after the rendezvous.
+    if info.ranks == 1 and is_finished(info, config.training.steps):
+        logger.info("another replica has finished the run; nothing is left to do")
+        return
+    config.metrics.disable_color_printing |= not sys.stdout.isatty()
+    trainer = None
+    try:
+        trainer = Trainer(config)
+        trainer.train()
+    finally:
+        if trainer is not None:
+            trainer.close()
+    if distributed.is_initialized():
+        distributed.destroy_process_group()
+
+
+@click.command(context_settings={"ignore_unknown_options": True, "help_option_names": ["-h", "--help"]}, epilog=EPILOG)
+@click.option(
+    "--config", default=DEFAULT_CONFIG, show_default=True,
+    help="A config of torchtitan or slurm-ft, such as llama3_8b, or your own as module:function.",
+)  # fmt: skip
+@click.option("--module", help="Module that defines --config: a torchtitan model such as llama3, or your own module.")
+@click.option("--check", is_flag=True, help="Check the config and exit without training.")
+@click.option(
+    "--steps",
+    type=click.IntRange(1),
+    help="Number of training steps. [default: from the config; 60 in the default config]",
+)
+@click.option(
+    "--mode", type=click.Choice(list(MODES)),
+    help="How replicas synchronize: diloco averages weight updates, local-sgd averages weights, and per-step averages "
+    "the gradients of every training step. [default: from the config, or diloco]",
+)  # fmt: skip
+@click.option(
+    "--sync-steps", type=click.IntRange(1),
+    help="Training steps between synchronizations of the whole model. Ignored with --mode per-step. "
+    "[default: from the config, or 10]",
+)  # fmt: skip
+@click.option(
+    "--fragments", type=click.IntRange(1),
+    help="DiLoCo: synchronize the model in this many parts, in turn. [default: from the config, or 1]",
+)  # fmt: skip
+@click.option(
+    "--min-replicas",
+    type=click.IntRange(1),
+    help="Minimum number of replicas needed to commit a sync step. [default: the run's --min-replicas, or 1]",
+)
+@click.option(
+    "--seed",
+    type=click.IntRange(0),
+    help="Random seed for the initial weights and the data order. [default: from the config; 42 in the default config]",
+)
+@click.option(
+    "--seq-len",
+    type=click.IntRange(2),
+    help="Tokens per sequence. [default: from the config; 64 in the default config]",
+)
+@click.option(
+    "--batch-size",
+    type=click.IntRange(1),
+    help="Sequences per rank and training step. [default: from the config; 2 in the default config]",
+)
+@click.option("--lr", type=click.FloatRange(0, min_open=True), help="Learning rate of all parameter groups.")
+@click.option(
+    "--dataset-path",
+    type=click.Path(exists=True),
+    help="File or directory with the training data. [default: from the config]",
+)
+@click.option(
+    "--tokenizer-path", type=click.Path(exists=True, file_okay=False), help="Directory that contains tokenizer.json."
+)
+@click.option(
+    "--quorum-timeout", type=click.FloatRange(0, min_open=True),
+    help="Seconds to wait for a quorum. Must exceed the time between sync steps. [default: the run's, normally 600]",
+)  # fmt: skip
+@click.argument("rest", nargs=-1, type=click.UNPROCESSED, metavar="[-- TORCHTITAN OPTIONS]")
+def command(rest: tuple[str, ...], **options: Any) -> None:
+    """Train with torchtitan and torchft as one rank of a replica.
+
+    Options that are not listed here go to torchtitan unchanged. Without TORCHFT_LIGHTHOUSE and
+    REPLICA_GROUP_ID it trains without fault tolerance.
+    """
+    try:
+        run(options, rest)
+    except UnavailableHere as failure:
+        if options["check"]:  # inconclusive, since compute nodes may differ: see submit/titan_check.py
+            raise SlurmFTError(failure.message, failure.hint) from None
+        raise
+
+
+def main(arguments: list[str] | None = None) -> int:
+    """Runs the command and returns its exit code."""
+    try:
+        command.main(args=arguments, prog_name="titan", standalone_mode=False)
+    except SlurmFTError as failure:
+        failure.show()
+        return failure.exit_code
+    except click.ClickException as failure:
+        UsageError(failure.format_message(), HELP_HINT).show()
+        return EXIT_USAGE
+    return 0

@@ -1,0 +1,51 @@
+"""The marker file that stops replicas which start after the training has finished."""
+
+from __future__ import annotations
+
+import json
+import logging
+from pathlib import Path
+
+from slurm_ft.train.titan.rank_info import RankInfo
+
+logger = logging.getLogger(__name__)
+
+
+def _session(run: Path) -> str:
+    """Returns the ID of the run's current session, or "" if the run folder has none."""
+    try:
+        return str(json.loads((run / "session.json").read_text(encoding="utf-8"))["id"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return ""
+
+
+def mark_finished(info: RankInfo, steps: int) -> None:
+    """Records in the run folder that a replica has committed all training steps.
+
+    A write error, such as a full disk, only causes a warning. A replica that starts later may then train needlessly.
+    """
+    if info.run is None or info.rank != 0:
+        return
+    file = info.folder / "finished.json"
+    temporary = file.with_name(f"finished.{info.replica}.tmp")
+    marker = {"steps": steps, "replica": info.replica, "session": _session(info.run)}
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        temporary.write_text(json.dumps(marker) + "\n", encoding="utf-8")
+        temporary.replace(file)
+    except OSError as error:
+        logger.warning("cannot write the completion marker %s: %s", file, error.strerror or error)
+
+
+def is_finished(info: RankInfo, steps: int) -> bool:
+    """Returns whether a replica has finished at least `steps` training steps in this session.
+
+    The marker of an earlier session is ignored: that session did not succeed, so its result may not be on disk.
+    """
+    if info.run is None or not info.fault_tolerant:
+        return False
+    try:
+        marker = json.loads((info.folder / "finished.json").read_text(encoding="utf-8"))
+        return bool(marker["steps"] >= steps and marker["session"] == _session(info.run))
+    except (OSError, ValueError, KeyError, TypeError):
+        return False

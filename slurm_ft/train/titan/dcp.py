@@ -1,0 +1,116 @@
+"""torchtitan's own checkpoints (torch.distributed.checkpoint), extended by what replicas need to resume."""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import re
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
+
+# ruff: isort: split
+from torchtitan.components.checkpoint import CheckpointManager
+from torchtitan.components.checkpoint_utils import canonical_fqn
+from torchtitan.tools import filesystem
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train.patches.torch_internals import read_checkpoint_metadata
+from slurm_ft.train.patches.torchft_internals import fragments
+from slurm_ft.train.patches.torchtitan_bases import CheckpointManagerBase
+from slurm_ft.train.shards import State
+
+if TYPE_CHECKING:
+    from slurm_ft.train.titan.trainer import Trainer
+
+logger = logging.getLogger(__name__)
+
+DATA, MOMENTUM = "dataloader", "outer_momentum"
+
+
+def _keys(path: str) -> Collection[str]:
+    """Returns the names in a checkpoint; none if it is incomplete or in the Hugging Face format."""
+    if not filesystem.isfile(filesystem.join(path, ".metadata")):
+        return ()
+    return set(read_checkpoint_metadata(path).state_dict_metadata)
+
+
+class Checkpointer(CheckpointManagerBase):
+    """Adds the data positions of all replicas and DiLoCo's outer momentum, and also loads checkpoints without them.
+    The caller decides when to save, since replicas are equal at sync steps only."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(CheckpointManager.Config):  # type: ignore[misc]
+        enable_ft_dataloader_checkpoints: bool = False
+        """Has no effect: data positions are always saved."""
+
+    @property
+    def _trainer(self) -> Trainer:
+        trainer: Trainer = self.states["train_state"]
+        return trainer
+
+    def newest_step(self) -> int:
+        """Returns the step of the newest resumable checkpoint, or -1. Skips the exported model of a finished run."""
+        names = filesystem.listdir(self.folder) if filesystem.isdir(self.folder) else []
+        for step in sorted((int(name[5:]) for name in names if re.fullmatch(r"step-\d+", name)), reverse=True):
+            keys = _keys(self.path_of(step))
+            if "train_state.step" in keys or (keys and step == 0):  # step 0 is a seed checkpoint
+                return step
+        return -1
+
+    def extend_state(self, state: State) -> State:
+        trainer = self._trainer
+        if DATA in state:
+            state[DATA] = {self._positions_key: pickle.dumps(trainer.dataloader.state_dict())}
+        if "optimizer" in state:
+            names = {p: canonical_fqn(name) for part in trainer.model_parts for name, p in part.named_parameters()}
+            for fragment in fragments(trainer.sync):
+                for parameter, entry in fragment.outer_optimizer.state.items():
+                    state[f"{MOMENTUM}.{names[parameter]}"] = entry["momentum_buffer"]
+        return state
+
+    @property
+    def _positions_key(self) -> str:
+        rank, ranks = self._trainer.data_parallel
+        return f"positions_{rank}_of_{ranks}"
+
+    def dcp_load(self, state_dict: State, checkpoint_id: str, from_hf: bool, from_quantized: bool) -> None:
+        keys = _keys(checkpoint_id)
+        state = {key: value for key, value in state_dict.items() if key in keys or not key.startswith(MOMENTUM)}
+        if DATA in state:
+            state[DATA] = {key.removeprefix(f"{DATA}."): b"" for key in keys if self._is_position(key)}
+        super().dcp_load(state, checkpoint_id, from_hf, from_quantized)
+        if DATA in state:
+            self._restore_position(state[DATA], checkpoint_id)
+        for fragment in fragments(self._trainer.sync):
+            fragment.save_parameters()
+
+    @staticmethod
+    def _is_position(key: str) -> bool:
+        return re.fullmatch(rf"{DATA}\.(positions_\w+|dp_rank_\d+|world_size)", key) is not None
+
+    def _restore_position(self, saved: dict[str, Any], path: str) -> None:
+        trainer = self._trainer
+        if self._positions_key in saved:
+            trainer.dataloader.load_state_dict(pickle.loads(saved[self._positions_key]))
+            return
+        # Plain torchtitan stores the loader of each data-parallel rank. Earlier releases stored those of one replica.
+        rank, ranks = trainer.data_parallel
+        world = saved.get("world_size", ranks * trainer.replicas)
+        if world % ranks or any(key.startswith("positions_") for key in saved):
+            raise UsageError(
+                f"the data position in {path} does not fit {ranks} data-parallel ranks per replica",
+                "keep the data-parallel degree, or restart the data with --checkpoint.exclude_from_loading dataloader",
+            )
+        batches = trainer.step * trainer.batches_per_step
+        names = [f"dp_rank_{first + rank}" for first in range(0, world, ranks)]
+        snapshots = {
+            shard: (batches, pickle.dumps({name: saved[name], "world_size": world}))
+            for shard, name in enumerate(names)
+            if name in saved
+        }
+        if len(snapshots) < len(names):
+            logger.warning("the checkpoint lacks some data positions; those ranks skip their first %d batches", batches)
+        trainer.dataloader.start_at([batches] * len(names), snapshots)

@@ -1,0 +1,78 @@
+"""The `fault_tolerance` section of the config, and the torchft Manager that it builds."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, ClassVar
+
+import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
+
+# ruff: isort: split
+import torchft
+from torchtitan.experiments.torchft.config.job_config import FaultTolerance
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train import ft, survivors
+from slurm_ft.train.patches.torchtitan_bases import FTManagerBase
+from slurm_ft.train.titan.sync import SyncManager
+
+
+class FTManager(FTManagerBase):
+    """torchtitan's wrapper around a torchft Manager, here a `SyncManager`.
+
+    It requests the quorum in the main thread. torchtitan's per-step mode uses a background thread, which reads the
+    weights for a peer while the forward pass gathers them, and crashes the donor.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(FaultTolerance):  # type: ignore[misc]
+        quorum_timeout_s: float = field(
+            default_factory=lambda: survivors.default_timeouts().get("quorum_timeout", 120.0)
+        )
+        """Seconds to wait for a quorum. Must exceed one sync interval, because a joining replica waits that long for
+        its peers. Defaults to the run's value, or 120."""
+        timeout_s: float = 60.0
+        """Seconds to wait for a peer's state or for a commit vote. Must exceed the process group timeout."""
+        heartbeat_interval_ms: int = 100
+        gather_s: float = 20.0
+        """Seconds to wait for all replicas when the run starts, so that none trains its first interval alone. A replica
+        that joins a running training does not wait."""
+        sync_quorum: bool = True
+        """Whether per-step mode gets the quorum before the forward pass. False can crash a donor, and is for tests."""
+        init_sync: bool = False
+        """Whether all replicas copy the weights of one at step 0. Not needed if they share a seed."""
+
+    _GROUPS: ClassVar[dict[str, Any]] = {"gloo": torchft.ProcessGroupGloo, "nccl": torchft.ProcessGroupNCCL}
+
+    def __init__(self, config: Config) -> None:
+        super().__init__(self._create_manager(config) if config.enable else None)
+        self.group_size, self.replica_id = config.group_size, config.replica_id
+
+    def _create_manager(self, config: Config) -> SyncManager:
+        per_step = config.semi_sync_method is None
+        if config.process_group not in self._GROUPS:
+            known = " or ".join(self._GROUPS)
+            raise UsageError(f"fault_tolerance.process_group {config.process_group!r} is unknown", f"use {known}")
+        timeout = timedelta(seconds=config.timeout_s)
+        group_timeout = timedelta(milliseconds=config.process_group_timeout_ms)
+        connect = min(survivors.default_timeouts().get("connect_timeout", 10.0), 0.8 * group_timeout.total_seconds())
+        address = ft.own_address(os.environ)
+        manager = SyncManager(
+            pg=self._GROUPS[config.process_group](timeout=group_timeout),
+            min_replica_size=config.min_replica_size,
+            load_state_dict=None,
+            state_dict=None,
+            use_async_quorum=per_step and not config.sync_quorum,
+            init_sync=config.init_sync,
+            timeout=timeout,
+            quorum_timeout=timedelta(seconds=config.quorum_timeout_s),
+            connect_timeout=timedelta(seconds=connect),
+            heartbeat_interval=timedelta(milliseconds=config.heartbeat_interval_ms),
+            hostname=address,
+            checkpoint_transport=ft.PeerTransport(timeout, host=address),
+            replica_id=f"replica_{config.replica_id}",
+        )
+        manager.receive_in_place()
+        return manager

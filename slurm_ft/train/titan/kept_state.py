@@ -1,0 +1,108 @@
+"""Keeps a `titan` trainer's state in the keeper's memory."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from slurm_ft.train.kept import keep
+from slurm_ft.train.kept.sources import in_flight
+from slurm_ft.train.patches.torch import prepend_step_post_hook
+from slurm_ft.train.patches.torchft import before_sync_writes
+from slurm_ft.train.patches.torchft_internals import SyncView
+
+if TYPE_CHECKING:
+    from slurm_ft.train.titan.trainer import Trainer
+
+
+class KeptState:
+    """The kept state of a trainer. Create it after entering DiLoCo or LocalSGD, and before the first training step.
+
+    The state is consistent after each training step (`commit`). It is also consistent between the inner optimizer step
+    and the quorum of a sync step. A replica waits for its peers there, so a kill is likely to hit that point; after the
+    restart it continues with the sync step (`finish_pending`). Once an all-reduce result or a peer's state is being
+    written to the weights, the state is inconsistent until the step ends.
+    """
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+        self.pending = False
+        """Whether the current training step is done except for its sync step."""
+        self.kept = keep(
+            trainer.model_parts,
+            list(trainer.optimizers),
+            extra={"trainer": _TrainerPart(trainer)},
+            manager=trainer.manager,
+            sync=trainer.sync,
+        )
+
+    def restore(self, saved_step: int) -> bool:
+        """Resumes from memory unless the checkpoint of `saved_step` is newer. Returns whether it did."""
+        trainer = self._trainer
+        restored = self.kept.restore(newer_than=max(saved_step - 1, -1))
+        if restored.source != "none":
+            trainer.set_schedules(trainer.step)
+            self.pending = restored.pending
+            trainer.step -= restored.pending  # the loop counts it again
+        if self.kept.active:
+            self._watch()
+        return restored.source != "none"
+
+    def _watch(self) -> None:
+        trainer, kept = self._trainer, self.kept
+        optimizers = trainer.optimizers
+        optimizers.register_step_pre_hook(lambda *_: kept.begin())
+        prepend_step_post_hook(optimizers, lambda *_: self._after_inner_step())
+        if trainer.sync is not None:
+            before_sync_writes(trainer.sync, kept.begin)
+
+    def _after_inner_step(self) -> None:
+        """Commits the state after the inner optimizer step if a sync step follows."""
+        sync = self._trainer.sync
+        if sync is None or SyncView(sync).delay > 0:
+            return
+        if SyncView(sync).local_step + 1 >= self._trainer.interval:
+            self.kept.commit(self._trainer.step, pending=True)
+
+    def commit(self) -> None:
+        """Commits the state at the end of a training step, after its sync step if it has one.
+
+        Each sync step of DiLoCo or LocalSGD triggers a snapshot. From there the interval can be replayed exactly,
+        unless the peers have since synchronized without this replica.
+        """
+        trainer = self._trainer
+        if not in_flight(trainer.sync):
+            interval_starts = trainer.interval > 1 and trainer.step == trainer.committed_step
+            self.kept.commit(trainer.step, pending=self.pending, snapshot=interval_starts)
+
+    def finish_pending(self) -> None:
+        """Runs the pending sync step instead of a training step."""
+        self.pending = False
+        trainer = self._trainer
+        SyncView(trainer.sync).step_hook(trainer.optimizers, (), {})
+        trainer.set_schedules(trainer.step)
+        trainer.heals_seen = trainer.heal_count()
+
+
+class _TrainerPart:
+    """A trainer's step counters and data position."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+
+    def state_dict(self) -> dict[str, Any]:
+        trainer = self._trainer
+        return {
+            "step": trainer.step,
+            "tokens": trainer.ntokens_seen,
+            "committed": trainer.committed_step,
+            "first": trainer.step_offset,
+            "loader": trainer.dataloader.state_dict(),
+            "batches": trainer.dataloader.count,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        trainer = self._trainer
+        trainer.step, trainer.ntokens_seen = state["step"], state["tokens"]
+        trainer.committed_step, trainer.step_offset = state["committed"], state["first"]
+        trainer.dataloader.load_state_dict(state["loader"])
+        trainer.dataloader.count = state["batches"]

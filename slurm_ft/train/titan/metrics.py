@@ -1,0 +1,86 @@
+"""TensorBoard and W&B logging that continues across restarts."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
+
+# ruff: isort: split
+import torch.distributed as dist
+from torch.utils.tensorboard import SummaryWriter
+from torchtitan.components import metrics
+
+from slurm_ft.train.patches.torchtitan_bases import MetricsProcessorBase
+from slurm_ft.train.shards import State
+from slurm_ft.train.titan.rank_info import RankInfo
+
+logger = logging.getLogger(__name__)
+
+
+class Metrics(MetricsProcessorBase):
+    """Writes the metrics of all attempts to one directory.
+
+    torchtitan creates a directory per start, which TensorBoard shows as separate runs.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(metrics.MetricsProcessor.Config):  # type: ignore[misc]
+        pass
+
+    def build_loggers(
+        self,
+        *,
+        config: Config,
+        metrics_rank: int,
+        dump_folder: str,
+        config_dict: State | None = None,
+        tag: str | None = None,
+        **_: Any,
+    ) -> Any:
+        info = RankInfo.from_environ(os.environ)
+        rank = dist.get_rank()
+        loggers = metrics.LoggerContainer()
+        if rank != metrics_rank and not config.save_for_all_ranks:
+            return loggers
+        folder = Path(dump_folder, config.save_tb_folder, f"replica_{info.replica}" if info.fault_tolerant else "")
+        folder = folder / f"rank_{rank}" if config.save_for_all_ranks else folder
+        if config.enable_wandb:
+            try:
+                loggers.add_logger(metrics.WandBLogger(str(folder), config_dict=config_dict, tag=tag))
+            except Exception as failure:  # training continues without W&B
+                logger.error("cannot start the W&B logger: %s", failure)
+        if config.enable_tensorboard:
+            loggers.add_logger(TensorBoard(folder, tag))
+        return loggers
+
+
+class TensorBoard(metrics.BaseLogger):  # type: ignore[misc]
+    """A TensorBoard logger in which a repeated training step replaces the values logged before, even by an earlier
+    attempt."""
+
+    def __init__(self, folder: Path, tag: str | None) -> None:
+        self._folder, self._prefix = folder, f"{tag}/" if tag else ""
+        self._writer: SummaryWriter | None = None
+        self._last_step, self._logged_names = -math.inf, set[str]()
+
+    def log(self, metrics: dict[str, Any], step: int) -> None:
+        repeated = step < self._last_step or (step == self._last_step and not self._logged_names.isdisjoint(metrics))
+        if repeated:
+            self.close()
+        if self._writer is None:
+            self._writer = SummaryWriter(str(self._folder), purge_step=step, flush_secs=1)
+        self._logged_names = {*metrics} if repeated or step != self._last_step else self._logged_names | {*metrics}
+        self._last_step = step
+        for name, value in metrics.items():
+            self._writer.add_scalar(self._prefix + name, value, step)
+
+    def close(self) -> None:
+        if self._writer is not None:
+            self._writer.close()
+            self._writer = None

@@ -1,0 +1,77 @@
+"""The options of `titan` that can be checked without importing torch."""
+
+from __future__ import annotations
+
+import difflib
+import importlib
+import importlib.util
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from slurm_ft.errors import UsageError
+
+MODES = {"diloco": "diloco", "local-sgd": "local_sgd", "per-step": None}
+
+
+class UnavailableHere(UsageError):
+    """The config needs a module or a GPU that this node lacks. The job's nodes may have it."""
+
+
+def _registries() -> dict[str, Path]:
+    """Returns the config registries by module name, ours first."""
+    registries = {"slurm_ft.train.config_registry": Path(__file__).parents[1] / "config_registry.py"}
+    spec = importlib.util.find_spec("torchtitan")
+    if spec is not None and spec.origin is not None:
+        root = Path(spec.origin).parent
+        for folder in ("models", "experiments"):
+            for file in sorted((root / folder).rglob("config_registry.py")):
+                registries[".".join(file.relative_to(root.parent).with_suffix("").parts)] = file
+    return registries
+
+
+def _registry_of(name: str) -> str:
+    """Returns the module that defines the config `name`. Searches the source text, because some registries import
+    optional packages."""
+    known: list[str] = []
+    for module, file in _registries().items():
+        known += re.findall(r"^def ([a-z]\w*)\(", file.read_text(encoding="utf-8"), re.MULTILINE)
+        if name in known:
+            return module
+    similar = " or ".join(difflib.get_close_matches(name, set(known)))
+    hint = f"did you mean {similar}?" if similar else "name a config such as llama3_8b, or your own as module:function"
+    raise UsageError(f"--config {name}: neither torchtitan nor slurm-ft has this config", hint)
+
+
+def find_config(name: str, module: str | None = None) -> Callable[[], Any]:
+    """Returns the function for `--config NAME [--module MODULE]`. Raises UsageError."""
+    prefix, _, function_name = name.rpartition(":")
+    if prefix or not module:
+        candidates = [prefix or _registry_of(name)]
+    else:
+        packages = (f"torchtitan.models.{module}", f"torchtitan.experiments.{module}", module)
+        candidates = [*(f"{package}.config_registry" for package in packages), module]
+    for candidate in candidates:
+        try:
+            registry = importlib.import_module(candidate)
+            break
+        except ModuleNotFoundError as failure:
+            if candidate == candidates[-1] or not f"{candidate}.".startswith(f"{failure.name}."):
+                hint = "install it in the training's environment, or add its directory to PYTHONPATH"
+                raise UnavailableHere(f"--config {name}: cannot import {failure.name}", hint) from failure
+    function: Callable[[], Any] | None = getattr(registry, function_name, None)
+    if not callable(function):
+        own = [key for key, value in vars(registry).items() if getattr(value, "__module__", "") == candidate]
+        hint = f"it has {', '.join(key for key in own if not key.startswith('_')) or 'no functions'}"
+        raise UsageError(f"--config {name}: {candidate} has no function {function_name}", hint)
+    return function
+
+
+def check_schedule(sync_steps: int, fragments: int) -> None:
+    """Raises UsageError if DiLoCo cannot synchronize the fragments at equal distances."""
+    if sync_steps % fragments:
+        raise UsageError(
+            f"--sync-steps {sync_steps} is not a multiple of --fragments {fragments}",
+            f"use --sync-steps {(sync_steps // fragments + 1) * fragments}",
+        )

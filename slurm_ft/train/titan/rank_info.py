@@ -1,0 +1,52 @@
+"""Reads a `titan` rank's replica, rank and run folder from its environment variables."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from slurm_ft import env
+from slurm_ft.errors import UsageError
+
+
+@dataclass(frozen=True)
+class RankInfo:
+    """This rank's position in the run."""
+
+    fault_tolerant: bool = False
+    replica: int = 0
+    replicas: int = 1
+    min_replicas: int = 1
+    rank: int = 0
+    ranks: int = 1
+    run: Path | None = None
+
+    @classmethod
+    def from_environ(cls, environ: Mapping[str, str]) -> RankInfo:
+        """Reads the rank's environment variables. Raises UsageError if a numeric one is not an integer."""
+
+        def number(name: str, default: int) -> int:
+            text = environ.get(name) or str(default)
+            try:
+                return int(text)
+            except ValueError:
+                hint = "unset it or set it to an integer"
+                raise UsageError(f"{name} is {text!r}, not a number", hint) from None
+
+        group = environ.get(env.REPLICA_GROUP_ID, "")
+        run = environ.get(env.RUN)
+        return cls(
+            fault_tolerant=bool(environ.get(env.LIGHTHOUSE) and group),
+            replica=number(env.REPLICA_GROUP_ID, 0),
+            replicas=number(env.NUM_REPLICA_GROUPS, 1),
+            min_replicas=number(env.MIN_REPLICAS, 1),
+            rank=number("RANK", 0),
+            ranks=number("WORLD_SIZE", 1),
+            run=Path(run) if run else None,
+        )
+
+    @property
+    def folder(self) -> Path:
+        """The directory for torchtitan's outputs, shared by all replicas."""
+        return self.run / "titan" if self.run else Path("outputs")

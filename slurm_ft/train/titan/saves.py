@@ -1,0 +1,169 @@
+"""The checkpoints that `titan` writes for `--save-every`, `slurm-ft save`, a stop and a time limit.
+
+    <run>/titan/saves/step-<n>/rank-<r>.pt      one rank's shards of the state that a peer would heal from
+
+Writing needs no collective, so it runs in a thread. A checkpoint is complete once the run's `saved.json` lists it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
+
+# ruff: isort: split
+import torch
+from torchtitan.components.checkpoint_utils import canonical_fqn
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train.patches.torch_internals import map_tensors
+from slurm_ft.train.patches.torchft_internals import fragments
+from slurm_ft.train.shards import State, local_shard, parameters_of
+from slurm_ft.train.titan.state import model_state
+
+if TYPE_CHECKING:
+    from slurm_ft.train.titan.trainer import Trainer
+
+logger = logging.getLogger(__name__)
+
+FRAGMENT = "StreamingDiLoCoFragment_{}"
+"""torchft's key for the state of a fragment."""
+
+
+def capture(trainer: Trainer) -> State:
+    """Returns this rank's state. The tensors are the live shards."""
+    if torch.accelerator.is_available():
+        torch.accelerator.synchronize()  # torchft copies DiLoCo's shared weights to the host without blocking
+    user = {"titan": trainer.peer_state.state_dict(), "data": trainer.dataloader.state_dict()}
+    for index, fragment in enumerate(fragments(trainer.sync)):
+        outer = map_tensors(local_shard, fragment.outer_optimizer.state_dict())
+        user[FRAGMENT.format(index)] = {"original_parameters": fragment.original_parameters, "outer_optimizer": outer}
+    counters = trainer.manager.state_dict() if trainer.manager else {"step": trainer.step, "batches_committed": 0}
+    return {"user": user, "torchft": counters}
+
+
+def stage(state: State) -> State:
+    """Returns a copy in host memory, which can be written while training continues."""
+    staged: State = map_tensors(lambda tensor: tensor.to("cpu", copy=True), state)
+    return staged
+
+
+def restore(trainer: Trainer, state: State, folder: Path, excluded: list[str]) -> None:
+    """Loads a state that `capture` returned. Raises UsageError if it belongs to another model."""
+    user = state["user"]
+    own, saved = trainer.peer_state.state_dict(), user["titan"]
+    if [*map(_shapes, saved["model"])] != [*map(_shapes, model_state(trainer.model_parts))]:
+        raise UsageError(
+            f"the checkpoint in {folder} belongs to another model or parallelism",
+            "resume with the model and parallelism that wrote it, or start a new training in another --run-dir",
+        )
+    saved["model"] = [_renamed(part, like) for part, like in zip(saved["model"], own["model"], strict=True)]
+    if "optimizer" in excluded:
+        saved["optimizers"] = own["optimizers"]
+    elif _groups(saved) != _groups(own):
+        raise UsageError(
+            f"the checkpoint in {folder} has other optimizer parameter groups than the config",
+            "restore the groups, or reset the optimizer with --checkpoint.exclude_from_loading optimizer",
+        )
+    trainer.peer_state.load_state_dict(saved)
+    for index, fragment in enumerate(fragments(trainer.sync)):
+        _restore_fragment(fragment, user.get(FRAGMENT.format(index)))
+    if trainer.manager is not None:
+        trainer.manager.load_state_dict(state["torchft"])
+    if "dataloader" in excluded:
+        return
+    if "data" in user:
+        trainer.dataloader.load_state_dict(user["data"])
+    else:
+        batches = trainer.step * trainer.batches_per_step
+        logger.warning("the checkpoint has no data position; skipping the first %d batches of each rank", batches)
+        trainer.dataloader.start_at([batches] * trainer.replicas)
+
+
+def _shapes(tensors: State) -> dict[str, Any]:
+    """Returns the shapes by canonical name. Activation checkpointing changes names, and may differ between jobs."""
+    return {canonical_fqn(name): tensor.shape for name, tensor in tensors.items()}
+
+
+def _renamed(tensors: State, like: State) -> State:
+    canonical = {canonical_fqn(name): tensor for name, tensor in tensors.items()}
+    return {name: canonical[canonical_fqn(name)] for name in like}
+
+
+def _groups(state: State) -> list[list[Any]]:
+    return [[group.get("param_names") for group in optimizer["groups"]] for optimizer in state["optimizers"]]
+
+
+def _restore_fragment(fragment: Any, saved: State | None) -> None:
+    shared, outer = fragment.original_parameters, fragment.outer_optimizer
+    if saved is None or _shapes(saved["original_parameters"]) != _shapes(shared):
+        logger.warning("the checkpoint has another --mode or --fragments; DiLoCo's outer momentum starts at zero")
+        fragment.save_parameters()
+        return
+    for name, tensor in _renamed(saved["original_parameters"], shared).items():
+        shared[name].copy_(tensor)
+    parameters = parameters_of(outer)
+    for index, entry in saved["outer_optimizer"]["state"].items():
+        local_shard(outer.state[parameters[index]]["momentum_buffer"]).copy_(local_shard(entry["momentum_buffer"]))
+
+
+def write(folder: Path, rank: int, ranks: int, state: State) -> None:
+    """Writes this rank's file atomically. Raises OSError."""
+    folder.mkdir(parents=True, exist_ok=True)
+    temporary = folder / f"rank-{rank}.tmp"
+    try:
+        with open(temporary, "wb") as file:
+            torch.save({"ranks": ranks, **state}, file)
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(folder / f"rank-{rank}.pt")
+    except (OSError, RuntimeError) as failure:
+        with contextlib.suppress(OSError):
+            temporary.unlink()  # it may be what fills the disk
+        # After a failed write torch closes the archive, and that error hides the first one.
+        cause = failure if isinstance(failure, OSError) else failure.__context__
+        if isinstance(cause, OSError):
+            raise cause from None
+        raise
+
+
+def read(folder: Path, rank: int, ranks: int) -> State:
+    """Returns this rank's state. Raises UsageError if the file is damaged or the number of ranks differs."""
+    try:
+        state: State = torch.load(folder / f"rank-{rank}.pt", map_location="cpu", weights_only=True)
+    except (FileNotFoundError, EOFError, RuntimeError) as failure:
+        hint = f"it needs the files of {ranks} ranks; move the directory away to resume from an older checkpoint"
+        raise UsageError(f"cannot read the checkpoint in {folder}: {failure}", hint) from None
+    if (saved := state.pop("ranks")) != ranks:
+        raise UsageError(
+            f"the checkpoint in {folder} was written by {saved} ranks per replica, and this job has {ranks}",
+            f"resume with {saved} ranks per replica; the number of replicas may change",
+        )
+    return state
+
+
+def prune(newest: Path, ranks: int, keep: int, resume_point: str) -> None:
+    """Once `newest` has the files of all ranks, deletes all but the `keep` latest checkpoints and the resume point.
+    Files that `write` did not create stay."""
+
+    def complete(folder: Path) -> bool:
+        return len(list(folder.glob("rank-*.pt"))) >= ranks
+
+    with contextlib.suppress(OSError):  # another rank may be pruning too
+        if not complete(newest):
+            return
+        folders = [folder for folder in newest.parent.iterdir() if re.fullmatch(r"step-\d+", folder.name)]
+        folders.sort(key=lambda folder: (folder.stat().st_mtime_ns, int(folder.name[5:])), reverse=True)
+        older = folders[folders.index(newest) + 1 :]
+        retained = [folder for folder in older if complete(folder)][: keep - 1]
+        for folder in older:
+            if folder not in retained and folder.name != Path(resume_point).name:
+                for file in [*folder.glob("rank-*.pt"), *folder.glob("rank-*.tmp")]:
+                    file.unlink(missing_ok=True)
+                with contextlib.suppress(OSError):
+                    folder.rmdir()

@@ -1,0 +1,306 @@
+"""When a `titan` replica writes checkpoints and the final model, and which checkpoint it resumes from.
+
+Replicas are equal after a committed sync step, so the first one in the quorum writes for all. The formats are in
+saves.py (slurm-ft's) and dcp.py (torchtitan's).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import logging
+import os
+import sys
+import threading
+import time
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from torch.distributed.checkpoint import CheckpointException
+
+from slurm_ft.errors import RunFailed, UsageError
+from slurm_ft.train import lighthouse, survivors
+from slurm_ft.train.finite import all_finite
+from slurm_ft.train.patches.torchft_internals import fragments
+from slurm_ft.train.pending_checkpoint import describe
+from slurm_ft.train.progress import report_phase
+from slurm_ft.train.resume import last_save
+from slurm_ft.train.saver import NOT_FINITE, interval_steps, keep_saves
+from slurm_ft.train.saver import saver as request_saver
+from slurm_ft.train.shards import State, local_shard
+from slurm_ft.train.titan import export, saves
+from slurm_ft.train.titan.completion import is_finished, mark_finished
+from slurm_ft.train.titan.dcp import Checkpointer
+
+if TYPE_CHECKING:
+    from slurm_ft.train.titan.trainer import Trainer
+
+logger = logging.getLogger(__name__)
+
+KEEP_SAVES = 2
+POLL_SECONDS = 0.2
+WRITER_TIMEOUT = 10.0
+"""Seconds without a heartbeat after which the next replica writes the final model, unless an agent reports it first."""
+
+
+class ResumePoint(NamedTuple):
+    """A checkpoint. Without a path torchtitan locates it; step -1 then means the initial weights, if any."""
+
+    step: int
+    path: str = ""
+
+
+class Storage:
+    """The checkpoints of one rank. All ranks of a replica call each method together."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer, self._config, self._info = trainer, trainer.config.checkpoint, trainer.info
+        self._saver = request_saver()
+        self._dcp_folder = os.path.join(trainer.config.dump_folder, self._config.folder)
+        if "://" in self._config.folder:
+            self._dcp_folder = self._config.folder
+        command = repr((sys.argv[1:], self._config.load_step, self._config.exclude_from_loading))
+        self._marker = self._info.folder / "commands" / f"{zlib.crc32(command.encode()):08x}"
+        if self._config.load_step >= 0 or self._config.exclude_from_loading:
+            self._marker.parent.mkdir(parents=True, exist_ok=True)
+            with contextlib.suppress(FileExistsError):  # its time is that of the first start
+                self._marker.touch(exist_ok=False)
+        self._writer: threading.Thread | None = None
+
+    # -- resume
+
+    def newest(self) -> ResumePoint:
+        return ResumePoint(*json.loads(self._trainer.from_rank_0(lambda: json.dumps(self._find_newest()))))
+
+    def _find_newest(self) -> ResumePoint:
+        points = [ResumePoint(-1)]
+        if self._config.load_step >= 0:
+            if "://" in self._dcp_folder:
+                return ResumePoint(self._config.load_step)
+            points += self._roll_back(self._config.load_step)
+        if (last := last_save(self._info.run)) and last.path:
+            points.append(ResumePoint(last.step, last.path))
+        if self._config.enable:
+            points.append(ResumePoint(self._trainer.checkpointer.newest_step()))
+        return max(points)
+
+    def _roll_back(self, step: int) -> list[ResumePoint]:
+        """Sets aside the later checkpoints of earlier commands: resuming and retention would prefer them to new ones.
+        Returns the checkpoint of `step`, unless retention has deleted it since."""
+        parents = (self._info.folder / "saves", Path(self._dcp_folder))
+        folders = [folder for parent in parents for folder in parent.glob("step-*") if folder.name[5:].isdigit()]
+        steps = {folder: int(folder.name[5:]) for folder in folders}
+        if step not in steps.values() and all(map(self._predates_command, folders)):
+            hint = f"there are checkpoints of the steps {sorted(set(steps.values()))}"
+            raise UsageError(f"checkpoint.load_step: there is no checkpoint of step {step}", hint)
+        for folder in folders:
+            if steps[folder] > step and self._predates_command(folder):
+                aside = folder.parent / f"abandoned-{self._marker.name}"
+                aside.mkdir(exist_ok=True)
+                with contextlib.suppress(FileNotFoundError):  # another replica was first
+                    logger.warning("rolling back to step %d: moved %s", step, folder.rename(aside / folder.name))
+        return [ResumePoint(step, str(folder)) for folder in folders if steps[folder] == step > 0][:1]
+
+    def _predates_command(self, checkpoint: Path) -> bool:
+        """Returns whether the checkpoint is older than this command line's first start. `load_step` and
+        `exclude_from_loading` apply to those only, because restarts and requeues repeat the command line."""
+        try:
+            return checkpoint.stat().st_mtime <= self._marker.stat().st_mtime
+        except FileNotFoundError:
+            return True
+
+    def _excluded(self, point: ResumePoint) -> list[str]:
+        names: list[str] = self._config.exclude_from_loading
+        folder = Path(point.path or f"{self._dcp_folder}/step-{point.step}")
+        return names if names and self._trainer.from_rank_0(lambda: self._predates_command(folder)) == "True" else []
+
+    def load(self, point: ResumePoint) -> bool:
+        """Returns False if there was nothing to load. The optimizer's hyperparameters remain those of the config."""
+        trainer, folder = self._trainer, Path(point.path)
+        excluded = self._excluded(point)
+        if not point.path and not self._config.enable:
+            return False
+        configured = [dict(group) for optimizer in trainer.optimizers for group in optimizer.param_groups]
+        for fragment in fragments(trainer.sync):
+            for entry in fragment.outer_optimizer.state.values():
+                local_shard(entry["momentum_buffer"]).zero_()
+        if point.path and folder.is_dir() and not (folder / ".metadata").exists():
+            state = saves.read(folder, self._info.rank, self._info.ranks)
+            saves.restore(trainer, state, folder, excluded)
+        else:
+            checkpointer = trainer.checkpointer if self._config.enable else self._checkpointer()
+            checkpointer.exclude_from_loading = excluded
+            if point.path:
+                checkpointer.load_from(point.path)
+            elif not checkpointer.load(step=point.step):
+                return False
+            if trainer.manager is not None and trainer.step:  # so that a replica without this state heals
+                syncs = max(trainer.step // trainer.interval, 1)
+                trainer.manager.load_state_dict({"step": syncs, "batches_committed": syncs * trainer.replicas})
+        groups = [group for optimizer in trainer.optimizers for group in optimizer.param_groups]
+        for group, settings in zip(groups, configured, strict=True):
+            group.update(settings)
+        return True
+
+    def _checkpointer(self, **changes: Any) -> Checkpointer:
+        """Returns an enabled checkpointer, for a config that has its own turned off."""
+        trainer, adapter = self._trainer, self._trainer.config.model_spec.state_dict_adapter
+        return Checkpointer(
+            dataclasses.replace(self._config, enable=True, keep_latest_k=0, async_mode="disabled", **changes),
+            dataloader=trainer.dataloader,
+            model_parts=trainer.model_parts,
+            optimizers=trainer.optimizers,
+            lr_schedulers=trainer.lr_schedulers,
+            states={"train_state": trainer},
+            sd_adapter=adapter(trainer.model_config, trainer.config.hf_assets_path) if adapter else None,
+            base_folder=trainer.config.dump_folder,
+        )
+
+    # -- periodic and requested checkpoints
+
+    def save_if_due(self, steps: range) -> None:
+        """Saves if the controller has requested it, or if a checkpoint interval ended within the committed `steps`."""
+        trainer, config, saver = self._trainer, self._config, self._saver
+        request, every = self._request(), interval_steps()
+        if trainer.manager is not None and trainer.manager.participating_rank() != 0:
+            if request:
+                self._begin(request)(wrote=False)
+            return
+        slurm_ft_due = saver is not None and bool(request or (every and any(step % every == 0 for step in steps)))
+        first = config.enable_first_step_checkpoint and 1 in steps
+        torchtitan_due = self._enabled and (first or any(step % config.interval == 0 for step in steps))
+        if not slurm_ft_due and not torchtitan_due:
+            return
+        report_phase("checkpoint")
+        self.wait()
+        finish, state = self._begin(request), saves.capture(trainer)
+        if trainer.on_any_rank(not all_finite(state)):
+            logger.error("step %d is not saved: %s", trainer.step, NOT_FINITE)
+            finish(wrote=False, error=NOT_FINITE)
+        else:
+            writes = [self._start_dcp()] if torchtitan_due else []
+            writes += [self._start_own(saves.stage(state))] if slurm_ft_due else []
+            self._writer = threading.Thread(target=_complete, args=(writes, finish), name="checkpoint-writer")
+            self._writer.start()
+        report_phase("train")
+
+    @property
+    def _enabled(self) -> bool:
+        return bool(self._config.enable and not self._config.load_only)
+
+    def _request(self) -> str:
+        saver = self._saver
+        return self._trainer.from_rank_0(lambda: saver.waiting) if saver else ""
+
+    def _begin(self, request: str, final: bool = False) -> Callable[..., None]:
+        """Reports the start of a checkpoint. Returns the function that reports its result."""
+        if self._saver is None:
+            return lambda *args, **kwargs: None
+        return self._saver.begin(self._trainer.step, request=request, final=final).finish
+
+    def _start_own(self, state: State) -> Callable[[], str]:
+        info = self._info
+        folder = (info.folder / "saves" / f"step-{self._trainer.step}").absolute()
+
+        def write() -> str:
+            saves.write(folder, info.rank, info.ranks, state)
+            last = last_save(info.run)
+            saves.prune(folder, info.ranks, keep_saves() or KEEP_SAVES, last.path if last else "")
+            return str(folder)
+
+        return write
+
+    def _start_dcp(self) -> Callable[[], str]:
+        """Starts torchtitan's checkpoint. The returned function waits for it, and returns its path or raises."""
+        checkpointer, step = self._trainer.checkpointer, self._trainer.step
+        error: BaseException | None = None
+        try:
+            checkpointer.save(step)
+        except (OSError, CheckpointException) as failure:
+            error = failure
+        future, checkpointer.save_future = checkpointer.save_future, None
+
+        def result() -> str:
+            if error is not None:
+                raise error
+            if future is not None:
+                future.result()
+            return _absolute(checkpointer.path_of(step))
+
+        return result
+
+    def wait(self) -> None:
+        """Waits for the checkpoint that is being written."""
+        if self._writer is not None:
+            self._writer.join()
+
+    # -- final model
+
+    def finish(self) -> None:
+        """Returns when the final model is on disk. The replicas that do not write it stay to replace a dead writer."""
+        trainer = self._trainer
+        report_phase("checkpoint")
+        self.wait()
+        if trainer.manager is not None and not trainer.manager.committed:  # it resumed at the last step
+            trainer.manager.start_quorum(allow_heal=False)
+        while (turn := trainer.from_rank_0(self._final_turn)) == "wait":
+            time.sleep(POLL_SECONDS)
+        if turn == "write":
+            self._write_final()
+            mark_finished(self._info, trainer.config.training.steps)
+        report_phase("train")
+
+    def _final_turn(self) -> str:
+        manager = self._trainer.manager
+        ahead = manager.last_quorum.replica_ids[: manager.participating_rank()] if manager else []
+        ahead = [name for name in ahead if name not in survivors.lost]
+        status = lighthouse.fetch_status(lighthouse.configured_url()) if ahead else None
+        if status is not None:
+            ahead = [name for name in ahead if status.heartbeats.get(name, 0.0) < WRITER_TIMEOUT]
+        if is_finished(self._info, self._trainer.config.training.steps):  # checked last: a writer exits when it is done
+            return "done"
+        return "wait" if ahead else "write"
+
+    def _write_final(self) -> None:
+        trainer = self._trainer
+        finish, state = self._begin(self._request(), final=True), saves.capture(trainer)
+        if trainer.on_any_rank(not all_finite(state)):
+            finish(wrote=False, error=NOT_FINITE)
+            raise RunFailed(f"no final model: {NOT_FINITE} at step {trainer.step}", "resume with a lower --lr")
+        try:
+            path = self._start_own(state)() if self._saver else ""
+            trainer.barrier()
+            model = self._export()
+        except (Exception, CheckpointException) as failure:
+            finish(wrote=False, error=describe(failure))
+            raise
+        finish(path, model=model)
+        logger.info("the final model is in %s", model)
+
+    def _export(self) -> str:
+        trainer = self._trainer
+        checkpointer = trainer.checkpointer if self._enabled else self._checkpointer(folder="final")
+        checkpointer.save(trainer.step, last_step=True)
+        path = _absolute(checkpointer.path_of(trainer.step))
+        trainer.barrier()
+        if self._config.last_save_in_hf and self._info.rank == 0:
+            export.complete(Path(path), trainer.config, trainer.tokenizer)
+        return path
+
+
+def _absolute(path: str) -> str:
+    return path if "://" in path else os.path.abspath(path)
+
+
+def _complete(writes: list[Callable[[], str]], finish: Callable[..., None]) -> None:
+    """Runs all writes, and reports the result of the last one."""
+    for write in writes:
+        try:
+            path, error = write(), ""
+        except (Exception, CheckpointException) as failure:  # a failed checkpoint does not end the training
+            path, error = "", describe(failure)
+            logger.error("the checkpoint failed: %s", error)
+    finish(path, wrote=not error, error=error)

@@ -1,0 +1,186 @@
+"""What `titan` replicas exchange in a sync step: gradients or weights, buffers, and data positions."""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
+
+# ruff: isort: split
+import torch
+from torch.distributed import ReduceOp
+from torch.distributed.fsdp import FSDPModule
+from torchtitan.experiments.torchft.manager import maybe_semi_sync_training
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train import ft
+from slurm_ft.train.local_sgd import retry_failed_syncs
+from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
+from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
+from slurm_ft.train.patches.torchtitan import after_backward, hook_optimizers
+from slurm_ft.train.shards import local, module_buffers, parameters_of
+from slurm_ft.train.transport.wire import transport_key
+
+if TYPE_CHECKING:
+    from slurm_ft.train.titan.trainer import Trainer
+
+SIGNATURE_BYTES = 32
+
+
+class SyncManager(ft.Manager):
+    """A Manager whose commits also cover the model's buffers and the data positions. Call `attach` before training."""
+
+    data_ended = False
+    """Whether a replica of the last commit has no data for another step."""
+
+    def attach(self, trainer: Trainer) -> None:
+        self._trainer, self._key = trainer, transport_key()
+        self.register_state_dict_fn("data", trainer.dataloader.load_state_dict, trainer.dataloader.state_dict)
+
+    def allreduce(self, tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        """As torchft's, but the average of an interval leaves out the replicas that were just healed. They hold a copy
+        of their donor's work, which would count twice."""
+        quorum = self.last_quorum
+        if self._trainer.config.fault_tolerance.semi_sync_method and quorum.max_world_size < quorum.replica_world_size:
+            tensor.detach().mul_(0 if quorum.heal else quorum.replica_world_size / quorum.max_world_size)
+        return super().allreduce(tensor, *args, **kwargs)
+
+    def sum_across_replicas(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Sums `tensor` over the replicas, in place. A failure makes the next vote fail."""
+        super().allreduce(tensor, reduce_op=ReduceOp.SUM).wait()
+        return tensor
+
+    def should_commit(self, *args: Any, **kwargs: Any) -> bool:
+        trainer = self._trainer
+        buffers = [local(buffer) for part in trainer.model_parts for buffer in module_buffers(part).values()]
+        buffers = [torch.view_as_real(buffer) if buffer.is_complex() else buffer for buffer in buffers]
+        total = self.sum_across_replicas(_flatten(buffers, trainer.device)) if buffers else None
+        position = trainer.dataloader.position()
+        messages = self._gather(bytes([not trainer.has_data()]) + position)
+        if not super().should_commit(*args, **kwargs):
+            return False
+        if total is not None:
+            _unflatten(total / self.num_participants(), buffers)
+        trainer.dataloader.commit({replica: message[1:] for replica, message in messages.items()})
+        self.data_ended = any(message[0] for message in messages.values())
+        return True
+
+    def _gather(self, message: bytes) -> dict[int, bytes]:
+        """Returns the message of each replica in the quorum. Sums stand in for an all-gather, which torchft does not
+        guard. Messages are signed, because loader states are pickles and the process group is not authenticated."""
+        tolerance, device = self._trainer.config.fault_tolerance, self._trainer.device
+        signed = bytearray(self._sign(message) + message)
+        lengths = torch.zeros(tolerance.group_size, dtype=torch.int64, device=device)
+        lengths[tolerance.replica_id] = len(signed)
+        sizes = self.sum_across_replicas(lengths).tolist()
+        if self.errored() or ManagerView(self).process_group.errored():
+            return {}
+        joined = torch.zeros(sum(sizes), dtype=torch.uint8, device=device)
+        joined.split(sizes)[tolerance.replica_id].copy_(torch.frombuffer(signed, dtype=torch.uint8))
+        parts = [part.numpy().tobytes() for part in self.sum_across_replicas(joined).cpu().split(sizes)]
+        messages = {replica: part[SIGNATURE_BYTES:] for replica, part in enumerate(parts) if part}
+        for replica, received in messages.items():
+            if not self.errored() and not hmac.compare_digest(parts[replica][:SIGNATURE_BYTES], self._sign(received)):
+                self.report_error(RuntimeError(f"the data position of replica {replica} has an invalid signature"))
+        return messages
+
+    def _sign(self, message: bytes) -> bytes:
+        return hmac.digest(self._key, b"data position" + message, "sha256")
+
+
+def _flatten(tensors: Sequence[torch.Tensor], device: torch.device) -> torch.Tensor:
+    """Concatenates the tensors in float64, so that the average of equal values is exact."""
+    return torch.cat([tensor.detach().reshape(-1).to(device, torch.float64) for tensor in tensors])
+
+
+def _unflatten(flat: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
+    for tensor, values in zip(tensors, flat.split([tensor.numel() for tensor in tensors]), strict=True):
+        tensor.detach().copy_(values.view(tensor.shape))
+
+
+def connect(trainer: Trainer) -> Any:
+    """Connects the trainer to its peers. Returns a context that yields torchft's DiLoCo or LocalSGD, or else None."""
+    tolerance, parts = trainer.config.fault_tolerance, trainer.model_parts
+    if trainer.manager is None:
+        return contextlib.nullcontext()
+    if tolerance.semi_sync_method is None:
+        _sync_every_step(trainer, trainer.manager)
+        return contextlib.nullcontext()
+    sync = maybe_semi_sync_training(
+        tolerance,
+        ft_manager=trainer.ft_manager,
+        model=parts[0] if len(parts) == 1 else torch.nn.ModuleList(parts),
+        n_layers=len(getattr(trainer.model_config, "layers", ())),
+        optimizer=trainer.optimizers,
+        fragment_fn=partial(_split, trainer),
+    )
+    retry_failed_syncs(sync)
+    # Zero momentum gives the same first step as none, and checkpoints and peers can load into it.
+    for outer in (fragment.outer_optimizer for fragment in fragments(sync)):
+        for parameter in parameters_of(outer):
+            outer.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
+    return sync
+
+
+def _split(trainer: Trainer, model: torch.nn.Module, tolerance: Any, layers: int) -> list[torch.nn.Module]:
+    """Returns DiLoCo's fragments, which together hold every trainable parameter of this rank."""
+    trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    count, split = tolerance.num_fragments, trainer.config.model_spec.fragment_fn
+    if count == 1:
+        return [model]
+    if split is None or trainer.parallel_dims.pp_enabled:  # a split by layer would leave a stage with empty fragments
+        if len(trainable) < count:
+            raise UsageError(f"this rank has {len(trainable)} parameters for {count} fragments", "lower --fragments")
+        return [torch.nn.ParameterList(trainable[first::count]) for first in range(count)]
+    modules: list[torch.nn.Module] = split(model, tolerance, layers)
+    covered = {parameter for module in modules for parameter in module.parameters()}
+    if rest := [parameter for parameter in trainable if parameter not in covered]:
+        modules[-1] = torch.nn.ModuleList([modules[-1], torch.nn.ParameterList(rest)])
+    return modules
+
+
+def _average_gradients(trainer: Trainer, manager: SyncManager, sharded: Sequence[FSDPModule]) -> None:
+    """Averages gradients across replicas: during the backward pass where FSDP allows it, and otherwise after it.
+
+    A pipeline runs an extra backward pass to infer shapes. After a restart only one replica does so, and reductions
+    inside that pass would not match those of its peers.
+    """
+    if sharded and not trainer.parallel_dims.pp_enabled:
+        set_fsdp_all_reduce_hook(sharded, lambda gradients: manager.allreduce(gradients).wait())
+        return
+
+    def average() -> None:
+        for parameter in parameters_of(trainer.optimizers):
+            if parameter.grad is not None and (gradient := local(parameter.grad)).numel():
+                on_device = gradient.to(trainer.device).contiguous()
+                manager.allreduce(on_device).wait()
+                gradient.copy_(on_device)
+
+    after_backward(trainer, average)
+
+
+def _sync_every_step(trainer: Trainer, manager: SyncManager) -> None:
+    """Averages all gradients, and steps the optimizers after a commit only.
+
+    The container's own methods are wrapped, so that its hooks, such as the update of the MoE expert bias, run once per
+    committed step. In torchtitan's container for torchft they also run before the vote.
+    """
+    modules = [module for part in trainer.model_parts for module in part.modules()]
+    _average_gradients(trainer, manager, [module for module in modules if isinstance(module, FSDPModule)])
+    routers = [module for module in modules if hasattr(module, "tokens_per_expert_E")]
+    step = trainer.optimizers.step
+
+    def step_if_committed() -> None:
+        counts = [local(router.tokens_per_expert_E) for router in routers if router.load_balance_coeff is not None]
+        if counts:
+            _unflatten(manager.sum_across_replicas(_flatten(counts, trainer.device)), counts)
+        if manager.should_commit():
+            step()
+        for count in counts:
+            count.zero_()
+
+    hook_optimizers(trainer.optimizers, manager.start_quorum, step_if_committed)

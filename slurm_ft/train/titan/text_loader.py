@@ -1,0 +1,105 @@
+"""A deterministic torchtitan data loader for a small local text corpus."""
+
+from __future__ import annotations
+
+import functools
+import json
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar
+
+import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
+
+# ruff: isort: split
+import torch
+from torchtitan.components.dataloader import BaseDataLoader
+
+from slurm_ft.errors import UsageError
+from slurm_ft.text_files import read_text_file
+from slurm_ft.train.shards import State
+
+
+class TextLoader(BaseDataLoader):  # type: ignore[misc]
+    """Yields batches that depend only on the seed, the batch number and the rank.
+
+    `dataset_path` is a file or a directory of .txt files, or of .jsonl or .json files with one {"text": ...} object per
+    line. Every rank tokenizes all of it, at about 10 MB/s. The tokens are cut into windows of `seq_len`. Each epoch
+    shuffles the windows and divides them among all ranks of all replicas.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseDataLoader.Config):  # type: ignore[misc]
+        seed: int = 42
+        infinite: ClassVar[bool] = True
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        dp_world_size: int,
+        dp_rank: int,
+        tokenizer: Any,
+        seq_len: int,
+        local_batch_size: int,
+        **_: Any,
+    ) -> None:
+        self._seed, self._rank, self._ranks = config.seed, dp_rank, dp_world_size
+        self._batch_size = local_batch_size
+        tokens = read_tokens(Path(config.dataset_path or "."), tokenizer)
+        count = (len(tokens) - 1) // seq_len
+        if count < 1:
+            hint = "give more text or a smaller --seq-len"
+            raise UsageError(
+                f"{config.dataset_path} has {len(tokens)} tokens, fewer than one sequence of {seq_len}", hint
+            )
+        self._inputs = tokens[: count * seq_len].view(count, seq_len)
+        self._labels = tokens[1 : count * seq_len + 1].view(count, seq_len)
+        self._positions = torch.arange(seq_len).expand(local_batch_size, seq_len)
+        self._number = 0
+        self._epoch, self._order = -1, torch.empty(0, dtype=torch.long)
+
+    def _window(self, sample: int) -> int:
+        epoch, index = divmod(sample, len(self._inputs))
+        if epoch != self._epoch:
+            generator = torch.Generator().manual_seed(self._seed * 1_000_003 + epoch)
+            self._epoch, self._order = epoch, torch.randperm(len(self._inputs), generator=generator)
+        return int(self._order[index])
+
+    def batch(self, number: int) -> tuple[dict[str, torch.Tensor], torch.Tensor]:
+        first = (number * self._ranks + self._rank) * self._batch_size
+        windows = [self._window(first + row) for row in range(self._batch_size)]
+        return {"input": self._inputs[windows], "positions": self._positions.clone()}, self._labels[windows]
+
+    def __iter__(self) -> Iterator[tuple[dict[str, torch.Tensor], torch.Tensor]]:
+        while True:
+            self._number += 1
+            yield self.batch(self._number - 1)
+
+    def state_dict(self) -> State:
+        return {"sequences": self._number * self._batch_size}  # the batch size may change between jobs
+
+    def load_state_dict(self, state_dict: State) -> None:
+        self._number = math.ceil(state_dict["sequences"] / self._batch_size)
+
+
+def _texts(path: Path) -> Iterator[str]:
+    files = sorted(path.iterdir()) if path.is_dir() else [path]
+    for file in files:
+        kind = file.suffix.lower()
+        if kind == ".txt":
+            yield read_text_file(file)
+        elif kind == ".jsonl" or (kind == ".json" and not file.name.startswith("tokenizer")):
+            yield from (json.loads(line)["text"] for line in read_text_file(file).split("\n") if line.strip())
+
+
+@functools.lru_cache(maxsize=1)  # a healed replica builds its loader again
+def read_tokens(path: Path, tokenizer: Any) -> torch.Tensor:
+    """Returns the concatenated tokens of all texts under `path`. Raises UsageError if they cannot be read."""
+    try:
+        tokens = [token for text in _texts(path) for token in tokenizer.encode(text, add_bos=True, add_eos=True)]
+    except (OSError, ValueError, KeyError, TypeError) as failure:
+        hint = 'pass a file or directory of .txt, or of .jsonl with one {"text": ...} per line'
+        raise UsageError(f"cannot read text from {path}: {failure}", hint) from failure
+    return torch.tensor(tokens, dtype=torch.long)

@@ -1,0 +1,537 @@
+"""Runs torchtitan's trainer as one replica of a torchft training.
+
+It extends the stock trainer, because the one in torchtitan's torchft experiment ignores parts of the config, such as
+the chunked loss and the overrides. config.py prepares its config.
+
+An *interval* is the training steps between two sync steps: `sync_steps / num_fragments` for DiLoCo, `sync_steps` for
+LocalSGD, and one in per-step mode.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import time
+import warnings
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+
+from slurm_ft.train.patches import torchtitan_compat  # must precede torchtitan
+
+# ruff: isort: split
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import FSDPModule
+from torchtitan.components.dataloader import DataloaderExhaustedError
+from torchtitan.config import Configurable
+from torchtitan.distributed import utils as dist_utils
+from torchtitan.trainer import Trainer as StockTrainer
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train import lighthouse
+from slurm_ft.train.patches.datasets import patch_streaming_state
+from slurm_ft.train.patches.torch import accept_microbatches
+from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
+from slurm_ft.train.patches.torchtitan import patch_token_buffers, wrap_metrics_log
+from slurm_ft.train.patches.torchtitan_bases import component_class
+from slurm_ft.train.progress import report, report_phase, report_retry
+from slurm_ft.train.titan.completion import is_finished
+from slurm_ft.train.titan.data import ReplicaLoader
+from slurm_ft.train.titan.ft_manager import FTManager
+from slurm_ft.train.titan.kept_state import KeptState
+from slurm_ft.train.titan.rank_info import RankInfo
+from slurm_ft.train.titan.state import PeerState, create_optimizer_state, model_state
+from slurm_ft.train.titan.storage import ResumePoint, Storage
+from slurm_ft.train.titan.sync import SyncManager, connect
+
+logger = logging.getLogger(__name__)
+
+POLL_SECONDS = 0.05
+SYNC_RETRY_DELAY = 1.0
+"""Seconds that LocalSGD waits before it repeats a sync step whose retries have all failed."""
+STORAGE_TIMEOUT = timedelta(hours=2)
+"""How long the ranks of a replica wait for the slowest one to read or write a checkpoint."""
+
+patch_streaming_state()
+patch_token_buffers()
+
+
+@dataclass(kw_only=True, slots=True)
+class _ReplicaData(Configurable.Config):  # type: ignore[misc]
+    """Stands in for the loader's config while the stock trainer is built, and shards the data over the replicas."""
+
+    loader: Any
+    replica: int
+    replicas: int
+
+    def to_dict(self) -> Any:
+        return self.loader.to_dict()
+
+    def build(self, *, dp_rank: int, dp_world_size: int, **arguments: Any) -> ReplicaLoader:
+        arguments["snapshot_every_n_steps"] = 1  # any step can be a sync step
+
+        def shard(index: int, shards: int) -> Any:
+            rank, ranks = index * dp_world_size + dp_rank, shards * dp_world_size
+            return self.loader.build(dp_rank=rank, dp_world_size=ranks, **arguments)
+
+        name = f"{component_class(self.loader).__name__}({self.loader.dataset})"
+        return ReplicaLoader(shard, name, self.replica, self.replicas)
+
+
+class Trainer(StockTrainer):  # type: ignore[misc]
+    """torchtitan's trainer with a fault-tolerant training loop.
+
+    A failed sync step is retried with the remaining replicas (local_sgd.py). If that fails too, the interval is
+    repeated. So every training step of a successful run is committed, and a run with too few replicas waits instead of
+    advancing. A replica that starts late requests a quorum after one training step. One that starts after the run has
+    finished exits.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(StockTrainer.Config):  # type: ignore[misc]
+        fault_tolerance: FTManager.Config = field(default_factory=FTManager.Config)
+
+    step: int
+    replicas: int
+    dataloader: ReplicaLoader
+
+    def __init__(self, config: Config) -> None:
+        self.info = RankInfo.from_environ(os.environ)
+        self.heals_seen = 0
+        self._syncs_seen = 0
+        self._last_loss: float | None = None
+        self._late = False
+        """Whether this replica joined a running training and has not committed yet."""
+        self._data_ended = self._warm = False
+        self._build(config)
+        self.committed_step = 0
+        self.step_offset = 0
+        self._heals_before_sync = 0
+        self._peer_sync_step = 0
+        self._found_no_donor = False
+        self._logged_quorum = -1
+        self.sync: Any = None
+        self._kept_state: KeptState
+        self._storage = Storage(self)
+        wrap_metrics_log(self.metrics_processor, self._log_metrics)
+
+    def _build(self, config: Config) -> None:
+        """Builds the stock trainer with this replica's share of the data and of the global batch."""
+        tolerance, training = config.fault_tolerance, config.training
+        replica, self.replicas = (tolerance.replica_id, tolerance.group_size) if tolerance.enable else (0, 1)
+        data = config.dataloader = _ReplicaData(loader=config.dataloader, replica=replica, replicas=self.replicas)
+        global_batch = training.global_batch_size
+        if global_batch > 0:
+            training.global_batch_size //= self.replicas
+            logger.info("each replica trains %d of the global batch of %d", training.global_batch_size, global_batch)
+        super().__init__(config)
+        config.dataloader, training.global_batch_size = data.loader, global_batch
+        if self.parallel_dims.pp_enabled:
+            accept_microbatches(self.pp_schedule)
+        if not torchtitan_compat.has_accelerator():
+            for module in self._fsdp_modules():
+                module.set_force_sum_reduction_for_comms(True)  # gloo cannot scale within a reduction
+        for optimizer in self.optimizers:
+            create_optimizer_state(optimizer)
+        self.peer_state = PeerState(self.model_parts, self.optimizers, self.lr_schedulers, self)
+        if self.manager is not None:
+            self.manager.register_state_dict_fn("titan", self.peer_state.load_state_dict, self.peer_state.state_dict)
+            self.manager.attach(self)
+
+    def init_distributed(self) -> Any:
+        dimensions = super().init_distributed()
+        self.ft_manager = self.config.fault_tolerance.build()
+        self._ranks = dist.new_group(timeout=STORAGE_TIMEOUT) if self.info.ranks > 1 else None
+        report_phase("joined")
+        return dimensions
+
+    def _fsdp_modules(self) -> list[FSDPModule]:
+        return [module for part in self.model_parts for module in part.modules() if isinstance(module, FSDPModule)]
+
+    def _log_metrics(
+        self, log: Callable[..., None], step: int, global_avg_loss: float, *args: Any, **kwargs: Any
+    ) -> None:
+        loss = float(global_avg_loss)
+        if self.parallel_dims.pp_enabled:  # rank 0 reports for the replica, and only the last stage has the loss
+            own = torch.tensor(loss * self.pp_has_last_stage, device=self.device)
+            loss = float(dist_utils.dist_sum(own, self.parallel_dims.get_mesh("pp")))
+        if self.heal_count() > self.heals_seen:
+            logger.info("healed from a peer at step %d", step)
+            return  # this loss belongs to the weights that the heal replaced
+        self._last_loss = loss
+        extra = kwargs["extra_metrics"]
+        extra["lr"] = next(value for name, value in extra.items() if name.startswith("lr/"))
+        if not self._late:  # a late replica's step count is provisional, and would restart the curves
+            log(step, global_avg_loss, *args, **kwargs)
+
+    def heal_count(self) -> int:
+        return self.manager.heals if self.manager else 0
+
+    @property
+    def manager(self) -> SyncManager | None:
+        return self.ft_manager.manager if self.ft_manager.enabled else None
+
+    @property
+    def batches_per_step(self) -> int:
+        return int(self.gradient_accumulation_steps * self.num_pipeline_parallel_microbatches)
+
+    @property
+    def data_parallel(self) -> tuple[int, int]:
+        """The data-parallel rank and degree inside the replica."""
+        if not self.parallel_dims.dp_enabled:
+            return 0, 1
+        mesh = self.parallel_dims.get_mesh("batch")
+        return mesh.get_local_rank(), mesh.size()
+
+    # -- agreement between the ranks of the replica
+
+    def from_rank_0(self, function: Callable[[], Any]) -> str:
+        """Calls `function` on rank 0, and returns its result as a string on all ranks."""
+        result = str(function()).encode() if self.info.rank == 0 else b""
+        if self._ranks is None or not (size := self._maximum([len(result)])[0]):
+            return result.decode()
+        return bytes(self._maximum(list(result) or [0] * size)).decode()
+
+    def on_any_rank(self, condition: bool) -> bool:
+        return bool(self._maximum([int(condition)])[0])
+
+    def barrier(self) -> None:
+        self._maximum([0])
+
+    def _maximum(self, values: list[int]) -> list[int]:
+        if self._ranks is None:
+            return values
+        tensor = torch.tensor(values, device=self.device)
+        dist.all_reduce(tensor, dist.ReduceOp.MAX, self._ranks)
+        return list(tensor.tolist())
+
+    def has_data(self) -> bool:
+        """Returns whether all ranks have the batches of another step."""
+        if getattr(self.config.dataloader, "infinite", False):
+            return True
+        return not self.on_any_rank(not self.dataloader.has(self.batches_per_step))
+
+    # -- start
+
+    def _start_mode(self) -> str:
+        """Returns how this replica starts: `together` with its peers, `late` into a running training, or after the run
+        is `over`. Rank 0 decides for all ranks."""
+        if self.manager is None:
+            return "together"
+        start, _, step = self.from_rank_0(self._probe_peers).partition(" ")
+        self._peer_sync_step = int(step or 0)
+        return start
+
+    def _probe_peers(self) -> str:
+        began = time.monotonic()
+        while True:
+            if is_finished(self.info, self.config.training.steps):
+                return "over"
+            elapsed = time.monotonic() - began
+            status = lighthouse.fetch_status(lighthouse.configured_url())
+            if status is None:
+                return "together"
+            # Count only heartbeats since this start: a peer may have died together with this replica's last attempt.
+            alive = status.seen_within(min(elapsed, lighthouse.MAX_HEARTBEAT_AGE))
+            if alive:
+                return f"late {max(status.members[name] for name in alive)}"
+            timed_out = elapsed > self.config.fault_tolerance.gather_s
+            if not status.training and (len(status.replicas) >= self.info.replicas or timed_out):
+                return "together"
+            time.sleep(POLL_SECONDS)
+
+    def _peers_are_ahead(self) -> bool:
+        """Returns whether peers have committed since this replica's restored state. Its local work is then lost, and it
+        should heal at once."""
+        manager = self.manager
+        if manager is None:
+            return False
+
+        def behind() -> bool:
+            status = lighthouse.fetch_status(lighthouse.configured_url())
+            return status is not None and any(status.members[name] > manager.current_step() for name in status.training)
+
+        return self.from_rank_0(behind) == "True"
+
+    @property
+    def interval(self) -> int:
+        """The number of training steps between two sync steps."""
+        return 1 if self.sync is None else SyncView(self.sync).interval
+
+    @property
+    def _boundary(self) -> int:
+        """The last multiple of `interval` up to the current training step."""
+        return self.step - self.step % self.interval
+
+    @property
+    def _boundary_before(self) -> int:
+        """The training step that precedes the interval which is being synchronized, or just was."""
+        return (self.step - 1) // self.interval * self.interval
+
+    def _enter_interval(self) -> None:
+        """Sets torchft's position in the interval from the current training step.
+
+        That step is normally a boundary, except for a late replica that found no donor. If the all-reduce should
+        already have started (a long `fragment_sync_delay`), the interval restarts, because its commit would have no
+        result to apply.
+        """
+        if self.sync is None or self.step >= self.config.training.steps:
+            return
+        delay = SyncView(self.sync).delay
+        if self.step % self.interval >= self.interval - delay:
+            self.step = self._boundary
+            self.set_schedules(self.step)
+        SyncView(self.sync).local_step = self.step % self.interval
+
+    def _join_at_next_sync(self) -> None:
+        """Schedules a sync step after one training step, since the heal would discard a whole interval anyway."""
+        if self.sync is not None:
+            SyncView(self.sync).skip_to_sync()
+
+    # -- loop
+
+    def train(self) -> None:
+        """Trains until the last step is committed, or until another replica has finished the run."""
+        start = self._start_mode()
+        if start == "over":
+            logger.info("another replica has finished the run; nothing is left to do")
+            return
+        with contextlib.ExitStack() as stack:
+            self.sync = stack.enter_context(connect(self))
+            self._kept_state = KeptState(self)
+            newest = self._storage.newest()
+            restored = self._kept_state.restore(newest.step)
+            if restored and start == "late" and not self._peers_are_ahead():
+                start = "together"  # continue the restored interval
+            # A late replica heals from a peer, except in the first sync step: there it needs the initial weights.
+            if not restored and (start == "together" or newest.step <= 0):
+                self._load(newest)
+            self.dataloader.has(1)  # opens the dataset before peers wait for this replica
+            logger.info("training starts at step %d, %s", self.step + 1, start)
+            leaf = f"replica_{self.info.replica}" if self.info.fault_tolerant else ""
+            profiler = stack.enter_context(
+                self.config.profiler.build(global_step=self.step, base_folder=self.config.dump_folder, leaf_folder=leaf)
+            )
+            if start == "late":
+                self._join_at_next_sync()
+            finished = self._loop(start, profiler)
+        if finished:
+            self._finish()
+        self._storage.wait()
+        self.barrier()  # rank 0 serves the replica's store, and must not leave first
+
+    def _load(self, point: ResumePoint) -> None:
+        self._kept_state.kept.begin()
+        self._kept_state.pending = False
+        if not self._storage.load(point) or not self.step:
+            return
+        logger.info("resumed from the checkpoint of step %d", self.step)
+        report_phase("healed", source="disk", step=self.step)
+        self._enter_interval()
+        self.set_schedules(self.step)
+        self.committed_step = self.step
+        self.step_offset = self._boundary - (self.manager.current_step() if self.manager else 0) * self.interval
+
+    def _resume(self) -> bool:
+        """Loads the newest checkpoint when no peer could heal this replica. Returns whether there was one."""
+        newest = self._storage.newest()
+        if newest.step < max(self.step, 1):
+            return False
+        self._load(newest)
+        return True
+
+    def should_continue_training(self) -> bool:
+        return bool(super().should_continue_training()) and not self._data_ended
+
+    def _loop(self, start: str, profiler: Any) -> bool:
+        """Runs the training loop. Returns whether this replica holds the final model."""
+        batches = self.batch_generator(self.dataloader)
+        self._late = start == "late"
+        while self.should_continue_training():
+            self.step += 1
+            self.gc_handler.run(self.step)
+            try:
+                if self._kept_state.pending:
+                    self._kept_state.finish_pending()
+                else:
+                    self.train_step(batches)
+            except DataloaderExhaustedError:
+                hint = "give it more data, or set dataloader.infinite"
+                raise UsageError(f"the dataset has no batch for step {self.step}", hint) from None
+            if self._finish_step():
+                if self._peers_finished():
+                    logger.info("another replica has finished the run; this one stops at step %d", self.step)
+                    return False
+                if self.manager is not None and self.manager.committed:
+                    self._late = False  # only a commit shows whether there was a donor
+            self._kept_state.commit()
+            self.step -= self._kept_state.pending  # the loop counts it again
+            profiler.step()
+        return True
+
+    def _handle_failed_commit(self) -> None:
+        """Rolls back to the last commit. LocalSGD cannot roll back, and schedules the sync step again instead."""
+        if self.sync is None or fragments(self.sync):
+            if self.heal_count() > self._heals_before_sync:
+                self.committed_step = self._boundary_before  # roll back to the same step as the donor
+            logger.warning("step %d was not committed; rolling back to step %d", self.step, self.committed_step)
+            self.step = self.committed_step
+            if len(fragments(self.sync)) <= 1:  # otherwise the other fragments keep what they learned from this data
+                self.dataloader.rewind()
+            self._enter_interval()
+            return
+        # LocalSGD keeps its local weights, so repeat the sync step without training further.
+        logger.warning("step %d was not committed; retrying its sync step", self.step)
+        SyncView(self.sync).local_step = self.interval - 1
+        self._kept_state.pending = True
+        report_retry()
+        time.sleep(SYNC_RETRY_DELAY)
+
+    def _peers_finished(self) -> bool:
+        """Returns whether the peers have finished the run. Checks only after a failed commit, or if a late replica
+        found no donor."""
+        manager = self.manager
+        assert manager is not None
+        if manager.committed and not self._found_no_donor:
+            return False
+        steps = self.config.training.steps
+        return self.from_rank_0(lambda: str(is_finished(self.info, steps))) == "True"
+
+    def train_step(self, data_iterator: Any) -> None:
+        """Runs and reports one training step, including its sync step if one is due."""
+        self._last_loss = None
+        report(self.step)  # attributes the next commit to this training step
+        super().train_step(data_iterator)
+        self._sync_if_last()
+        heals = self.heal_count()
+        healed, self.heals_seen = heals > self.heals_seen, heals
+        # After a heal, the step is the donor's, but the loss belongs to the replaced weights.
+        report(self.step, None if healed else self._last_loss, self._tokens(), "train")
+
+    def _sync_if_last(self) -> None:
+        """Synchronizes early if the training steps or the data end inside an interval."""
+        manager = self.manager
+        if manager is None or manager.syncs > self._syncs_seen:
+            return
+        if self.step >= self.config.training.steps or not self.has_data():
+            while manager.syncs == self._syncs_seen:
+                SyncView(self.sync).step_hook(self.optimizers, (), {})
+
+    def _tokens(self) -> int:
+        """Returns the number of tokens that all data-parallel ranks of this replica have trained on."""
+        return int(self.ntokens_seen * self.data_parallel[1])
+
+    def _finish_step(self) -> bool:
+        """Handles the commit or rollback after a training step. Returns whether the step included a sync step."""
+        manager = self.manager
+        if manager is None:
+            self.dataloader.commit({0: self.dataloader.position()})
+            self._after_commit(not self.has_data())
+            return False
+        if manager.syncs == self._syncs_seen:
+            return False
+        self._syncs_seen = manager.syncs
+        resumed = False
+        if manager.committed:
+            no_donor = self._late and self.from_rank_0(lambda: not self.heal_count()) == "True"
+            self._found_no_donor = no_donor
+            resumed = no_donor and self._resume()
+            if not resumed and not manager.data_ended:
+                # If peers were ahead but did not heal this replica, they have restarted too. Peers that were never seen
+                # in a second quorum are assumed to be in their first interval.
+                self._align(no_donor and self._peer_sync_step >= manager.current_step())
+                self.step = min(self.step, self.config.training.steps)
+                self._enter_interval()
+            self._heals_before_sync = self.heal_count()
+            self.committed_step = self.step
+        else:
+            self._handle_failed_commit()
+        # A donor may send its scheduler before or after stepping it, so derive the schedule from the step.
+        self.set_schedules(self.step)
+        if manager.committed:
+            self._log_checksum()
+            if not resumed:
+                self._after_commit(manager.data_ended)
+        return True
+
+    def _align(self, all_restarted: bool) -> None:
+        """Aligns the step counter with the other replicas of this commit.
+
+        A replica that joins the first sync step late has trained fewer steps and is not healed, so it would finish
+        after its peers. With `all_restarted`, no replica has trained a full interval, and the counter stays.
+        """
+        assert self.manager is not None
+        sync_steps = self.manager.current_step()
+        trained = sync_steps * self.interval
+        alone = self.manager.num_participants() == 1
+        healed = self.heal_count() > self._heals_before_sync
+        if healed and sync_steps > 1:
+            # In a retry, the donor's state may date from the start of its all-reduce, before the boundary.
+            self.step = self._boundary_before + self.interval
+        if self.sync is None or alone or all_restarted or healed:
+            self.step_offset = self._boundary - trained
+        else:
+            self.step = self.step_offset + trained
+
+    def _log_checksum(self) -> None:
+        """Logs the sum of the weights at the first commit of each quorum, so that replicas can be compared."""
+        assert self.manager is not None
+        if ManagerView(self.manager).quorum_id == self._logged_quorum:
+            return
+        self._logged_quorum = ManagerView(self.manager).quorum_id
+        states = model_state(self.model_parts)
+        total = sum(float(tensor.double().sum()) for state in states for tensor in state.values())
+        rate = self.lr_schedulers.schedulers[0].get_last_lr()[0]
+        text = "quorum %d: step %d committed, learning rate %.6g, sum of weights %.9f"
+        logger.info(text, self._logged_quorum, self.step, rate, total)
+
+    @property
+    def _last_interval(self) -> range:
+        """The training steps of the last commit. Checkpoints and validation that fall on one of them run after the
+        commit, when the replicas are equal."""
+        return range(self._boundary_before + 1, self.step + 1)
+
+    def _after_commit(self, data_ended: bool) -> None:
+        if not self._warm:  # compilation is over
+            self._warm = True
+            dist_utils.set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
+        self._data_ended = data_ended
+        if self.should_continue_training():
+            self._storage.save_if_due(self._last_interval)
+            self._validate_if_due()
+
+    def _validate_if_due(self) -> None:
+        if self.config.validator.enable and any(map(self.validator.should_validate, self._last_interval)):
+            report_phase("eval")
+            self.validator.validate(self.model_parts, self.step)
+            for module in self._fsdp_modules():
+                module.reshard()  # without a backward pass some stay gathered, and peers and checkpoints need shards
+            report_phase("train")
+
+    def set_schedules(self, step: int) -> None:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", UserWarning)  # torch warns about get_lr() outside step()
+            self.lr_schedulers.load_state_dict({"last_epoch": step})
+        for schedule in self.lr_schedulers:
+            for group, rate in zip(schedule.optimizer.param_groups, schedule.get_last_lr(), strict=True):
+                group["lr"] = rate
+
+    # -- end
+
+    def _finish(self) -> None:
+        if self.step < self.config.training.steps:
+            logger.warning("the dataset ended at step %d of %d", self.step, self.config.training.steps)
+        self._kept_state.kept.begin()
+        for fragment in fragments(self.sync):
+            fragment.restore_parameters()  # with several fragments, only the shared weights are equal on all replicas
+        self._validate_if_due()
+        self._storage.finish()
+        self._kept_state.kept.close()
+
+    def close(self) -> None:
+        super().close()
+        if self.manager is not None:
+            self.manager.shutdown(wait=False)

@@ -1,0 +1,150 @@
+"""Gives access to the bytes of a list of tensors in chunks of a fixed size.
+
+Host memory is read and written in place. GPU memory passes through one pinned staging buffer per thread, so that one
+connection copies while another sends. The copies use their own streams, which wait only for the work that was queued
+when the `ChunkedTensors` was created.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+import threading
+from bisect import bisect_right
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+import xxhash
+
+CHUNK_BYTES = 4 << 20
+
+
+class Region(NamedTuple):
+    """The memory of a tensor. `kind` is `cpu`, `cuda` or `rocm`."""
+
+    address: int
+    bytes: int
+    kind: str
+    device: int
+
+
+def on_gpu(tensor: torch.Tensor) -> bool:
+    """Returns whether the tensor is on an NVIDIA or AMD GPU. torch calls both `cuda`."""
+    return bool(tensor.device.type == "cuda")
+
+
+def byte_view(tensor: torch.Tensor) -> memoryview:
+    """Returns a writable view of a contiguous CPU tensor's bytes. It does not keep the tensor alive."""
+    size = tensor.numel() * tensor.element_size()
+    if size == 0:
+        return memoryview(b"")
+    return memoryview((ctypes.c_char * size).from_address(tensor.data_ptr())).cast("B")
+
+
+def _region(tensor: torch.Tensor) -> Region:
+    kind = ("rocm" if torch.version.hip else "cuda") if on_gpu(tensor) else "cpu"
+    return Region(tensor.data_ptr(), tensor.nbytes, kind, tensor.device.index or 0)
+
+
+class _Stage:
+    """One thread's staging buffer and copy streams. Each stream first waits for its device's event in `ready`."""
+
+    def __init__(self, size: int, ready: dict[torch.device, Any]) -> None:
+        self.bytes = torch.empty(size, dtype=torch.uint8, pin_memory=bool(ready))
+        self.view = byte_view(self.bytes)
+        self._streams = {device: torch.cuda.Stream(device) for device in ready}
+        for device, event in ready.items():
+            self._streams[device].wait_event(event)
+
+    def copy(self, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
+        """Copies each (target, source) pair, and waits for the copies."""
+        for target, source in pairs:
+            stream = self._streams.get(target.device) or self._streams.get(source.device)
+            with torch.cuda.stream(stream):
+                target.copy_(source, non_blocking=True)
+        for stream in self._streams.values():
+            stream.synchronize()
+
+
+class ChunkedTensors:
+    """The concatenated bytes of contiguous tensors, divided into chunks. Keeps the tensors alive."""
+
+    def __init__(self, tensors: list[torch.Tensor], chunk_bytes: int = CHUNK_BYTES) -> None:
+        self._tensors = [tensor for tensor in tensors if tensor.nbytes]
+        self.memory = [_region(tensor) for tensor in self._tensors]
+        self._views = [None if on_gpu(tensor) else byte_view(tensor) for tensor in self._tensors]
+        devices = {tensor.device for tensor in self._tensors if tensor.device.type != "cpu"}
+        self._ready = {device: torch.cuda.default_stream(device).record_event() for device in devices}
+        self.on_gpu = None in self._views
+        """Whether any of the tensors is on a GPU."""
+        self._thread_local = threading.local()
+        self._starts = [0]
+        for region in self.memory:
+            self._starts.append(self._starts[-1] + region.bytes)
+        self.bytes = self._starts[-1]
+        self.chunk_bytes = chunk_bytes
+        self.chunks = math.ceil(self.bytes / chunk_bytes)
+
+    def buffers(self, chunk: int) -> list[memoryview]:
+        """Returns the bytes of a chunk. Raises IndexError if there is no such chunk.
+
+        GPU data is a copy, which stays valid until this thread's next call.
+        """
+        views, staged = self._parts(chunk)
+        if staged:
+            self._stage.copy(staged)
+        return views
+
+    def receive_buffers(self, chunk: int) -> list[memoryview]:
+        """Returns the buffers to receive a chunk into. Call `flush` afterward."""
+        return self._parts(chunk)[0]
+
+    def flush(self, chunk: int) -> None:
+        """Copies the staged parts of a received chunk to the GPU."""
+        if staged := self._parts(chunk)[1]:
+            self._stage.copy([(on_device, on_host) for on_host, on_device in staged])
+
+    @property
+    def _stage(self) -> _Stage:
+        if not hasattr(self._thread_local, "stage"):
+            self._thread_local.stage = _Stage(min(self.chunk_bytes, self.bytes), self._ready)
+        stage: _Stage = self._thread_local.stage
+        return stage
+
+    def _parts(self, chunk: int) -> tuple[list[memoryview], list[tuple[torch.Tensor, torch.Tensor]]]:
+        """Returns a chunk's host buffers, and a (staging slice, GPU slice) pair for each part that is on a GPU."""
+        views, staged, used = [], [], 0
+        for index, start, size in self.extents(chunk):
+            view = self._views[index]
+            if view is None:
+                tensor = self._tensors[index]
+                # Not reshape: a tensor of one element is contiguous with any stride, and would keep it.
+                on_device = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)[start : start + size]
+                staged.append((self._stage.bytes[used : used + size], on_device))
+                view, start, used = self._stage.view, used, used + size
+            views.append(view[start : start + size])
+        return views, staged
+
+    def extents(self, chunk: int) -> list[tuple[int, int, int]]:
+        """Returns the parts of a chunk as (index in `memory`, byte offset, size)."""
+        if not 0 <= chunk < self.chunks:
+            raise IndexError(f"there is no chunk {chunk} in {self.chunks}")
+        first, last = chunk * self.chunk_bytes, min((chunk + 1) * self.chunk_bytes, self.bytes)
+        return list(self._between(first, last))
+
+    def _between(self, first: int, last: int) -> Iterator[tuple[int, int, int]]:
+        index = bisect_right(self._starts, first) - 1
+        while first < last:
+            size = min(last, self._starts[index + 1]) - first
+            yield index, first - self._starts[index], size
+            first += size
+            index += 1
+
+
+def digest(buffers: list[memoryview]) -> bytes:
+    """Returns the 128-bit xxh3 checksum of a chunk. It is fast and not cryptographic."""
+    checksum = xxhash.xxh3_128()
+    for buffer in buffers:
+        checksum.update(buffer)
+    return checksum.digest()

@@ -1,0 +1,32 @@
+"""Tracking of torch.load() calls."""
+
+import io
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from slurm_ft.train.load_tracker import LoadTracker
+from slurm_ft.train.patches.torch import on_load
+
+
+def test_reports_the_newest_loaded_file(tmp_path):
+    torch, tracker = SimpleNamespace(load=lambda f, weights_only=True: (f, weights_only)), LoadTracker()
+    on_load(torch, tracker.record)
+    assert tracker.fields() == {"loaded": False, "saved": None}
+    assert torch.load(io.BytesIO(), weights_only=False)[1] is False
+    assert tracker.fields() == {"loaded": True, "saved": None}
+    for name, written in (("new.pt", 2000.0), ("old.pt", 1000.0)):
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (written, written))
+        with open(tmp_path / name, "rb") as file:
+            torch.load(file if name == "new.pt" else tmp_path / name)
+    assert tracker.fields() == {"loaded": True, "saved": 2000.0}
+
+
+def test_failed_load_does_not_count():
+    torch, tracker = SimpleNamespace(load=os.stat), LoadTracker()
+    on_load(torch, tracker.record)
+    with pytest.raises(FileNotFoundError):
+        torch.load("/no/such/file")
+    assert not tracker.fields()["loaded"]

@@ -1,0 +1,144 @@
+"""The patch registry and its warnings, and the rule that only patches/ touches the internals of other packages."""
+
+import ast
+import re
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+import slurm_ft.train
+from slurm_ft.train.patches import registry, status_page, torch, torchft
+
+TRAIN = Path(slurm_ft.train.__file__).parent
+PATCH_SOURCE = "\n".join(file.read_text() for file in TRAIN.glob("patches/*.py"))
+PRIVATE_IN_PATCHES = set(re.findall(r'[."](_[a-z]\w*)', PATCH_SOURCE))
+
+
+@pytest.fixture(autouse=True)
+def forget_warnings(monkeypatch):
+    monkeypatch.setattr(registry, "_seen", set())
+
+
+def test_registry_lists_exactly_the_applied_patches():
+    assert set(re.findall(r'applying\("(\w+)"\)', PATCH_SOURCE)) == set(registry.PATCHES)
+    assert {patch.package for patch in registry.PATCHES.values()} == set(registry.TESTED_VERSIONS)
+
+
+def test_failed_patch_warns_once_with_the_consequence(capsys):
+    for _ in range(2):
+        torch.patch_env_rendezvous(SimpleNamespace())
+    output = capsys.readouterr().err
+    assert output.count(registry.PATCHES["env_rendezvous"].without) == 1
+    assert "no attribute '_rendezvous_handlers'" in output
+
+
+def test_required_patch_raises_if_its_target_was_renamed(capsys):
+    with pytest.raises(AttributeError, match="_step_post_hook"):
+        torchft.set_sync_hook(SimpleNamespace(), print)
+    assert registry.PATCHES["sync_retry"].without in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("version", "warnings"), [("2.13.0", 0), ("2.14.1+rocm7.0", 0), ("2.130.0", 1), ("2.8.0", 1), ("2.14.0.dev1", 1)]
+)
+def test_untested_version_warns_once(monkeypatch, capsys, version, warnings):
+    monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(__version__=version))
+    for _ in range(2):
+        torch.on_load(SimpleNamespace(load=print), print)
+    assert capsys.readouterr().err.count(f"torch version {version} is untested") == warnings
+
+
+def test_nightly_that_shadows_the_release_is_recognized(monkeypatch, tmp_path):
+    (tmp_path / "torchft_nightly-2026.10.26.dist-info").mkdir()
+    monkeypatch.setitem(sys.modules, "torchft", SimpleNamespace(__file__=f"{tmp_path}/torchft/__init__.py"))
+    assert registry.imported_version("torchft") == "2026.10.26"
+
+
+@pytest.mark.parametrize("page", ["<html></html>", "<h3>Heartbeats</h3><li>replica_0 (12 ms)</li>"])
+def test_unknown_status_page_warns(capsys, page):
+    assert status_page.parse(page) == ({}, {})
+    assert "unknown format" in capsys.readouterr().err
+
+
+def is_private(name):
+    return re.match(r"_[A-Za-z]", name) is not None
+
+
+def root_name(node):
+    return re.match(r"\w*", ast.unparse(node))[0]
+
+
+def violations(source):
+    """Yields the AST nodes that use another object's private names, or that monkey patch."""
+    nodes = list(ast.walk(ast.parse(source)))
+    imported = {}
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            for alias in node.names:
+                path = f"{getattr(node, 'module', '')}.{alias.name}".strip(".").split(".")
+                imported[alias.asname or alias.name.split(".")[0]] = path[0]
+                if any(map(is_private, path)):
+                    yield node
+    upstream = {name for name, package in imported.items() if package in registry.TESTED_VERSIONS}
+    stdlib = {name for name, package in imported.items() if package in sys.stdlib_module_names}
+    functions = [node for node in nodes if isinstance(node, ast.FunctionDef)]
+    nested = {item.name for function in functions for item in function.body if isinstance(item, ast.FunctionDef)}
+    for node in nodes:
+        match node:
+            case ast.Attribute(ctx=ast.Store()) if root_name(node) in upstream:
+                yield node
+            case ast.Attribute(attr="wraps"):
+                yield node
+            case ast.Attribute(value, attr) if is_private(attr) and ast.unparse(value) not in {"self", *stdlib}:
+                yield node
+            case ast.Call(ast.Name("setattr"), [owner, *_]) if root_name(owner) in upstream:
+                yield node
+            case ast.Call(ast.Name("getattr" | "hasattr" | "setattr"), [_, ast.Constant(name), *_]) if is_private(name):
+                yield node
+            case ast.Assign([ast.Attribute(owner)], value) if ast.unparse(owner) != "self":
+                if isinstance(value, ast.Lambda) or ast.unparse(value) in nested:
+                    yield node
+            case ast.ClassDef(bases=[_, *_]):
+                yield from inherited_private_names(node)
+
+
+def inherited_private_names(subclass):
+    """A subclass owns a private name if it both defines and reads it. Otherwise the name belongs to a base class."""
+    defined, read = {}, {}
+    for node in ast.walk(subclass):
+        match node:
+            case (
+                ast.FunctionDef(name) | ast.Name(name, ast.Store()) | ast.Attribute(ast.Name("self"), name, ast.Store())
+            ):
+                defined[name] = node
+            case ast.Attribute(ast.Name("self"), name):
+                read[name] = node
+    for name, node in (defined | read).items():
+        if is_private(name) and (name not in defined or name not in read or name in PRIVATE_IN_PATCHES):
+            yield node
+
+
+def test_only_patches_touch_upstream_internals():
+    files = [file for file in TRAIN.rglob("*.py") if file.parent.name != "patches"]
+    assert [f"{file.relative_to(TRAIN)}:{node.lineno}" for file in files for node in violations(file.read_text())] == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from torch.utils._pytree import tree_map",
+        "manager._pg.abort()",
+        "getattr(sync, '_fragments', ())",
+        "import torch\ntorch.load = load",
+        "import torch\nsetattr(torch, name, load)",
+        "optimizer.step = lambda: None",
+        "def patch(optimizer):\n def step(): ...\n optimizer.step = step",
+        "class A(Base):\n def _override(self): ...",
+        "class A(Base):\n def f(self): return self._inherited",
+        "class A(Base):\n def f(self): self._commit_failures = self._commit_failures + 1",
+    ],
+)
+def test_violations_are_detected(source):
+    assert list(violations(source))

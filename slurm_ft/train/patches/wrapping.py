@@ -27,7 +27,7 @@ def wrap(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
 
     def decorator(wrapper: Callable[..., Any]) -> None:
         original = owner[name] if isinstance(owner, dict) else getattr(owner, name)
-        applied = getattr(original, "slurm_ft_wrappers", ())
+        applied = getattr(original, "__dict__", {}).get("slurm_ft_wrappers", ())
         if wrapper.__qualname__ in applied:
             return
 

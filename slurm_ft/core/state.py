@@ -74,6 +74,16 @@ class Failure:
     diverged: bool = False
     cause: str = ""
 
+    @property
+    def unfit(self) -> bool:
+        """Alias of `unhealthy`."""
+        return self.unhealthy
+
+    @property
+    def parted(self) -> bool:
+        """Alias of `diverged`."""
+        return self.diverged
+
 
 @dataclass(frozen=True)
 class Outage:

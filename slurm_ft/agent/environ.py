@@ -103,6 +103,10 @@ def _defaults(context: RankContext) -> dict[str, str]:
         defaults[env.LIGHTHOUSE] = context.lighthouse
         # With torchft's default of 0 retries, a brief Lighthouse outage crashes every rank.
         defaults[env.QUORUM_RETRIES] = str(context.quorum_retries)
+    if context.lighthouse and context.replicas > 1:
+        # An NCCL error in any group, as when another replica dies, makes the heartbeat monitor of torch's default group
+        # kill the rank 8 minutes later. The controller detects hangs itself.
+        defaults["TORCH_NCCL_ENABLE_MONITORING"] = "0"
     return defaults
 
 

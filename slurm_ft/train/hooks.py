@@ -12,7 +12,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from slurm_ft.train import progress, survivors, utilization, weights
+from slurm_ft.train import nccl, progress, survivors, utilization, weights
 from slurm_ft.train.address import own_address, url_host
 from slurm_ft.train.load_tracker import LoadTracker
 from slurm_ft.train.patches import torch as torch_patches
@@ -43,6 +43,7 @@ def watch_torchft(channel: progress.Channel) -> None:
     progress.observe_torchft(channel)
     progress.COMMANDS["abort"] = _on_abort
     after_import("torchft.process_group", survivors.install_store)
+    after_import("torchft.process_group", lambda module: nccl.install(module, survivors.configure_aborted))
     after_import(
         "torchft.manager", lambda module: survivors.install(module, survivors.default_timeouts(), channel.send)
     )

@@ -86,6 +86,8 @@ class WatchedManager:
             _configuring.watched = None
             with self._lock:
                 self._connections, self._preexisting = frozenset(open_connections()) - self._preexisting, None
+                if self.aborted and not is_gloo(self._group):  # the group may have formed just before the abort
+                    self._abort_locked()
 
     def abort_member(self, member: str) -> bool:
         """Aborts the process group if `member` is in the current quorum. Returns whether it is."""
@@ -98,7 +100,7 @@ class WatchedManager:
             self._abort_locked()
         while True:  # a running configure() may open more connections and block on them
             with self._lock:
-                if self._preexisting is None or self.members is not quorum:
+                if self._preexisting is None or self.members is not quorum or not is_gloo(self._group):
                     return True
                 shut_down(frozenset(open_connections()) - self._preexisting)
             threading.Event().wait(POLL_INTERVAL)
@@ -109,12 +111,14 @@ class WatchedManager:
             self._abort_locked()
 
     def _abort_locked(self) -> None:
-        if self._preexisting is None:
+        if self._preexisting is not None:
+            return
+        if is_gloo(self._group):
             shut_down(self._connections)
-            if not is_gloo(self._group):
-                self._group.abort()
-            elif self.reductions is not None:
+            if self.reductions is not None:
                 self.reductions.abort()
+        else:  # NCCL closes its own connections. Breaking them first would report an error to torch's watchdog.
+            self._group.abort()
 
 
 def is_gloo(group: Any) -> bool:
@@ -147,6 +151,12 @@ _configuring = threading.local()
 """Its `watched` attribute is the WatchedManager whose process group this thread is configuring."""
 
 _managers: weakref.WeakKeyDictionary[Any, WatchedManager] = weakref.WeakKeyDictionary()
+
+
+def configure_aborted() -> bool:
+    """Returns whether the process group that this thread is configuring has lost a member."""
+    watched = getattr(_configuring, "watched", None)
+    return watched is not None and bool(watched.aborted)
 
 
 def watched(manager: Any) -> WatchedManager | None:

@@ -139,6 +139,18 @@ PATCHES = {
         reason="Connects to a quorum's store in short tries that can be aborted.",
         without="this rank can wait for a dead replica's store beyond its timeout",
     ),
+    "timer_cleanup": Patch(
+        package="torchft",
+        target="process_group.context_timeout",
+        reason="Cancels the abort timer of an NCCL collective that raises.",
+        without="after one failure, stale timers abort one healthy process group after another",
+    ),
+    "nccl_setup": Patch(
+        package="torchft",
+        target="ProcessGroupNCCL._create_pg",
+        reason="Turns off torch's error handling for the group between replicas, and makes its setup abortable.",
+        without="torch's NCCL watchdog can kill this rank when a peer dies",
+    ),
     "abortable_work": Patch(
         package="torchft",
         target="ProcessGroupGloo._wrap_work",

@@ -65,6 +65,30 @@ def wrap_store_client(module: Any, wrapper: Callable[..., Any]) -> None:
     wrap(module, "create_store_client")(wrapper)
 
 
+@applying("timer_cleanup")
+def cancel_timers_on_error(module: Any) -> None:
+    """Cancels the abort timer of a collective that raises. `module` is torchft.process_group."""
+
+    @wrap(module, "context_timeout")
+    @contextlib.contextmanager
+    def context_timeout(original: Any, *args: Any, **kwargs: Any) -> Iterator[None]:
+        timer = original(*args, **kwargs)
+        timer.__enter__()
+        try:
+            yield
+        finally:
+            timer.__exit__(None, None, None)  # torchft cancels the timer only if it sees no exception
+
+
+@applying("nccl_setup")
+def wrap_nccl_creation(module: Any, wrapper: Callable[[Callable[[], Any]], Any]) -> None:
+    """Creates the NCCL group of each quorum through `wrapper(create)`. `module` is torchft.process_group."""
+
+    @wrap(module.ProcessGroupNCCL, "_create_pg")
+    def create(original: Any, *args: Any, **kwargs: Any) -> Any:
+        return wrapper(functools.partial(original, *args, **kwargs))
+
+
 @applying("abortable_work")
 def wrap_work(group: Any, wrapper: Callable[[Any], Any]) -> None:
     """Makes the collectives of a torchft process group return `wrapper(work)`."""

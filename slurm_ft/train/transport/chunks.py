@@ -1,8 +1,8 @@
 """Gives access to the bytes of a list of tensors in chunks of a fixed size.
 
 Host memory is read and written in place. GPU memory passes through one pinned staging buffer per thread, so that one
-connection copies while another sends. The copies use their own streams, which wait only for the work that was queued
-when the `ChunkedTensors` was created.
+connection copies while another sends. The copies use their own streams, so they do not wait for work that is queued
+after the `ChunkedTensors` was created.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import math
 import threading
 from bisect import bisect_right
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 import xxhash
@@ -48,14 +48,14 @@ def _region(tensor: torch.Tensor) -> Region:
 
 
 class _Stage:
-    """One thread's staging buffer and copy streams. Each stream first waits for its device's event in `ready`."""
+    """One thread's staging buffer and copy streams."""
 
-    def __init__(self, size: int, ready: dict[torch.device, Any]) -> None:
-        self.bytes = torch.empty(size, dtype=torch.uint8, pin_memory=bool(ready))
+    def __init__(self, size: int, devices: list[torch.device]) -> None:
+        if devices and torch.cuda.current_device() not in [device.index for device in devices]:
+            torch.cuda.set_device(devices[0])  # a new thread starts on GPU 0, and would create a context there
+        self.bytes = torch.empty(size, dtype=torch.uint8, pin_memory=bool(devices))
         self.view = byte_view(self.bytes)
-        self._streams = {device: torch.cuda.Stream(device) for device in ready}
-        for device, event in ready.items():
-            self._streams[device].wait_event(event)
+        self._streams = {device: torch.cuda.Stream(device) for device in devices}
 
     def copy(self, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
         """Copies each (target, source) pair, and waits for the copies."""
@@ -74,8 +74,12 @@ class ChunkedTensors:
         self._tensors = [tensor for tensor in tensors if tensor.nbytes]
         self.memory = [_region(tensor) for tensor in self._tensors]
         self._views = [None if on_gpu(tensor) else byte_view(tensor) for tensor in self._tensors]
-        devices = {tensor.device for tensor in self._tensors if tensor.device.type != "cpu"}
-        self._ready = {device: torch.cuda.default_stream(device).record_event() for device in devices}
+        self._devices = list({tensor.device for tensor in self._tensors if tensor.device.type != "cpu"})
+        # Sockets and network cards ignore streams. A GPU may also still be writing to pinned host tensors.
+        for device in self._devices:
+            torch.cuda.synchronize(device)
+        if not self._devices and any(tensor.is_pinned() for tensor in self._tensors):
+            torch.accelerator.synchronize()
         self.on_gpu = None in self._views
         """Whether any of the tensors is on a GPU."""
         self._thread_local = threading.local()
@@ -108,7 +112,7 @@ class ChunkedTensors:
     @property
     def _stage(self) -> _Stage:
         if not hasattr(self._thread_local, "stage"):
-            self._thread_local.stage = _Stage(min(self.chunk_bytes, self.bytes), self._ready)
+            self._thread_local.stage = _Stage(min(self.chunk_bytes, self.bytes), self._devices)
         stage: _Stage = self._thread_local.stage
         return stage
 

@@ -190,6 +190,7 @@ def test_other_backends_use_their_own_abort(make, peer) -> None:
     manager.quorum("replica_0:aaaa", "replica_1:bbbb")
     assert survivors.abort_member("replica_1:bbbb") == 1
     assert manager._pg.aborts == 1
+    assert all(alive(c) for c in manager._pg.connections)
     assert survivors.is_gloo(SimpleNamespace(_pg=ProcessGroupGloo(peer)))
     assert not survivors.is_gloo(SimpleNamespace(_pg=None))
 

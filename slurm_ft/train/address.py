@@ -29,6 +29,18 @@ def own_address(environ: Mapping[str, str]) -> str:
         return socket.gethostname()
 
 
+def state_address(environ: Mapping[str, str]) -> str:
+    """Returns the address at which this rank serves its training state to peers.
+
+    Args:
+        environ: The rank's environment variables, usually `os.environ`.
+
+    Returns:
+        The address on the fast network that the agent has selected, or else `own_address`.
+    """
+    return environ.get("SLURM_FT_STATE_ADDRESS") or own_address(environ)
+
+
 def url_host(address: str) -> str:
     """Returns `address` as the host part of a URL, with brackets around an IPv6 address."""
     return f"[{address}]" if ":" in address else address

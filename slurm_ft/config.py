@@ -24,16 +24,15 @@ from typing import Any, NamedTuple
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.text_files import read_text_file
+from slurm_ft.text_files import parse_toml, read_text_file
+from slurm_ft.units import parse_duration
 
 PROJECT_FILE = "slurm-ft.toml"
 SITE_FILE = "/etc/slurm-ft/config.toml"
-NO_BREAK = re.compile(r"""("(?:[^"\\\n]|\\.)*"|'[^'\n]*')|[\u00a0\u2007\u202f]""")
-"""Matches a quoted string, or a non-breaking space pasted from a web page, which TOML rejects outside strings."""
 
 
 class Key(NamedTuple):
-    """A setting. `kind` is text, count or texts (a list of strings). The first of `variables` that is set wins."""
+    """A setting. `kind` is text, count, duration or texts (a list). The first of `variables` that is set wins."""
 
     name: str
     kind: str
@@ -46,17 +45,17 @@ KEYS = (
     Key("partition", "text", "Slurm partition", (env.PARTITION, "SBATCH_PARTITION")),
     Key("account", "text", "Slurm account", (env.ACCOUNT, "SBATCH_ACCOUNT")),
     Key("qos", "text", "Slurm quality of service", (env.QOS, "SBATCH_QOS")),
-    Key("time", "text", "the time limit, in sbatch's format", (env.TIME,)),
+    Key("time", "text", "the time limit, such as `8h` or `8:00:00`", (env.TIME,)),
     Key("gpus_per_node", "count", "GPUs to request per node", (env.GPUS_PER_NODE,)),
     Key("cpus_per_node", "count", "CPUs to request per node", (env.CPUS_PER_NODE,)),
-    Key("mem", "text", "memory per node, in sbatch's format", (env.MEM,)),
+    Key("mem", "text", "memory per node, such as `64G`", (env.MEM,)),
     Key("spares", "count", "spare nodes that `slurm-ft submit` allocates", (env.SPARES,), 0),
     Key("gpu_cpus", "text", "one CPU list per GPU for pinning ranks, such as `49-55 57-63`", (env.GPU_CPUS,)),
     Key("srun_args", "texts", "extra options for every srun that slurm-ft starts, such as GPU binding"),
     Key("scratch", "text", "node-local directory for caches; $NAME and ~ are expanded", (env.SCRATCH_ROOT,)),
     Key("stage", "text", "node-local directory to copy the Python environment to", (env.STAGE,)),
     Key("health_check", "text", "command that fails on an unhealthy node: see health.md", (env.HEALTH_CHECK,)),
-    Key("spare_check", "count", "seconds between health checks of an idle spare node", (env.SPARE_CHECK,), 300),
+    Key("spare_check", "duration", "time between health checks of an idle spare node", (env.SPARE_CHECK,), 300),
     Key("image", "text", "the container image that ranks run in: see containers.md", (env.IMAGE,)),
     Key("binds", "texts", "bind mounts for every container, as SRC[:DEST[:ro]]"),
     Key("container_runtime", "text", "apptainer, podman, pyxis or oci", (env.CONTAINER_RUNTIME,)),
@@ -181,7 +180,7 @@ def read(path: Path) -> Layer:
 def parse(text: str, origin: str) -> Layer:
     """Parses the TOML of a settings file. Raises UsageError if it is invalid."""
     try:
-        data = tomllib.loads(NO_BREAK.sub(lambda match: match[1] or " ", text))
+        data = parse_toml(text)
     except tomllib.TOMLDecodeError as error:
         raise UsageError(f"{origin} is not TOML: {error}", 'values are written as name = "value"') from None
     known = [*BY_NAME, *TABLES, "profile"]
@@ -204,16 +203,27 @@ def _validate(key: Key, value: Any, origin: str) -> Any:
             return value
         case "text", int() if key.name == "save_every":  # a number of steps
             return str(value)
-        case "count", int() if not isinstance(value, bool) and value >= 0:
+        case "duration", str() | float():
+            return _duration(str(value), f"{origin}: invalid value for {key.name}")
+        case "count" | "duration", int() if not isinstance(value, bool) and value >= 0:
             return value
         case "texts", list() if all(isinstance(item, str) for item in value):
             return value
     expected = {
         "text": 'a string such as "value"',
         "count": "a whole number",
+        "duration": 'a number of seconds or a duration such as "5m"',
         "texts": 'a list of strings such as ["a", "b"]',
     }
     raise UsageError(f"{origin}: invalid value for {key.name}: {value!r}", f"use {expected[key.kind]}")
+
+
+def _duration(text: str, context: str) -> float:
+    try:
+        seconds = parse_duration(text)
+    except UsageError as error:
+        raise UsageError(f"{context}: {error.message}", error.hint) from None
+    return int(seconds) if seconds.is_integer() else seconds
 
 
 def _validate_table(value: Any, table: str, origin: str) -> dict[str, str]:
@@ -252,7 +262,9 @@ def _from_variables(environ: Mapping[str, str]) -> Iterator[tuple[str, Value]]:
         variable = next((name for name in key.variables if environ.get(name)), None)
         if variable is None:
             continue
-        value = environ[variable]
+        value: Any = environ[variable]
+        if key.kind == "duration":
+            value = _duration(value, f"invalid ${variable}")
         if key.kind == "count" and not (value.isascii() and value.isdigit()):
             raise UsageError(f"invalid ${variable} `{value}`", "use a whole number")
         yield key.name, Value(int(value) if key.kind == "count" else value, f"${variable}")
@@ -267,7 +279,7 @@ def expand_path(text: str, environ: Mapping[str, str]) -> str:
 
 def sample() -> str:
     """Returns a settings file with every setting commented out."""
-    placeholders = {"text": '"..."', "count": "0", "texts": '["..."]'}
+    placeholders = {"text": '"..."', "count": "0", "duration": '"5m"', "texts": '["..."]'}
     lines = [
         "# Settings of slurm-ft; see `slurm-ft config --show-origin` for the effective values.",
         f'# profile = "..."      # one of {", ".join(profiles())}',

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import codecs
+import re
+import tomllib
 from pathlib import Path
+from typing import Any
 
 from slurm_ft.errors import UsageError
 
@@ -13,6 +16,8 @@ BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF16_BE, "utf-16", "UTF-16"),
 )
 """Each byte order mark, with its Python codec and the encoding's name in editors."""
+NO_BREAK = re.compile(r"""("(?:[^"\\\n]|\\.)*"|'[^'\n]*')|[\u00a0\u2007\u202f]""")
+"""Matches a quoted string, or a non-breaking space pasted from a web page, which TOML rejects outside strings."""
 
 
 def detect_encoding(content: bytes) -> tuple[str, str]:
@@ -42,3 +47,8 @@ def decode_text(content: bytes, origin: object) -> str:
 def read_text_file(path: Path) -> str:
     """Returns a file's text, normalized by `decode_text`. Raises OSError or UsageError."""
     return decode_text(path.read_bytes(), path)
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """Parses TOML, accepting non-breaking spaces as whitespace. Raises TOMLDecodeError."""
+    return tomllib.loads(NO_BREAK.sub(lambda match: match[1] or " ", text))

@@ -15,12 +15,20 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.event_log import log_size
 from slurm_ft.paths import RunPaths
+from slurm_ft.slurm.units import sbatch_memory, sbatch_time
 from slurm_ft.submit import local_run, slurm_job
 from slurm_ft.submit.starting_point import announce
 from slurm_ft.submit.titan_check import check_titan
 
 KINDS = ("auto", "slurm", "local")
 FROM_SETTINGS = ("time", "partition", "account", "qos", "gpus_per_node", "cpus_per_node", "mem")
+CONVERTERS = {
+    "time": sbatch_time,
+    "time-min": sbatch_time,
+    "mem": sbatch_memory,
+    "mem-per-cpu": sbatch_memory,
+    "mem-per-gpu": sbatch_memory,
+}
 
 
 class Cluster:
@@ -126,5 +134,5 @@ def _sbatch_options(options: dict[str, str | int | bool | None]) -> tuple[dict[s
         if value is True:
             flags.append(f"--{option}")
         elif value is not None and value is not False:  # 0 is a value
-            named[option] = value
+            named[option] = CONVERTERS[option](value) if option in CONVERTERS and isinstance(value, str) else value
     return named, flags

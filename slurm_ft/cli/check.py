@@ -13,10 +13,10 @@ import click
 
 from slurm_ft import config, env
 from slurm_ft.cli import common
-from slurm_ft.cli.units import SIZE
 from slurm_ft.errors import UsageError
 from slurm_ft.health.checks import AREAS, COLLECTIVES
 from slurm_ft.health.node import NodeRequirements
+from slurm_ft.option_types import POSITIVE_DURATION, SIZE
 
 CHECK_TIMEOUT = 4.0
 """Timeout of one check in seconds."""
@@ -39,15 +39,17 @@ COLLECTIVES_TIMEOUT = 30.0
 @click.option("--gpus", type=click.IntRange(0), metavar="N",
               help="Expected number of GPUs per node.  [default: from Slurm or the site settings]")  # fmt: skip
 @click.option(
-    "--state", **SIZE, help="Check that keeper snapshots of SIZE (weights and optimizer state per node) fit in memory."
+    "--state",
+    type=SIZE,
+    help="Check that keeper snapshots of SIZE (weights and optimizer state per node) fit in memory.",
 )
 @click.option("--copies", type=click.IntRange(1, 2), default=1, show_default=True, metavar="N",
               help="With --state: the run's --copies. 2 needs twice the memory.")  # fmt: skip
 @click.option(
     "--shared", metavar="DIR", help="Directory that all nodes must share.  [default: the run folder, or RUNS]"
 )
-@click.option("--timeout", "seconds", type=click.FloatRange(0.1), default=CHECK_TIMEOUT, show_default=True,
-              metavar="SECONDS", help="Fail a check that takes longer than SECONDS.")  # fmt: skip
+@click.option("--timeout", "seconds", type=POSITIVE_DURATION, default=CHECK_TIMEOUT, show_default=True,
+              help="Fail a check that takes longer than DURATION.")  # fmt: skip
 @click.option(
     "--verbose",
     "-v",

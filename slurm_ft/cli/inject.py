@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import json
 import random
-import re
 from typing import Any
 
 import click
@@ -20,20 +19,10 @@ from slurm_ft.faults.kinds import DEFAULT_FAULTS, FAULTS, Target, parse_fault
 from slurm_ft.faults.planning import schedule_faults
 from slurm_ft.files import read_json
 from slurm_ft.observe.watch import RunWatch
+from slurm_ft.option_types import DURATION, POSITIVE_DURATION
 from slurm_ft.paths import RunPaths
 
 WAIT_SECONDS = 60.0
-_UNITS = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
-
-
-def _duration(ctx: click.Context, param: click.Parameter, value: str | None) -> float | None:
-    """Parses a duration such as 30, 30s, 10m or 1h into seconds."""
-    if value is None:
-        return None
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smh]?)", value)
-    if not match or float(match[1]) == 0:
-        raise click.BadParameter(f"`{value}` is not a duration; write for example 30s, 10m or 1h", ctx, param)
-    return float(match[1]) * _UNITS[match[2]]
 
 
 def _validate_kinds(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
@@ -69,20 +58,19 @@ def _fault_list() -> str:
     "--at-step", type=click.IntRange(min=0), metavar="N", help="Inject when the replica reaches training step N."
 )
 @click.option(
-    "--wait", type=click.FloatRange(min=0), metavar="S",
-    help=f"Wait up to S seconds for the run to start and reach --at-step.  [default: {WAIT_SECONDS:g} with "
+    "--wait", type=DURATION,
+    help=f"Wait up to DURATION for the run to start and reach --at-step.  [default: {WAIT_SECONDS:g} with "
          "--at-step, else 0]",
 )  # fmt: skip
-@click.option("--seconds", callback=_duration, metavar="T",
+@click.option("--seconds", type=POSITIVE_DURATION,
               help="Duration of a temporary fault.  [default: see the list above]")  # fmt: skip
 @click.option(
     "--every",
-    callback=_duration,
-    metavar="T",
-    help="Inject random faults repeatedly, on average every T (such as 30s).",
+    type=POSITIVE_DURATION,
+    help="Inject random faults repeatedly, on average every DURATION (such as 30s).",
 )
-@click.option("--for", "duration", callback=_duration, metavar="T", default="10m", show_default=True,
-              help="With --every, stop injecting after T.")  # fmt: skip
+@click.option("--for", "duration", type=POSITIVE_DURATION, default="10m", show_default=True,
+              help="With --every, stop injecting after DURATION.")  # fmt: skip
 @click.option("--seed", type=int, metavar="N", help="Random seed for --every.  [default: chosen at random and printed]")
 @common.dry_run_option
 def inject_command(

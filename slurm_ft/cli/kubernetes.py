@@ -41,7 +41,7 @@ def kubernetes_options(function: F) -> F:
 def submit_to_kubernetes(options: dict[str, Any]) -> None:
     """Submits the run as a Kubernetes Job and follows it, unless --no-wait or --parsable is set."""
     from slurm_ft.launch.kubernetes.api import Api, default_namespace
-    from slurm_ft.launch.kubernetes.manifests import PodOptions, parse_memory, parse_volume
+    from slurm_ft.launch.kubernetes.manifests import PodOptions, memory_quantity, parse_volume
     from slurm_ft.submit import kubernetes_job
 
     for item in click.get_current_context().command.params:
@@ -60,7 +60,7 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
         gpus=gpus,
         gpu_resource=options["gpu_resource"],
         cpus=options["cpus_per_node"] or 0,
-        memory=parse_memory(options["mem"]) if options["mem"] else "",
+        memory=memory_quantity(options["mem"]) if options["mem"] else "",
         template=kubernetes_job.read_template(options["pod_template"]) if options["pod_template"] else None,
     )
     request = kubernetes_job.prepare(

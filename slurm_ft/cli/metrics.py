@@ -14,6 +14,7 @@ from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
 from slurm_ft.files import write_atomic
 from slurm_ft.observe import liveness, metrics, runs
+from slurm_ft.option_types import POSITIVE_DURATION
 
 LOOPBACK = "127.0.0.1"
 
@@ -24,8 +25,8 @@ LOOPBACK = "127.0.0.1"
 @common.run_argument
 @click.option("--write", "file", type=click.Path(path_type=Path), metavar="FILE.prom",
               help="Write the metrics to a file for node exporter's textfile collector.")  # fmt: skip
-@click.option("--every", type=click.FloatRange(min=0, min_open=True), metavar="SECONDS",
-              help="With --write, update the file every SECONDS until the run ends.")  # fmt: skip
+@click.option("--every", type=POSITIVE_DURATION,
+              help="With --write, update the file every DURATION until the run ends.")  # fmt: skip
 @click.option("--serve", "listen", metavar="[ADDRESS:]PORT",
               help=f"Serve the metrics over HTTP until interrupted.  [default address: {LOOPBACK}]")  # fmt: skip
 @click.option("--grafana", is_flag=True, help="Print a dashboard as JSON for import into Grafana.")

@@ -8,8 +8,8 @@ from typing import Any
 import click
 
 from slurm_ft.cli import common
-from slurm_ft.cli.units import SIZE, SPEED, TIME
 from slurm_ft.errors import UsageError
+from slurm_ft.option_types import DURATION_WITH_UNIT, RATE, SIZE
 
 
 @common.command(
@@ -26,18 +26,30 @@ from slurm_ft.errors import UsageError
 @click.option(
     "--hosts", type=click.IntRange(1, 100_000), metavar="N", help="Total number of nodes, including spare nodes."
 )
-@click.option("--time", "seconds", **TIME, default="7d", show_default=True, help="Duration of the run.")
-@click.option("--step", **TIME, help="Time per training step, such as 4s.")
-@click.option("--state", **SIZE, help="Size of one replica's weights and optimizer state, such as 80GB.")
+@click.option(
+    "--time", "seconds", type=DURATION_WITH_UNIT, default="7d", show_default=True, help="Duration of the run."
+)
+@click.option("--step", type=DURATION_WITH_UNIT, help="Time per training step, such as 4s.")
+@click.option("--state", type=SIZE, help="Size of one replica's weights and optimizer state, such as 80GB.")
 @click.option("--gpus-per-node", type=click.IntRange(1, 1024), metavar="N", help="GPUs per node.  [default: 8]")
-@click.option("--gpu-memory", **SIZE, default="80GB", show_default=True, help="Memory per GPU.")
-@click.option("--network", **SPEED, default="25GB/s", show_default=True, help="Network bandwidth per node.")
-@click.option("--save-rate", **SPEED, default="2GB/s", show_default=True, help="Checkpoint write bandwidth per node.")
-@click.option("--mtbf-host", **TIME, help="Mean time between failures of one node, over all causes.")
+@click.option("--gpu-memory", type=SIZE, default="80GB", show_default=True, help="Memory per GPU.")
+@click.option(
+    "--network",
+    type=RATE,
+    default="25GB/s",
+    show_default=True,
+    help="Network bandwidth per node, in bytes (50GB/s) or bits (400Gb/s).",
+)
+@click.option("--save-rate", type=RATE, default="2GB/s", show_default=True, help="Checkpoint write bandwidth per node.")
+@click.option("--mtbf-host", type=DURATION_WITH_UNIT, help="Mean time between failures of one node, over all causes.")
 @click.option("--failures", type=click.Path(path_type=Path), metavar="FILE.toml",
               help="Failure rates by cause.  [default: published rates]")  # fmt: skip
-@click.option("--restart", **TIME, help="Time that restarted ranks need to initialize the model and GPUs.")
-@click.option("--reconnect", **TIME, help="Time to rebuild the process group when a replica leaves or rejoins.")
+@click.option(
+    "--restart", type=DURATION_WITH_UNIT, help="Time that restarted ranks need to initialize the model and GPUs."
+)
+@click.option(
+    "--reconnect", type=DURATION_WITH_UNIT, help="Time to rebuild the process group when a replica leaves or rejoins."
+)
 @click.option("--nodes-per-replica", "nodes", type=click.IntRange(1), metavar="N",
               help="Number of nodes per replica.  [default: chosen by the planner]")  # fmt: skip
 @click.option(

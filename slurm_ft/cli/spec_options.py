@@ -27,6 +27,7 @@ from slurm_ft.core.spec import (
 )
 from slurm_ft.env import KEEPER_MODES
 from slurm_ft.errors import SpecError, UsageError
+from slurm_ft.option_types import DURATION, POSITIVE_DURATION
 from slurm_ft.rank_command import expand_titan, is_python, program_index
 
 _DEFAULTS = Policy()
@@ -52,18 +53,17 @@ _OPTIONS = (
     click.option("--restarts-by-step", type=int, default=_DEFAULTS.step.restarts, show_default=True,
                  help="Maximum restarts of a replica as a new job step on the same nodes per "
                       f"{_DEFAULTS.step.seconds:.0f} s."),
-    click.option("--hang-after", type=float, metavar="SECONDS",
-                 help="Restart a replica that makes no progress for at least SECONDS while its peers advance. 0 "
+    click.option("--hang-after", type=DURATION,
+                 help="Restart a replica that makes no progress for at least DURATION while its peers advance. 0 "
                       "disables hang detection.  [default: "
                       f"{_DEFAULTS.hang_after:g}, but only warn if the program uses neither torchft nor report()]"),
-    click.option("--outage-timeout", type=float, default=_DEFAULTS.outage_timeout, show_default=True, metavar="SECONDS",
-                 help="Once training has started, wait up to SECONDS for storage, the network or lost nodes to "
+    click.option("--outage-timeout", type=DURATION, default=_DEFAULTS.outage_timeout, show_default=True,
+                 help="Once training has started, wait up to DURATION for storage, the network or lost nodes to "
                       "recover."),
-    click.option("--reconnect-timeout", type=float, default=_DEFAULTS.reconnect_timeout, show_default=True,
-                 metavar="SECONDS", help="Wait up to SECONDS for an unreachable node to reconnect if no spare node "
-                                         "can replace it."),
-    click.option("--slow-after", type=float, default=_DEFAULTS.slow_after, show_default=True, metavar="SECONDS",
-                 help="Report a node as a straggler after it has been slower than its peers for SECONDS. 0 disables "
+    click.option("--reconnect-timeout", type=DURATION, default=_DEFAULTS.reconnect_timeout, show_default=True,
+                 help="Wait up to DURATION for an unreachable node to reconnect if no spare node can replace it."),
+    click.option("--slow-after", type=DURATION, default=_DEFAULTS.slow_after, show_default=True,
+                 help="Report a node as a straggler after it has been slower than its peers for DURATION. 0 disables "
                       "detection."),
     click.option("--replace-slow", is_flag=True, help="Replace stragglers with spare nodes."),
     click.option("--on-divergence", type=click.Choice(ON_DIVERGENCE), default=_DEFAULTS.on_divergence,
@@ -74,7 +74,7 @@ _OPTIONS = (
     click.option("--keep-saves", type=click.IntRange(min=0), metavar="N",
                  help="Delete all but the newest N checkpoints and the final one; 0 keeps all.  "
                       "[default: 2 for titan and the templates, else all]"),
-    click.option("--save-within", type=float, default=_DEFAULTS.save_within, show_default=True, metavar="SECONDS",
+    click.option("--save-within", type=POSITIVE_DURATION, default=_DEFAULTS.save_within, show_default=True,
                  help="Time allowed for the final checkpoint before a stop or the time limit."),
     click.option("--save-signal", default="", metavar="SIGNAL",
                  help="Signal that makes your program save a checkpoint, such as SIGUSR1. Not needed with "

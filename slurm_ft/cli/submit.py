@@ -26,8 +26,10 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.event_log import log_size
 from slurm_ft.files import write_json
+from slurm_ft.option_types import Quantity
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
+from slurm_ft.slurm.units import sbatch_memory, sbatch_time
 from slurm_ft.submit import local_run, sbatch_lines, slurm_job
 from slurm_ft.submit import script as scripts
 from slurm_ft.submit.chain import record_chain, submit_chain
@@ -62,13 +64,20 @@ class SubmitCommand(Configured, GroupedCommand):
 @click.option("--cluster", type=click.Choice(["auto", "slurm", "local", "kubernetes"]), default="auto",
               show_default=True, help="Where to run. auto means Slurm and fails if sbatch is missing.")  # fmt: skip
 @spec_options
-@click.option("--time", "time_limit", help="The job's time limit, in sbatch's format.")
+@click.option(
+    "--time",
+    "time_limit",
+    type=Quantity("duration", sbatch_time),
+    help="The job's time limit, such as 8h or 8:00:00. A bare number is in minutes.",
+)
 @click.option("--partition", "-p", help="Slurm partition.")
 @click.option("--account", "-A", help="Slurm account.")
 @click.option("--qos", help="Slurm quality of service.")
 @click.option("--gpus-per-node", type=int, help="GPUs per node.")
 @click.option("--cpus-per-node", type=int, help="CPUs per node.")
-@click.option("--mem", help="Memory per node, in sbatch's format.")
+@click.option(
+    "--mem", type=Quantity("size", sbatch_memory), help="Memory per node, such as 64G. A bare number is in MiB."
+)
 @click.option("--sbatch-arg", "sbatch_args", multiple=True, metavar="--OPTION=VALUE",
               help="Pass an extra option to sbatch. Repeatable.")  # fmt: skip
 @click.option(

@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from slurm_ft.errors import UsageError
+from slurm_ft.units import parse_duration
+
 HINT = "give a duration (90s, 30m, 1h30m), a number of steps (500), or `off`"
-_UNITS = {"s": 1, "sec": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
-_DURATION = r"([0-9]{1,9}(?:\.[0-9]+)?) ?(sec|min|[smhd]) ?"
 
 
 class Interval(NamedTuple):
@@ -24,6 +25,7 @@ def parse_interval(text: str) -> Interval | None:
         return Interval()
     if steps := re.fullmatch(r"([0-9]{1,18})(?: ?steps?)?", text):
         return Interval(steps=int(steps[1]))
-    if re.fullmatch(f"(?:{_DURATION})+", text):
-        return Interval(seconds=sum(float(number) * _UNITS[unit] for number, unit in re.findall(_DURATION, text)))
-    return None
+    try:
+        return Interval(seconds=parse_duration(text, bare=None))
+    except UsageError:
+        return None

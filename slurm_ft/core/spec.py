@@ -17,6 +17,7 @@ from typing import Any, TypeVar, get_type_hints
 from slurm_ft.core import interval
 from slurm_ft.env import KEEPER_MODES, STATE_TRANSPORT, STATE_TRANSPORT_HINT, STATE_TRANSPORTS
 from slurm_ft.errors import SpecError
+from slurm_ft.units import parse_duration
 
 SCHEMA = 1
 CLUSTERS = ("slurm", "local", "kubernetes")
@@ -232,6 +233,9 @@ class Policy:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
+        for item in dataclasses.fields(self):
+            if item.type == "float" and isinstance(value := getattr(self, item.name), str):  # such as `15m` from Hydra
+                object.__setattr__(self, item.name, parse_duration(value))
 
     @property
     def restarts_unreported(self) -> bool:

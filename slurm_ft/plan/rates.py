@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -21,6 +20,7 @@ from slurm_ft.observe.ledger import Ledger, SessionLedger, ledger_of
 from slurm_ft.observe.text import plural
 from slurm_ft.paths import RunPaths
 from slurm_ft.plan.simulate import Cause, Recovery
+from slurm_ft.text_files import decode_text, parse_toml
 
 DAY = 86_400.0
 NODE_LOSS_CAUSES = ("agent lost", "host lost", "head lost")
@@ -47,8 +47,8 @@ def read_table(file: Path | None = None) -> Rates:
     """Reads rates from a file, by default the bundled failures.toml. Raises UsageError if it is invalid."""
     hint = "use the format of slurm_ft/plan/failures.toml: host_days, and a number for each cause in [failures]"
     try:
-        text = (files("slurm_ft") / "plan/failures.toml" if file is None else file).read_text(encoding="utf-8")
-        value = tomllib.loads(text)
+        source = files("slurm_ft") / "plan/failures.toml" if file is None else file
+        value = parse_toml(decode_text(source.read_bytes(), source))
         days, counts = float(value["host_days"]), {Cause(name): float(n) for name, n in value["failures"].items()}
     except OSError as error:
         raise UsageError(f"cannot read `{file}`: {error.strerror}") from None

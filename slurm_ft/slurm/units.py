@@ -13,6 +13,7 @@ import math
 import re
 
 from slurm_ft.errors import UsageError
+from slurm_ft.units import DAY, HOUR, MIB, MINUTE, parse_duration, parse_size, slurm_seconds
 
 
 class NoTime(enum.Enum):
@@ -33,10 +34,8 @@ _KEYWORDS = {
     "": NoTime.UNKNOWN,
 }
 
-_MINUTE, _HOUR, _DAY = 60, 3600, 86400
 # Slurm stores minutes in 32 bits and reserves the highest values as sentinels.
-_MAX_SECONDS = (2**32 - 3) * _MINUTE
-_TIME = re.compile(r"(?:([0-9]{1,10})-)?([0-9]{1,10})(?::([0-9]{1,10}))?(?::([0-9]{1,10}))?")
+_MAX_SECONDS = (2**32 - 3) * MINUTE
 _TIME_HINT = "write minutes, h:mm:ss or d-hh:mm:ss, for example 90, 1:30:00 or 2-12:00:00"
 
 _MEMORY = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,18})?)([KMGTPE]?)[nc]?\??", re.IGNORECASE)
@@ -47,7 +46,7 @@ def parse_time(text: str) -> int | None:
     requested = text.strip()
     if _KEYWORDS.get(requested.upper()) is NoTime.UNLIMITED:
         return None
-    seconds = _seconds(requested)
+    seconds = slurm_seconds(requested)
     if seconds is None:
         raise UsageError(f"{text!r} is not a time limit.", _TIME_HINT)
     if seconds > _MAX_SECONDS:
@@ -64,7 +63,7 @@ def read_time(text: str) -> int | NoTime:
     keyword = _KEYWORDS.get(value.upper())
     if keyword is not None:
         return keyword
-    seconds = _seconds(value)
+    seconds = slurm_seconds(value)
     return NoTime.UNKNOWN if seconds is None else seconds
 
 
@@ -81,15 +80,25 @@ def read_memory(text: str) -> int | None:
     return math.ceil(fractions.Fraction(match[1]) * fractions.Fraction(1024**power, 1024**2))
 
 
-def _seconds(text: str) -> int | None:
-    """Converts any of the six time formats to seconds. Returns None for other text."""
-    match = _TIME.fullmatch(text)
-    if match is None:
-        return None
-    days, *fields = match.groups()
-    numbers = [int(field) for field in fields if field is not None]
-    if days is not None:
-        units = [_HOUR, _MINUTE, 1]
-    else:
-        units = [[_MINUTE], [_MINUTE, 1], [_HOUR, _MINUTE, 1]][len(numbers) - 1]
-    return int(days or 0) * _DAY + sum(number * unit for number, unit in zip(numbers, units, strict=False))
+def sbatch_time(text: str) -> str:
+    """Converts a duration such as `8h` for sbatch's --time. Slurm's own formats are unchanged. Raises UsageError."""
+    value = text.strip()
+    if value.upper() in ("", "-1", "UNLIMITED", "INFINITE") or slurm_seconds(value) is not None:
+        return value
+    seconds = math.ceil(parse_duration(text, bare=None))
+    if not seconds:
+        raise UsageError(f"`{text}` is not a time limit", "UNLIMITED means no limit")
+    clock = f"{seconds % DAY // HOUR:02}:{seconds % HOUR // MINUTE:02}:{seconds % MINUTE:02}"
+    return f"{seconds // DAY}-{clock}" if seconds >= DAY else clock
+
+
+def sbatch_memory(text: str) -> str:
+    """Converts a size such as `1.5TiB` for sbatch's --mem. Slurm's own formats are unchanged. Raises UsageError."""
+    if re.fullmatch(r"([0-9]+([KMGT]B?)?)?", text, re.IGNORECASE):
+        return text
+    return f"{math.ceil(parse_memory(text) / MIB)}M"
+
+
+def parse_memory(text: str) -> int:
+    """Returns the bytes of a --mem value. A bare number is in MiB. Raises UsageError."""
+    return math.ceil(parse_size(text, bare=MIB, binary=True))

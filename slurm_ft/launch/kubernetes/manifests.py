@@ -16,6 +16,7 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.launch.kubernetes.entry import SECRET_DIR
+from slurm_ft.slurm.units import parse_memory
 
 Manifest = dict[str, Any]
 
@@ -69,15 +70,11 @@ def parse_volume(text: str) -> tuple[str, str]:
     return claim, path.rstrip("/") or "/"
 
 
-def parse_memory(text: str) -> str:
-    """Converts an sbatch --mem value to a Kubernetes quantity. Raises UsageError.
-
-    A bare number means MiB to sbatch, but would mean bytes to Kubernetes.
-    """
-    match = re.fullmatch(r"(\d+)([KMGT]?)i?B?", text.strip(), re.IGNORECASE)
-    if not match:
-        raise UsageError(f"invalid --mem `{text}`", "use a size such as --mem 64G")
-    return f"{match[1]}{match[2].upper() or 'M'}i"
+def memory_quantity(text: str) -> str:
+    """Converts a --mem value to a Kubernetes quantity, or to '' for 0, which means no limit. Raises UsageError."""
+    size = parse_memory(text)
+    units = (("Ti", 2**40), ("Gi", 2**30), ("Mi", 2**20), ("Ki", 2**10), ("", 1))
+    return next(f"{size // factor}{unit}" for unit, factor in units if size % factor == 0) if size else ""
 
 
 def base_pod(options: PodOptions, run: str, account: str) -> Manifest:

@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 from slurm_ft.errors import EXIT_USAGE, SlurmFTError, UsageError
+from slurm_ft.option_types import POSITIVE_DURATION
 from slurm_ft.train.patches.datasets import reload_settings
 from slurm_ft.train.patches.torch_internals import DYNAMO_MODULE
 from slurm_ft.train.titan.options import MODES, UnavailableHere, check_schedule
@@ -188,8 +189,8 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
     "--tokenizer-path", type=click.Path(exists=True, file_okay=False), help="Directory that contains tokenizer.json."
 )
 @click.option(
-    "--quorum-timeout", type=click.FloatRange(0, min_open=True),
-    help="Seconds to wait for a quorum. Must exceed the time between sync steps. [default: the run's, normally 600]",
+    "--quorum-timeout", type=POSITIVE_DURATION,
+    help="Time to wait for a quorum. Must exceed the time between sync steps. [default: the run's, normally 10m]",
 )  # fmt: skip
 @click.argument("rest", nargs=-1, type=click.UNPROCESSED, metavar="[-- TORCHTITAN OPTIONS]")
 def command(rest: tuple[str, ...], **options: Any) -> None:

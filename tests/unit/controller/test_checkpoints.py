@@ -32,7 +32,7 @@ def test_interval(text, expected):
     assert parse_interval(text) == expected
 
 
-@pytest.mark.parametrize("text", ["-5", "1.5", "30ms", "1:30", "often", "nan"])
+@pytest.mark.parametrize("text", ["-5", "1.5", "30mb", "1h30", "often", "nan"])
 def test_bad_interval_is_refused(text):
     with pytest.raises(SpecError, match="--save-every"):
         RunSpec("x", ReplicaSpec(("x",)), policy=Policy(save_every=text)).validate()

@@ -10,6 +10,7 @@ from slurm_ft import core
 PURE_MODULES = (
     "__future__", "collections", "dataclasses", "datetime", "difflib", "enum", "functools", "heapq", "itertools",
     "json", "math", "re", "statistics", "typing", "slurm_ft.core", "slurm_ft.env", "slurm_ft.errors",
+    "slurm_ft.units",
 )  # fmt: skip
 IMPURE_BUILTINS = {"open", "print", "input", "__import__"}
 IMPURE_METHODS = {"now", "utcnow", "today", "open", "read_text", "read_bytes", "write_text", "write_bytes", "stat"}

@@ -30,7 +30,7 @@ from slurm_ft.launch.kubernetes.manifests import (
     agent_pod,
     container,
     head_job,
-    parse_memory,
+    memory_quantity,
     parse_volume,
     step_pod,
 )
@@ -90,9 +90,9 @@ def test_a_head_needs_no_gpu_and_a_finished_run_ends_its_job() -> None:
 
 def test_memory_uses_sbatch_units() -> None:
     given = {"64000": "64000Mi", "64G": "64Gi", "64gb": "64Gi", "512Gi": "512Gi", "8K": "8Ki"}
-    assert {text: parse_memory(text) for text in given} == given
-    with pytest.raises(UsageError, match="invalid --mem `much`"):
-        parse_memory("much")
+    assert {text: memory_quantity(text) for text in given} == given
+    with pytest.raises(UsageError, match="`much` is not a size"):
+        memory_quantity("much")
 
 
 @pytest.mark.parametrize("text", ["runs", "runs:", ":/runs", "runs:here"])

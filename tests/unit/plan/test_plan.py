@@ -144,8 +144,8 @@ def test_checkpoint_interval_follows_young_daly() -> None:
         (["--min-replicas", "65"], "but --min-replicas is 65"),
         (["--spares", "64"], "leave too few"),
         (["--mtbf-host", "1min"], "cannot simulate a failure every 0.937 s for 10 h"),
-        (["--step", "4"], "`4` is invalid; write a number above 0 with one of s, min, h, d"),
-        (["--mtbf-host", "0h"], "`0h` cannot be"),
+        (["--step", "4"], "`4` is not a duration; write for example 90s"),
+        (["--mtbf-host", "0h"], "`0h` is out of range"),
     ],
 )
 def test_infeasible_inputs_are_rejected(options: list[str], expected: str) -> None:

@@ -1,0 +1,90 @@
+"""Parses the durations, sizes and rates in options, settings and variables. Invalid text raises UsageError."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+
+from slurm_ft.errors import UsageError
+
+MINUTE, HOUR, DAY = 60, 3600, 86400
+MIB = 1024**2
+
+_NUMBER = r"([0-9]{1,18}(?:\.[0-9]*)?|\.[0-9]+)\s*"
+_SECONDS = {
+    name: seconds
+    for names, seconds in (
+        ("ms msec", 0.001),
+        ("s sec secs second seconds", 1),
+        ("m min mins minute minutes", MINUTE),
+        ("h hr hrs hour hours", HOUR),
+        ("d day days", DAY),
+        ("w week weeks", 7 * DAY),
+        ("y year years", 365 * DAY),
+    )
+    for name in names.split()
+}
+_DURATION_PART = rf"{_NUMBER}({'|'.join(_SECONDS)})(?![a-z])\s*"
+_SLURM_TIME = re.compile(r"(?:([0-9]{1,10})-)?([0-9]{1,10})(?::([0-9]{1,10}))?(?::([0-9]{1,10}))?")
+_PREFIX = r"(?:([KMGTP])(i?))?"
+
+
+def parse_duration(text: str, bare: float | None = 1.0) -> float:
+    """Returns the seconds in `350ms`, `15m`, `1h30m` or one of Slurm's formats, such as `7-00:00:00`.
+
+    `bare` is the unit, in seconds, of a number without one. None rejects such a number.
+    """
+    value = text.strip().lower()
+    if re.fullmatch(f"(?:{_DURATION_PART})+", value):
+        return sum(float(number) * _SECONDS[unit] for number, unit in re.findall(_DURATION_PART, value))
+    if not value.isdigit() and (seconds := slurm_seconds(value)) is not None:
+        return float(seconds)
+    with contextlib.suppress(ValueError):
+        if bare is not None and float(value) >= 0:
+            return float(value) * bare
+    raise UsageError(f"`{text}` is not a duration", "write for example 90s, 15m, 1h30m or 2-12:00:00")
+
+
+def slurm_seconds(text: str) -> int | None:
+    """Converts any of sbatch's six time formats to seconds. Returns None for other text."""
+    match = _SLURM_TIME.fullmatch(text)
+    if match is None:
+        return None
+    days, *fields = match.groups()
+    numbers = [int(field) for field in fields if field is not None]
+    units = [HOUR, MINUTE, 1] if days is not None or len(numbers) == 3 else [MINUTE, 1]
+    return int(days or 0) * DAY + sum(number * unit for number, unit in zip(numbers, units, strict=False))
+
+
+def parse_size(text: str, bare: int | None = None, binary: bool = False) -> float:
+    """Returns the bytes in `80GB` (powers of 1000), or in `80GiB`, `80Gi` or Slurm's `80G` (powers of 1024).
+
+    `bare` is the unit, in bytes, of a number without one. None rejects such a number. With `binary`, `80GB` also counts
+    in powers of 1024, as it does for sbatch.
+    """
+    if match := re.fullmatch(rf"{_NUMBER}{_PREFIX}(B?)", text.strip(), re.IGNORECASE | re.ASCII):
+        number, prefix, infix, suffix = match.groups()
+        if prefix or suffix:
+            return float(number) * _factor(prefix, binary or bool(infix) or not suffix)
+        if bare is not None:
+            return float(number) * bare
+    raise UsageError(f"`{text}` is not a size", "write for example 500MB, 80GB or 1.5TiB")
+
+
+def parse_rate(text: str) -> float:
+    """Returns the bytes per second in `50GB/s`, or in a bit rate: `400Gb/s`, `400Gbit/s` or `400Gbps`."""
+    hint = "write bytes as in 50GB/s, or bits as in 400Gb/s"
+    pattern = rf"{_NUMBER}{_PREFIX}(b|bits?|bytes?)(/s|/sec|ps)"
+    match = re.fullmatch(pattern, text.strip(), re.IGNORECASE | re.ASCII)
+    if match is None:
+        raise UsageError(f"`{text}` is not a rate", hint)
+    number, prefix, infix, unit, per = match.groups()
+    # In gb/s and GBPS the case of the B carries no information, and a wrong guess is off by a factor of 8.
+    if (unit == "b" and per != "ps" and prefix in ("m", "g", "t", "p")) or unit + per == "BPS":
+        raise UsageError(f"`{text}` can mean bits or bytes", hint)
+    in_bits = unit == "b" or unit.lower().startswith("bit")
+    return float(number) * _factor(prefix, bool(infix)) / (8 if in_bits else 1)
+
+
+def _factor(prefix: str | None, binary: bool) -> float:
+    return (1024.0 if binary else 1000.0) ** " KMGTP".index((prefix or " ").upper())

@@ -1,4 +1,4 @@
-# Shared by the scripts beside it; sourced, not run.
+# Shell functions that the scripts in this directory source.
 # shellcheck shell=bash
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -15,8 +15,7 @@ die() {
   exit 1
 }
 
-# apt_install PACKAGE...: install Debian packages that are missing. Fails, with the line to type, where this
-# user may not.
+# apt_install PACKAGE...: install missing Debian packages. Without permission, print the command and fail.
 apt_install() {
   local missing=() package
   for package; do
@@ -36,8 +35,8 @@ apt_install() {
   } 9<"$root/scripts/lib.sh"
 }
 
-# conda_install PROGRAM: install a program that Debian does not have from conda-forge, where micromamba is there. It
-# lies in $conda/bin, which belongs at the end of the PATH: other programs come with it.
+# conda_install PROGRAM: install a program from conda-forge into $conda/bin, if micromamba is available. Put that
+# directory last on PATH, because it also contains the program's dependencies.
 conda_install() {
   ! command -v "$1" >/dev/null && [ ! -x "$conda/bin/$1" ] || return 0
   command -v micromamba >/dev/null || return 1
@@ -53,7 +52,7 @@ conda_python() {
   micromamba create --yes --quiet --prefix "$root/.conda-python" --channel conda-forge python=3.12 pip >/dev/null
 }
 
-# find_python: the newest Python from 3.11 on that is on the PATH.
+# find_python: print the name of a Python 3.11 or newer on PATH.
 find_python() {
   local name
   for name in python3.11 python3.12 python3.13 python3; do
@@ -66,15 +65,14 @@ find_python() {
   return 1
 }
 
-# usage: the head of the script that was called.
+# usage: print the header comment of the calling script.
 usage() { sed -n '2,/^[^#]/{/^#/!d;s/^# \{0,1\}//;p}' "$root/scripts/$(basename "$0")"; }
 
-# make_venv EXTRAS: the virtual environment of this checkout, with slurm-ft and these extras at the versions of
-# scripts/constraints.txt. Installs only when something it depends on has changed since the last time.
+# make_venv EXTRAS: create this checkout's virtual environment, with slurm-ft and EXTRAS at the versions in
+# scripts/constraints.txt. Does nothing if its inputs are unchanged.
 #
-# SLURM_FT_TORCH says where torch comes from: `installed` takes that of your Python, anything else is an index or a
-# folder of wheels in which pip looks too. By default it comes from wherever pip finds the others.
-# SLURM_FT_CONSTRAINTS is another file of versions; scripts/check_newest sets it.
+# SLURM_FT_TORCH selects the source of torch: `installed` uses your Python's, and any other value is an extra index or a
+# directory of wheels. SLURM_FT_CONSTRAINTS overrides the constraints file; scripts/check_newest sets it.
 make_venv() {
   local python stamp want constraints=${SLURM_FT_CONSTRAINTS:-$root/scripts/constraints.txt} torch=${SLURM_FT_TORCH:-} pip found=()
   stamp=$venv/.installed-${1//,/-}
@@ -82,7 +80,7 @@ make_venv() {
   [ "$(cat "$stamp" 2>/dev/null)" != "$want" ] || return 0
   python=$(find_python) || die "there is no Python 3.11 or newer" "apt-get install python3 python3-venv"
   if ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
-    apt_install python3-venv || die "$python cannot make virtual environments"
+    apt_install python3-venv || die "$python cannot create virtual environments"
   fi
   if [ "$torch" = installed ]; then
     [ -x "$venv/bin/python" ] || "$python" -m venv --system-site-packages "$venv"
@@ -95,33 +93,33 @@ make_venv() {
   fi
   [ -x "$venv/bin/python" ] || "$python" -m venv "$venv"
   pip=("$venv/bin/python" -m pip install --quiet --disable-pip-version-check --constraint "$constraints" "${found[@]}")
-  "${pip[@]}" pip # the one of the lock: that of an older Python needs half as long again
+  "${pip[@]}" pip # the pip bundled with older Pythons takes 50% longer
   say "installing into $venv: $(which_torch "${pip[@]}")"
-  # pip compiles on one core alone.
+  # pip would compile bytecode on a single core.
   "${pip[@]}" --no-compile --editable "${root}[$1]"
   "$venv/bin/python" -m compileall -q -j 0 "$venv"/lib/python*/site-packages >/dev/null || true
   echo "$want" >"$stamp"
 }
 
-# with_installed_torch: the constraints, with the torch that the environment sees.
+# with_installed_torch: print the constraints, with torch pinned to the installed version.
 with_installed_torch() {
   local version
   version=$("$venv/bin/python" -c 'from importlib.metadata import version; print(version("torch"))' 2>/dev/null) ||
-    die "there is no torch in the Python of $venv" "without SLURM_FT_TORCH=installed it is fetched"
+    die "there is no torch in the Python of $venv" "unset SLURM_FT_TORCH to download it"
   grep -vE '^(torch|triton)==' "$root/scripts/constraints.txt"
   echo "torch==$version"
 }
 
-# which_torch PIP-INSTALL...: what pip will fetch, in words. It asks for the metadata alone.
+# which_torch PIP-INSTALL...: describe the torch build that pip will download. Fetches only metadata.
 which_torch() {
   "$@" --dry-run --no-deps --report - "$(sed -n 's/^ *\(torch>=.*\)/\1/p' "$root/setup.cfg")" | "$venv/bin/python" -c '
 import json, sys
 chosen = [item["metadata"] for item in json.load(sys.stdin)["install"]]
 if not chosen:
-    print("torch is there already")
+    print("torch is already installed")
 for torch in chosen:
     nvidia = any("nvidia" in need for need in torch.get("requires_dist", []))
-    size = "NVIDIA GPUs, about 3 GB to fetch (SLURM_FT_TORCH takes another index: scripts/quickstart -h)"
+    size = "NVIDIA GPUs, about 3 GB to fetch (SLURM_FT_TORCH selects another index: scripts/quickstart -h)"
     print("torch", torch["version"], "for", size if nvidia else "the CPU, about 0.5 GB to fetch with the rest")
 '
 }

@@ -1,10 +1,10 @@
-"""A small training for the soak: local SGD between replicas with torchft, whose result does not depend on who was away.
+"""The soak's trainer: torchft LocalSGD on a problem whose final loss does not depend on which replicas failed.
 
     python soak_trainer.py SYNCS PAUSE
 
-Each interval of five steps fits a fixed network's outputs; the batch is a function of (replica, step). PAUSE seconds a
-step stand for the work of a larger model; the mathematics are the same without. At the end each replica prints the
-loss on one fixed batch.
+Fits the outputs of a fixed network, with five training steps per sync step. Each batch is a function of (replica,
+step). Each step sleeps PAUSE seconds to simulate a larger model. At the end, each replica prints its loss on a fixed
+batch.
 """
 
 import os

@@ -1,6 +1,6 @@
-"""Is a run sound, by its own events? What must hold of any torchft run, whatever was done to it. Pure.
+"""Invariants of any torchft run, checked against its events.
 
-Each function gives sentences, one for each thing that is wrong; none when all is well.
+Each check returns one message per violation.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ def gaps(events: Iterable[Event]) -> list[str]:
 
 
 def doubles(events: Iterable[Event]) -> list[str]:
-    """No replica committed a step twice, and no step was committed in two quorums: that would be two trainings."""
-    wrong = []
+    """No replica committed a step twice, and no step was committed in two quorums (split brain)."""
+    problems = []
     times: dict[tuple[int | None, int], int] = defaultdict(int)
     quorums: dict[int, set[object]] = defaultdict(set)
     for event in commits(events):
@@ -34,25 +34,25 @@ def doubles(events: Iterable[Event]) -> list[str]:
         quorums[step].add(event.data.get("quorum_id"))
     for (replica, step), count in sorted(times.items(), key=str):
         if count > 1:
-            wrong.append(f"replica {replica} committed step {step} {count} times")
+            problems.append(f"replica {replica} committed step {step} {count} times")
     for step, ids in sorted(quorums.items()):
         if len(ids) > 1:
-            wrong.append(f"step {step} was committed in {len(ids)} quorums: {sorted(map(str, ids))}")
-    return wrong
+            problems.append(f"step {step} was committed in {len(ids)} quorums: {sorted(map(str, ids))}")
+    return problems
 
 
 def unexplained(incidents: Sequence[Incident]) -> list[str]:
-    """Every incident says what happened, and comes from a fault on purpose, or from a repair of one that failed.
+    """Every incident has a description, and was caused by an injected fault or by a failed recovery from one.
 
-    The head is lost on purpose with the host of a replica that is killed on purpose.
+    The loss of the head counts as injected if a fault was injected on its node.
     """
-    wrong, failed_again = [], set[int]()
-    struck = {incident.host for incident in incidents if incident.injected}
+    problems, failed_again = [], set[int]()
+    injected_hosts = {incident.host for incident in incidents if incident.injected}
     for incident in incidents:
-        with_its_host = incident.replica == HEAD and incident.host in struck
+        with_its_host = incident.replica == HEAD and incident.host in injected_hosts
         known = incident.injected or with_its_host or incident.replica in failed_again
         if not incident.what or not incident.cause or not known:
-            who = f"replica {incident.replica}, attempt {incident.attempt}"
-            wrong.append(f"{who}: `{incident.what}` ({incident.cause}) has no known cause")
+            label = f"replica {incident.replica}, attempt {incident.attempt}"
+            problems.append(f"{label}: `{incident.what}` ({incident.cause}) has no known cause")
         (failed_again.add if incident.outcome == "failed again" else failed_again.discard)(incident.replica)
-    return wrong
+    return problems

@@ -1,4 +1,4 @@
-"""RCCL or NCCL through the native library: results, a collective that is stuck, a peer that is killed."""
+"""Checks RCCL or NCCL through the native library: results, a stuck collective, and a killed peer."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def ranks_of(name: str) -> int:
     collectives(library)
     count = 2 if name == "host" else library.device_count()
     if count < 2:
-        raise Needs("there is one GPU, and this takes two")
+        raise Needs("two GPUs are needed, but there is only one")
     return min(count, 8)
 
 
 def member(rank: int, pipe: Connection, body: Callable[..., None], name: str, count: int, *arguments: Any) -> None:
-    """One rank of a group. The first makes the group's id, and lives on: the others meet at a port of its process."""
+    """Runs one rank. Rank 0 creates the group id and must stay alive, because it hosts the rendezvous."""
     if rank == 0:
         pipe.send(unique_id(load(name)))
     body(rank, pipe, name, pipe.recv(), count, *arguments)
@@ -58,9 +58,9 @@ class Group(Children):
 
     def __enter__(self) -> Group:
         super().__enter__()
-        made = self.hear(0)
+        group_id = self.receive(0)
         for pipe in self.pipes:
-            pipe.send(made)
+            pipe.send(group_id)
         return self
 
 
@@ -68,14 +68,17 @@ def device(name: str, rank: int) -> int:
     return 0 if name == "host" else rank
 
 
-def join(name: str, made: bytes, rank: int, count: int) -> Communicator:
-    comm = Communicator.create(load(name), made, rank, count, device=device(name, rank))
+def join(name: str, group_id: bytes, rank: int, count: int) -> Communicator:
+    comm = Communicator.create(load(name), group_id, rank, count, device=device(name, rank))
     comm.wait(120)
     return comm
 
 
-def reduce_often(rank: int, pipe: Connection, name: str, made: bytes, count: int, size: int) -> None:
-    with join(name, made, rank, count) as comm, Memory.create(load(name), size, device=device(name, rank)) as memory:
+def reduce_often(rank: int, pipe: Connection, name: str, group_id: bytes, count: int, size: int) -> None:
+    with (
+        join(name, group_id, rank, count) as comm,
+        Memory.create(load(name), size, device=device(name, rank)) as memory,
+    ):
         memory.write(b"\x01\x00\x00\x00" * (size // 4))
         region = memory.region("int32")
         comm.all_reduce(region)
@@ -95,17 +98,17 @@ def all_reduce(name: str, size: int) -> str:
         os.environ.update(NCCL_DEBUG="INFO", NCCL_DEBUG_FILE=f"{folder}/%p")
         try:
             with Group(name, count, reduce_often, size) as ranks:
-                slowest = max(ranks.hear(rank) for rank in range(count))
+                slowest = max(ranks.receive(rank) for rank in range(count))
         finally:
             del os.environ["NCCL_DEBUG"], os.environ["NCCL_DEBUG_FILE"]
         logs = "".join(path.read_text(errors="replace") for path in Path(folder).iterdir())
-    network = parse_selected_network(logs) or "not said"
+    network = parse_selected_network(logs) or "unknown"
     bus = rate(int(2 * size * (count - 1) / count), slowest)
     return f"{count} ranks, {size // MIB} MiB: {1e3 * slowest:.2f} ms, bus {bus}; network: {network}"
 
 
-def stuck(rank: int, pipe: Connection, name: str, made: bytes, count: int) -> None:
-    comm = join(name, made, rank, count)
+def stuck(rank: int, pipe: Connection, name: str, group_id: bytes, count: int) -> None:
+    comm = join(name, group_id, rank, count)
     pipe.send("joined")
     if rank > 0:
         pipe.recv()
@@ -132,24 +135,24 @@ def abort_of_a_stuck_collective(name: str, size: int) -> str:
     count = min(ranks_of(name), 2)
     with Group(name, count, stuck) as ranks:
         for rank in range(count):
-            ranks.hear(rank)
-        return f"{1e3 * ranks.hear(0):.0f} ms, the device usable afterwards"
+            ranks.receive(rank)
+        return f"{1e3 * ranks.receive(0):.0f} ms, the device usable afterwards"
 
 
-def survive(rank: int, pipe: Connection, name: str, made: bytes, count: int) -> None:
-    comm = join(name, made, rank, count)
+def survive(rank: int, pipe: Connection, name: str, group_id: bytes, count: int) -> None:
+    comm = join(name, group_id, rank, count)
     pipe.send(os.getpid())
     if rank == 1:
         signal.pause()
     with Memory.create(load(name), MIB, device=device(name, rank)) as memory:
         begin = time.perf_counter()
-        how = "nothing"
+        error_name = "nothing"
         try:
             comm.all_reduce(memory.region("float32"))
             comm.wait(30)
         except (PeerLost, TimedOut, NativeError) as error:
-            how = type(error).__name__
-        seen = time.perf_counter() - begin
+            error_name = type(error).__name__
+        detection_time = time.perf_counter() - begin
         try:
             smaller = comm.shrink([1]) if count > 1 else None
             ensure(smaller, "no communicator")
@@ -162,21 +165,23 @@ def survive(rank: int, pipe: Connection, name: str, made: bytes, count: int) -> 
             after = f"shrink: {error.message}"
         begin = time.perf_counter()
         comm.abort(30)
-        pipe.send(f"{how} after {seen:.1f} s; {after}; abort {1e3 * (time.perf_counter() - begin):.0f} ms")
+        pipe.send(
+            f"{error_name} after {detection_time:.1f} s; {after}; abort {1e3 * (time.perf_counter() - begin):.0f} ms"
+        )
 
 
 @part
 def a_peer_is_killed(name: str, size: int) -> str:
-    """Within one host. 30 s of silence is what the library is given."""
+    """Runs within one node, and gives the library 30 s to detect the loss."""
     count = ranks_of(name)
     with Group(name, count, survive) as ranks:
-        pids = [ranks.hear(rank) for rank in range(count)]
+        pids = [ranks.receive(rank) for rank in range(count)]
         os.kill(pids[1], signal.SIGKILL)
-        return str(ranks.hear(0, 240))
+        return str(ranks.receive(0, 240))
 
 
-def split_once(rank: int, pipe: Connection, name: str, made: bytes, count: int) -> None:
-    with join(name, made, rank, count) as comm:
+def split_once(rank: int, pipe: Connection, name: str, group_id: bytes, count: int) -> None:
+    with join(name, group_id, rank, count) as comm:
         if Feature.SPLIT not in load(name).features:
             raise Needs("the library has no ncclCommSplit", "a newer RCCL or NCCL")
         child = comm.split(rank % 2, key=-rank)
@@ -194,6 +199,6 @@ def split_once(rank: int, pipe: Connection, name: str, made: bytes, count: int) 
 def split(name: str, size: int) -> str:
     count = ranks_of(name)
     with Group(name, count, split_once) as ranks:
-        sums = [ranks.hear(rank) for rank in range(count)]
+        sums = [ranks.receive(rank) for rank in range(count)]
     ensure(sums == [len(range(rank % 2, count, 2)) for rank in range(count)], f"sums {sums}")
     return f"{count} ranks in two halves"

@@ -1,4 +1,4 @@
-"""What the parts of scripts/gpu_check have in common: how one says what it needs, and its processes."""
+"""Shared by the parts of scripts/gpu_check: registration, timeouts and child processes."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from typing import Any
 
 MIB = 1 << 20
 PARTS: dict[str, Callable[[str, int], str]] = {}
-"""By name, in the order in which they run. Each gets the platform, which is `host` without a GPU, and the size of
-buffers in bytes, and gives a line for the table."""
+"""The parts by name, in execution order. Each takes the platform (`host` without a GPU) and the buffer size in bytes,
+and returns the details for the table."""
 
 
 class Needs(Exception):
-    """This cannot be tried here. `words` say what was seen instead, and `what` is missing."""
+    """The part cannot run here. `what` names the missing requirement, and `details` what was observed."""
 
-    def __init__(self, words: str, what: str = "hardware") -> None:
-        super().__init__(words, what)
-        self.words, self.what = words, what
+    def __init__(self, details: str, what: str = "hardware") -> None:
+        super().__init__(details, what)
+        self.details, self.what = details, what
 
 
 def part(function: Callable[[str, int], str]) -> Callable[[str, int], str]:
@@ -30,9 +30,9 @@ def part(function: Callable[[str, int], str]) -> Callable[[str, int], str]:
     return function
 
 
-def ensure(condition: object, words: str) -> None:
+def ensure(condition: object, details: str) -> None:
     if not condition:
-        raise AssertionError(words)
+        raise AssertionError(details)
 
 
 def rate(size: int, seconds: float) -> str:
@@ -41,12 +41,12 @@ def rate(size: int, seconds: float) -> str:
 
 @contextmanager
 def within(seconds: float) -> Iterator[None]:
-    """Raises TimeoutError in what takes longer."""
+    """Raises TimeoutError in the block after `seconds`."""
 
-    def late(*_: object) -> None:
+    def on_alarm(*_: object) -> None:
         raise TimeoutError(f"no answer within {seconds:.0f} s")
 
-    before = signal.signal(signal.SIGALRM, late)
+    before = signal.signal(signal.SIGALRM, on_alarm)
     signal.setitimer(signal.ITIMER_REAL, seconds)
     try:
         yield
@@ -57,7 +57,7 @@ def within(seconds: float) -> Iterator[None]:
 
 @dataclass
 class Children:
-    """Processes that run `body(rank, pipe, ...)`; none is left behind, however this ends."""
+    """Child processes that run `body(rank, pipe, ...)` and are killed when the block exits."""
 
     count: int
     body: Callable[..., None]
@@ -66,11 +66,11 @@ class Children:
     def __enter__(self) -> Children:
         context = multiprocessing.get_context("spawn")
         self.pipes: list[Connection] = []
-        self.said: dict[int, Any] = {}
+        self.pending: dict[int, Any] = {}
         self.processes = []
         for rank in range(self.count):
             ours, theirs = context.Pipe()
-            process = context.Process(target=said, args=(self.body, rank, theirs, *self.arguments), daemon=True)
+            process = context.Process(target=run_child, args=(self.body, rank, theirs, *self.arguments), daemon=True)
             process.start()
             theirs.close()
             self.pipes.append(ours)
@@ -82,31 +82,32 @@ class Children:
             process.kill()
             process.join(10)
 
-    def hear(self, rank: int, seconds: float = 120.0) -> Any:
-        """The next word of a process. Raises what has ended it, or another one, for which it may be waiting."""
-        give_up = time.monotonic() + seconds
+    def receive(self, rank: int, seconds: float = 120.0) -> Any:
+        """Returns a child's next message. Raises the error of any failed child, since this one may be waiting for
+        it."""
+        deadline = time.monotonic() + seconds
         try:
-            while rank not in self.said and not self.pipes[rank].poll(0.1):
-                ensure(time.monotonic() < give_up, f"process {rank} says nothing for {seconds:g} s")
-                self._hear_the_dead()
-            word = self.said.pop(rank) if rank in self.said else self.pipes[rank].recv()
+            while rank not in self.pending and not self.pipes[rank].poll(0.1):
+                ensure(time.monotonic() < deadline, f"process {rank} sent nothing for {seconds:g} s")
+                self._drain_exited()
+            message = self.pending.pop(rank) if rank in self.pending else self.pipes[rank].recv()
         except EOFError:
             self.processes[rank].join(10)
             raise AssertionError(f"process {rank} ended with {self.processes[rank].exitcode}") from None
-        if isinstance(word, BaseException):
-            raise word
-        return word
+        if isinstance(message, BaseException):
+            raise message
+        return message
 
-    def _hear_the_dead(self) -> None:
+    def _drain_exited(self) -> None:
         for other, process in enumerate(self.processes):
-            if process.exitcode == 0 and other not in self.said and self.pipes[other].poll():
-                self.said[other] = self.pipes[other].recv()
-                if isinstance(self.said[other], BaseException):
-                    raise self.said[other]
+            if process.exitcode == 0 and other not in self.pending and self.pipes[other].poll():
+                self.pending[other] = self.pipes[other].recv()
+                if isinstance(self.pending[other], BaseException):
+                    raise self.pending[other]
 
 
-def said(body: Callable[..., None], rank: int, pipe: Connection, *arguments: Any) -> None:
-    """A child's start: what goes wrong is said."""
+def run_child(body: Callable[..., None], rank: int, pipe: Connection, *arguments: Any) -> None:
+    """Runs `body` and sends any exception to the parent."""
     try:
         body(rank, pipe, *arguments)
     except Needs as error:

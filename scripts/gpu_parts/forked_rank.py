@@ -1,4 +1,4 @@
-"""A rank that was forked: computes on its device and says so. With `stay` it keeps the device until it is killed."""
+"""A forked rank that computes on its device and prints a line. With `stay`, it holds the device until killed."""
 
 from __future__ import annotations
 

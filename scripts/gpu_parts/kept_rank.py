@@ -1,4 +1,4 @@
-"""A rank whose state is kept on its device: says where it goes on from, each step, and what its weights are at last."""
+"""A rank with its state in the keeper. Prints where it resumes, each step, and a digest of its final weights."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(256, 256), nn.Tanh(), nn.Linear(256, 1)).to(device)
 optimizer = torch.optim.AdamW(model.parameters())
 kept = keep(model=model, optimizer=optimizer)
-found = kept.restore()
-print("from", found.source, found.step, found.why, flush=True)
-for step in range(found.step, steps):
+restored = kept.restore()
+print("from", restored.source, restored.step, restored.why, flush=True)
+for step in range(restored.step, steps):
     data = torch.randn(64, 256, generator=torch.Generator().manual_seed(step)).to(device)
     optimizer.zero_grad()
     model(data).square().mean().backward()

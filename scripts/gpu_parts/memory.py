@@ -1,4 +1,4 @@
-"""The driver and memory of a GPU, through the native library."""
+"""Checks the GPU driver and GPU memory through the native library."""
 
 from __future__ import annotations
 
@@ -42,42 +42,42 @@ def adopt_and_compare(_: int, pipe: Connection, name: str, size: int, channel: A
     os.close(fds[0])
     mapped = time.perf_counter()
     content = memory.read()
-    done = time.perf_counter()
-    ensure(content == pattern(size), "the bytes are not those that were written")
+    result = time.perf_counter()
+    ensure(content == pattern(size), "the bytes read differ from those written")
     fd = memory.export()
     with Memory.adopt(library, fd, size) as again:
         os.close(fd)
-        ensure(again.read(256) == PATTERN, "exported again, it has other bytes")
-    pipe.send((mapped - begin, done - mapped))
+        ensure(again.read(256) == PATTERN, "the bytes differ after a second export")
+    pipe.send((mapped - begin, result - mapped))
 
 
 @part
 def memory_outlives_kill_9(name: str, size: int) -> str:
-    """The first thing to know: this process holds the descriptor as the keeper would, and has no context on the GPU."""
+    """Like the keeper, this process holds only the file descriptor and has no GPU context."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with ours, theirs, Children(1, fill_and_stay, (name, size, theirs)) as maker:
-        writing = maker.hear(0)
+    with ours, theirs, Children(1, fill_and_stay, (name, size, theirs)) as writer:
+        writing = writer.receive(0)
         _, fds, _, _ = socket.recv_fds(ours, 1, 1)
-        os.kill(maker.hear(0), signal.SIGKILL)
-        maker.processes[0].join(60)
-        ensure(maker.processes[0].exitcode == -signal.SIGKILL, "the maker could not be killed within 60 s")
+        os.kill(writer.receive(0), signal.SIGKILL)
+        writer.processes[0].join(60)
+        ensure(writer.processes[0].exitcode == -signal.SIGKILL, "the writer could not be killed within 60 s")
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with ours, theirs, Children(1, adopt_and_compare, (name, size, theirs)) as heir:
+    with ours, theirs, Children(1, adopt_and_compare, (name, size, theirs)) as reader:
         socket.send_fds(ours, [b"x"], fds)
-        mapping, reading = heir.hear(0)
+        mapping, reading = reader.receive(0)
     os.close(fds[0])
     return f"mapped in {1e3 * mapping:.2f} ms, write {rate(size, writing)}, read {rate(size, reading)}"
 
 
-def look_at_free_memory(_: int, pipe: Connection, name: str, size: int) -> None:
+def measure_free_memory(_: int, pipe: Connection, name: str, size: int) -> None:
     import ctypes
 
     library = load(name)
 
     def free() -> int:
-        found, whole = ctypes.c_uint64(), ctypes.c_uint64()
-        library.call("sft_device_free", 0, ctypes.byref(found), ctypes.byref(whole))
-        return found.value
+        available, total = ctypes.c_uint64(), ctypes.c_uint64()
+        library.call("sft_device_free", 0, ctypes.byref(available), ctypes.byref(total))
+        return available.value
 
     before = free()
     with Memory.create(library, size) as memory:
@@ -90,22 +90,22 @@ def look_at_free_memory(_: int, pipe: Connection, name: str, size: int) -> None:
 
 @part
 def memory_is_given_back(name: str, size: int) -> str:
-    """A descriptor alone holds the memory, and its close gives it back."""
+    """The file descriptor alone keeps the memory allocated, and closing it frees the memory."""
     if name == "host":
-        raise Needs("others take and give memory of the host all the time")
-    with Children(1, look_at_free_memory, (name, size)) as child:
-        before, during, held, after = (value // MIB for value in child.hear(0))
-    words = f"free MiB: {before}, with it {during}, descriptor only {held}, after {after}"
+        raise Needs("free host memory fluctuates too much to measure")
+    with Children(1, measure_free_memory, (name, size)) as child:
+        before, during, held, after = (value // MIB for value in child.receive(0))
+    details = f"free MiB: {before}, with it {during}, descriptor only {held}, after {after}"
     if before == during:
-        raise Needs(f"{words}: the driver does not count it")
-    ensure(held <= during + 16 and after >= before - 16, words)
-    return words
+        raise Needs(f"{details}: the driver does not count it")
+    ensure(held <= during + 16 and after >= before - 16, details)
+    return details
 
 
 def dma_buf_of_a_part(_: int, pipe: Connection, name: str, size: int) -> None:
     library = load(name)
     if Feature.DMABUF not in library.features:
-        raise Needs("the driver has no call for it")
+        raise Needs("the driver cannot export a dma-buf")
     with Memory.create(library, size) as memory:
         part = memory.dma_buf(offset=size // 2 + 256, size=4096)
         ensure(part.offset == size // 2 + 256, f"offset {part.offset}")
@@ -118,10 +118,10 @@ def dma_buf_of_a_part(_: int, pipe: Connection, name: str, size: int) -> None:
 @part
 def memory_has_a_dma_buf(name: str, size: int) -> str:
     with Children(1, dma_buf_of_a_part, (name, size)) as child:
-        return str(child.hear(0))
+        return str(child.receive(0))
 
 
-def hold_and_look(_: int, pipe: Connection, name: str, size: int) -> None:
+def allocate_and_probe(_: int, pipe: Connection, name: str, size: int) -> None:
     with Memory.create(load(name), size) as memory:
         memory.write(b"x")
         pipe.send((os.getpid(), gpus.holders()))
@@ -129,13 +129,13 @@ def hold_and_look(_: int, pipe: Connection, name: str, size: int) -> None:
 
 @part
 def memory_has_a_holder_in_the_probes(name: str, size: int) -> str:
-    """What the agent looks at to find left-over processes."""
-    with Children(1, hold_and_look, (name, size)) as child:
-        pid, found = child.hear(0)
-    if not found:
+    """Checks the probes with which the agent finds leftover GPU processes."""
+    with Children(1, allocate_and_probe, (name, size)) as child:
+        pid, holders = child.receive(0)
+    if not holders:
         raise Needs("the probes see no process at all: no GPU, a container, or no permission")
-    mine = [item for item in found if item.pid == pid]
-    ensure(mine, f"process {pid} is not among {[item.pid for item in found]}")
+    mine = [item for item in holders if item.pid == pid]
+    ensure(mine, f"process {pid} is not among {[item.pid for item in holders]}")
     return f"{mine[0].bus_id}: {mine[0].bytes // MIB} MiB"
 
 
@@ -162,14 +162,14 @@ def flag_after_work(_: int, pipe: Connection, name: str, size: int) -> None:
         stream.synchronize()
         late = int.from_bytes(memory.read(4), sys.byteorder)
     ensure(late == 7, f"after the work the flag is {late}")
-    ensure(early == 0, "the flag was set before the work in front of it was done, or the read waited for the stream")
+    ensure(early == 0, "the flag was set before the preceding work finished, or the read waited for the stream")
     pipe.send(", ".join(library.describe()))
 
 
 @part
 def stream_ordered_flag(name: str, size: int) -> str:
-    """A flag must not overtake the optimizer's work; also: torch's own copy of the driver is the one in use."""
+    """A flag write must not overtake the optimizer's work, and must use the driver library that torch loaded."""
     with Children(1, flag_after_work, (name, size)) as child:
-        words = str(child.hear(0))
-    ensure("already loaded by the process" in words, f"not torch's copy: {words}")
-    return words
+        details = str(child.receive(0))
+    ensure("already loaded by the process" in details, f"not torch's copy: {details}")
+    return details

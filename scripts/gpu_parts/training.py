@@ -1,6 +1,6 @@
-"""What ranks do with a GPU: keep their state there, come from a fork, give it to a peer, train; and the host's check.
+"""Checks ranks on a GPU: keeper state, forking, state transfer, training, and the node's health check.
 
-Without a GPU that torch can use, each runs on the CPU and says so: a mistake of its own is found in any case.
+If torch has no usable GPU, each part runs on the CPU and reports that, which still tests the part itself.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ STEPS, KILLED_AT = 400, 20
 
 
 def torch_device() -> str:
-    """`cuda` (so torch names AMD's too) or `cpu`. Asked in another process: ours is to touch no GPU."""
+    """Returns `cuda` (also for AMD GPUs) or `cpu`. Uses a subprocess, so that this process initializes no GPU."""
     if importlib.util.find_spec("torch") is None:
         raise Needs("torch is not installed", "torch")
     code = "import torch; print(torch.cuda.device_count())"
@@ -41,14 +41,14 @@ def torch_device() -> str:
     return "cuda" if int(count) else "cpu"
 
 
-def seen(device: str, words: str) -> str:
+def require_gpu(device: str, details: str) -> str:
     if device == "cpu":
-        raise Needs(f"{CPU}: {words}")
-    return words
+        raise Needs(f"{CPU}: {details}")
+    return details
 
 
 def environment(**more: str) -> dict[str, str]:
-    """That of a program which imports slurm-ft from this tree."""
+    """Returns an environment in which Python imports slurm-ft from this tree."""
     path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
     return {**os.environ, "PYTHONPATH": path, **more}
 
@@ -58,7 +58,7 @@ def environment(**more: str) -> dict[str, str]:
 
 @contextmanager
 def started(*argv: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
-    """A Python program, killed at the end."""
+    """Runs a Python program and kills it when the block exits."""
     environ = environment(**variables)
     pipe = subprocess.PIPE
     with subprocess.Popen([sys.executable, *argv], env=environ, stdout=pipe, stderr=pipe, text=True) as process:
@@ -69,7 +69,7 @@ def started(*argv: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def lines(process: subprocess.Popen[str]) -> Iterator[list[str]]:
-    """The words of each line that it prints. Raises AssertionError when it fails."""
+    """Yields the fields of each output line. Raises AssertionError if the process fails."""
     assert process.stdout is not None and process.stderr is not None
     for line in process.stdout:
         yield line.split()
@@ -79,8 +79,8 @@ def lines(process: subprocess.Popen[str]) -> Iterator[list[str]]:
 
 @part
 def state_of_a_killed_rank(name: str, size: int) -> str:
-    """The keeper holds live memory of the GPU: a rank that is killed goes on at the very step, and ends with the same
-    weights as one that was left alone."""
+    """A killed rank resumes at the same step from live GPU memory, and ends with the same weights as an undisturbed
+    rank."""
     from slurm_ft.keeper.address import socket_path
 
     device = torch_device()
@@ -92,39 +92,39 @@ def state_of_a_killed_rank(name: str, size: int) -> str:
             while not path.exists():
                 time.sleep(0.01)
             with rank(**kept) as first:
-                reached = next(int(words[1]) for words in lines(first) if words == ["step", str(KILLED_AT)])
+                reached = next(int(fields[1]) for fields in lines(first) if fields == ["step", str(KILLED_AT)])
                 first.send_signal(signal.SIGKILL)
                 first.wait()
-            begun = time.perf_counter()
+            start_time = time.perf_counter()
             with rank(**kept) as second:
-                told = list(lines(second))
-            took = time.perf_counter() - begun
+                output = list(lines(second))
+            took = time.perf_counter() - start_time
         with rank() as alone:
             expected = list(lines(alone))[-1]
-    source, step, *why = told[0][1:]
+    source, step, *why = output[0][1:]
     ensure(source == "live", f"the killed rank's state is not found: {source} {' '.join(why)}")
-    ensure(reached <= int(step) < STEPS, f"killed after step {reached}, it goes on from step {step}")
-    ensure(told[-1] == expected, "it ends with other weights than a rank that was left alone")
-    return seen(device, f"killed at step {step} and went on from there, the same to the last bit; {took:.1f} s")
+    ensure(reached <= int(step) < STEPS, f"killed after step {reached}, but resumed from step {step}")
+    ensure(output[-1] == expected, "the final weights differ from those of an undisturbed rank")
+    return require_gpu(device, f"killed at step {step} and resumed there with bitwise equal results; {took:.1f} s")
 
 
 # --- ranks from a fork ---------------------------------------------------------------------------------------------
 
 
 async def fork_ranks(folder: Path, device: str) -> str:
-    """A rank that uses the GPU, another one beside it, and a third in the place of the first, which is killed."""
+    """Forks a rank that holds the GPU, a concurrent second rank, and a third after killing the first."""
     from slurm_ft.agent.zygote_client import ZygoteClient, ZygoteSpec
 
     pids: dict[int, int] = {}
-    ends: dict[int, int] = {}
+    exit_codes: dict[int, int] = {}
     changed = asyncio.Event()
 
-    def told(of: dict[int, int], rank: int, value: int, *_: float) -> None:
+    def record(of: dict[int, int], rank: int, value: int, *_: float) -> None:
         of[rank] = value
         changed.set()
 
-    async def until(true: Any) -> None:
-        while not true():
+    async def until(predicate: Any) -> None:
+        while not predicate():
             changed.clear()
             with_timeout = asyncio.wait_for(changed.wait(), 0.1)
             try:
@@ -138,46 +138,48 @@ async def fork_ranks(folder: Path, device: str) -> str:
     command = [sys.executable, str(HERE / "forked_rank.py"), device]
     environ = environment(WORLD_SIZE="1")
     preloads = [ZygoteSpec([*command, *more], ["torch"], environ) for more in (["stay"], [])]
-    forkers = [ZygoteClient(each, partial(told, pids), partial(told, ends), lambda: None) for each in preloads]
+    zygotes = [
+        ZygoteClient(each, partial(record, pids), partial(record, exit_codes), lambda: None) for each in preloads
+    ]
     cpus = sorted(os.sched_getaffinity(0))
     try:
-        staying, ending = forkers
+        staying, ending = zygotes
         staying.fork(0, {**environ, "RANK": "0"}, str(log(0)), cpus)
-        await until(lambda: 0 in ends or (log(0).exists() and "computed" in log(0).read_text()))
-        ensure(0 not in ends, f"a forked rank ends with {ends.get(0)}: {last_line(log(0))}")
-        begun = time.perf_counter()
+        await until(lambda: 0 in exit_codes or (log(0).exists() and "computed" in log(0).read_text()))
+        ensure(0 not in exit_codes, f"a forked rank exited with {exit_codes.get(0)}: {last_line(log(0))}")
+        start_time = time.perf_counter()
         ending.fork(1, {**environ, "RANK": "1"}, str(log(1)), cpus)
-        await until(lambda: 1 in ends)
-        ensure(ends[1] == 0, f"one beside another ends with {ends[1]}: {last_line(log(1))}")
-        took = time.perf_counter() - begun
+        await until(lambda: 1 in exit_codes)
+        ensure(exit_codes[1] == 0, f"a concurrent rank exited with {exit_codes[1]}: {last_line(log(1))}")
+        took = time.perf_counter() - start_time
         os.kill(pids[0], signal.SIGKILL)
-        await until(lambda: 0 in ends)
+        await until(lambda: 0 in exit_codes)
         ending.fork(2, {**environ, "RANK": "2"}, str(log(2)), cpus)
-        await until(lambda: 2 in ends)
-        ensure(ends[2] == 0, f"one after a killed one ends with {ends[2]}: {last_line(log(2))}")
+        await until(lambda: 2 in exit_codes)
+        ensure(exit_codes[2] == 0, f"the rank forked after a kill exited with {exit_codes[2]}: {last_line(log(2))}")
     finally:
-        for forker in forkers:
-            forker.close()
-    return f"beside another and after a killed one; {took:.2f} s from the fork to the end"
+        for zygote in zygotes:
+            zygote.close()
+    return f"concurrently and after a kill; {took:.2f} s from fork to exit"
 
 
 def last_line(log: Path) -> str:
-    return log.read_text(errors="replace").strip().rpartition("\n")[2] if log.exists() else "it has written nothing"
+    return log.read_text(errors="replace").strip().rpartition("\n")[2] if log.exists() else "no output"
 
 
 @part
 def forked_ranks(name: str, size: int) -> str:
-    """Ranks that are forked from a process which has imported torch, as after a repair."""
+    """Forks ranks from a process that has imported torch, as an in-place restart does."""
     device = torch_device()
     with tempfile.TemporaryDirectory() as folder:
-        return seen(device, asyncio.run(fork_ranks(Path(folder), device)))
+        return require_gpu(device, asyncio.run(fork_ranks(Path(folder), device)))
 
 
 # --- a peer's state ------------------------------------------------------------------------------------------------
 
 
-def stand_in() -> None:
-    """Where torchft or xxhash are not installed, what the transport takes from them."""
+def stub_missing_modules() -> None:
+    """Stubs what the transport imports from torchft and xxhash, if they are not installed."""
     if importlib.util.find_spec("torchft") is None:
         for module in ("torchft", "torchft.checkpointing", "torchft.checkpointing.transport"):
             sys.modules[module] = types.ModuleType(module)
@@ -191,14 +193,14 @@ def stand_in() -> None:
 
 
 def serve_or_fetch(rank: int, pipe: Connection, device: str, size: int) -> None:
-    """Rank 0 gives its state to rank 1, which has another one and gets it in place."""
+    """Rank 0 sends its state to rank 1, which receives it in place."""
     import torch
 
-    stand_in()
+    stub_missing_modules()
     from slurm_ft.train.transport import PeerTransport
 
-    dice = torch.Generator().manual_seed(rank)
-    state = {"weights": torch.randn(size // 4, generator=dice).to(device), "step": 7 if rank == 0 else 0}
+    rng = torch.Generator().manual_seed(rank)
+    state = {"weights": torch.randn(size // 4, generator=rng).to(device), "step": 7 if rank == 0 else 0}
     limit = timedelta(seconds=60)
     transport = PeerTransport(limit, host="127.0.0.1", key=b"k" * 32, into=lambda: state)
     if rank == 0:
@@ -206,23 +208,23 @@ def serve_or_fetch(rank: int, pipe: Connection, device: str, size: int) -> None:
         pipe.send(transport.metadata())
         pipe.poll(None)
     donor = pipe.recv()
-    begun = time.perf_counter()
-    got = transport.recv_checkpoint(0, donor, 7, limit)
-    took = time.perf_counter() - begun
+    start_time = time.perf_counter()
+    received = transport.recv_checkpoint(0, donor, 7, limit)
+    took = time.perf_counter() - start_time
     expected = torch.randn(size // 4, generator=torch.Generator().manual_seed(0))
-    ensure(got["step"] == 7 and torch.equal(got["weights"].cpu(), expected), "another state has arrived")
-    ensure(got["weights"].data_ptr() == state["weights"].data_ptr(), "it was not written in place")
+    ensure(received["step"] == 7 and torch.equal(received["weights"].cpu(), expected), "the received state differs")
+    ensure(received["weights"].data_ptr() == state["weights"].data_ptr(), "the state was not received in place")
     pipe.send(took)
 
 
 @part
 def transport_of_a_state(name: str, size: int) -> str:
-    """From the GPU of one process to that of another, as when a restarted replica heals."""
+    """Transfers a state between the GPU memory of two processes, as when a replica heals."""
     device = torch_device()
     with Children(2, serve_or_fetch, (device, size)) as peers:
-        peers.pipes[1].send(peers.hear(0))
-        took = peers.hear(1)
-    return seen(device, f"{size // MIB} MiB, {rate(size, took)}")
+        peers.pipes[1].send(peers.receive(0))
+        took = peers.receive(1)
+    return require_gpu(device, f"{size // MIB} MiB, {rate(size, took)}")
 
 
 # --- a training ----------------------------------------------------------------------------------------------------
@@ -234,7 +236,7 @@ PACKAGES = ("torchtitan", "torchft", "zmq", "click", "jinja2")
 
 @part
 def titan_with_a_kill(name: str, size: int) -> str:
-    """Two replicas with a GPU each train together by torchtitan; one is killed, heals from the other, and both end."""
+    """Two torchtitan replicas train with one GPU each. One is killed and heals from the other, and both finish."""
     if missing := [package for package in PACKAGES if importlib.util.find_spec(package) is None]:
         raise Needs(f"not installed: {', '.join(missing)}", missing[0])
     import torch
@@ -243,10 +245,10 @@ def titan_with_a_kill(name: str, size: int) -> str:
     with tempfile.TemporaryDirectory() as folder:
         run = f"{folder}/run"
         options = ["--steps", "60", "--sync-steps", "5"]
-        # Both replicas are on this host, and each is to see a GPU of its own.
+        # Both replicas run on this node, and each needs its own GPU.
         own = '"$REPLICA_GROUP_ID"' if device == "cuda" else '""'
-        words = f'CUDA_VISIBLE_DEVICES={own} exec "$0" "$SLURM_FT_BOOTSTRAP" -m slurm_ft.train.titan "$@"'
-        command = ["sh", "-c", words, sys.executable, *options]
+        script = f'CUDA_VISIBLE_DEVICES={own} exec "$0" "$SLURM_FT_BOOTSTRAP" -m slurm_ft.train.titan "$@"'
+        command = ["sh", "-c", script, sys.executable, *options]
         submit = ["submit", "--cluster", "local", "--replicas", "2", "--run-dir", run, "--", *command]
         with started("-c", CLI, *submit) as process:
             events = Path(run) / "events.jsonl"
@@ -258,25 +260,25 @@ def titan_with_a_kill(name: str, size: int) -> str:
         report = json.loads(slurm_ft("report", run, "--json"))
     (incident,) = report["incidents"]
     ensure(incident["outcome"] == "healed", f"the killed replica was {incident['outcome']}")
-    found = f"healed after {incident['stages'].get('committed', 0):.1f} s, {report['steps']['committed']} steps"
+    details = f"healed after {incident['stages'].get('committed', 0):.1f} s, {report['steps']['committed']} steps"
     if device == "cpu":
-        raise Needs(f"torch sees no two GPUs; on the CPU: {found}")
-    return found
+        raise Needs(f"torch sees fewer than two GPUs; on the CPU: {details}")
+    return details
 
 
 def slurm_ft(*arguments: str) -> str:
     command = [sys.executable, "-c", CLI, *arguments]
-    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60)
-    ensure(done.returncode == 0, f"slurm-ft {arguments[0]}: {done.stderr.strip()[-300:]}")
-    return done.stdout
+    result = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60)
+    ensure(result.returncode == 0, f"slurm-ft {arguments[0]}: {result.stderr.strip()[-300:]}")
+    return result.stdout
 
 
-# --- the check of a host -------------------------------------------------------------------------------------------
+# --- health check ---
 
 
 @part
 def health_check(name: str, size: int) -> str:
-    """`slurm-ft check --collectives`: all GPUs compute rightly, and none is slower than the others."""
+    """`slurm-ft check --collectives`: all GPUs compute correct results, and none is a straggler."""
     from slurm_ft.health.checks import COLLECTIVES, select_checks
     from slurm_ft.health.node import NodeRequirements
     from slurm_ft.health.runner import run_checks
@@ -287,4 +289,4 @@ def health_check(name: str, size: int) -> str:
     ensure(not faults, "; ".join(faults))
     if name == "host":
         raise Needs("there is no GPU to check")
-    return "all GPUs add up rightly and equally fast"
+    return "all GPUs compute correct sums at the same speed"

@@ -50,7 +50,7 @@ def test_every_check_runs_and_is_reported(platform: str, only: str, count: int, 
         else:
             assert result == "passed", (name, message)
     assert only == "memory" or "shrink works" in table["a peer is killed"][1]
-    assert only == "memory" or "the same to the last bit" in table["state of a killed rank"][1]
+    assert only == "memory" or "bitwise equal" in table["state of a killed rank"][1]
     assert f"{platform} device 0 at 0000:c0:00.0: Fake GPU 0" in completed.stdout
 
 

@@ -1,1 +1,1 @@
-"""What scripts/bench/scale starts: a real controller, and agents that pretend to train."""
+"""The processes of scripts/bench/scale: a real controller and simulated agents."""

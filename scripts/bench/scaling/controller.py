@@ -1,5 +1,5 @@
-"""The real controller over steps that are none: `python controller.py RUN REPLICAS EPOCH`. The steps that it would
-start are written to the run's `steps` pipe, for agents.py to pretend."""
+"""`python controller.py RUN REPLICAS EPOCH` runs the real controller with a fake launcher, which writes each job step
+to the run's `steps` pipe for agents.py to simulate."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import os
 import sys
 from collections.abc import Sequence
 
-from agents import RANKS  # which lies beside this file
+from agents import RANKS  # in this directory
 
 from slurm_ft.channel import Server
 from slurm_ft.controller.controller import Controller
@@ -21,33 +21,33 @@ from slurm_ft.paths import RunPaths
 
 
 class Step:
-    """A step whose processes are pretended elsewhere."""
+    """A job step that agents.py simulates."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        self._over = asyncio.Event()
+        self._ended = asyncio.Event()
 
     async def wait(self) -> Ended:
-        await self._over.wait()
+        await self._ended.wait()
         return Ended(0, "the step ended")
 
     async def terminate(self) -> None:
-        self._over.set()
+        self._ended.set()
 
     kill = terminate
 
     def mark_agents_exited(self) -> None:
-        self._over.set()
+        self._ended.set()
 
     detach = mark_agents_exited
 
 
-class PretendedLauncher:
+class FakeLauncher:
     allocation = None
     can_probe_hosts = False
 
     def __init__(self, pipe: int) -> None:
-        self._pipe, self._pid = pipe, 1 << 22  # above all numbers of processes
+        self._pipe, self._pid = pipe, 1 << 22  # above any real pid
         self.note = print
 
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
@@ -69,11 +69,11 @@ async def main(root: str, replicas: int, epoch: int) -> int:
     paths = RunPaths(root)
     prepare(replicas)
     hosts = [f"node{number:05d}" for number in range(replicas)]
-    policy = Policy(in_place=Budget(10**6, 600.0))  # for as many failures as are asked for
+    policy = Policy(in_place=Budget(10**6, 600.0))  # enough for any --failures
     spec = RunSpec("scale", ReplicaSpec(("./train",), ranks_per_host=RANKS), replicas, cluster="local", policy=policy)
     holder = LeaseHolder(Lease.share(paths.lease, epoch))
     server = Server(paths, "127.0.0.1", epoch)
-    launcher = PretendedLauncher(os.open(paths.root / "steps", os.O_RDWR))
+    launcher = FakeLauncher(os.open(paths.root / "steps", os.O_RDWR))
     return await Controller(paths, spec, launcher, server, "scale", holder).run(hosts, "1", hosts[0])
 
 

@@ -1,1 +1,1 @@
-"""The recovery benchmark: one trainer, many ways to keep it alive. See scripts/bench/recovery."""
+"""The trainer and the recovery methods that scripts/bench/recovery compares."""

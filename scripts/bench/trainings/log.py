@@ -1,4 +1,4 @@
-"""What the trainer's log says: when a replica was back, what its peers lost, how much of a run counted. Pure."""
+"""Computes recovery times, survivors' losses and goodput from the trainer's log."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ class Line:
 
 
 def read(path: Path) -> list[Line]:
-    """All whole lines so far, in the order of their times; none when there is no log yet."""
+    """Returns the complete lines sorted by time, or [] if the log does not exist yet."""
     try:
         text = path.read_text()
     except FileNotFoundError:
         return []
-    found: list[Line] = []
+    lines: list[Line] = []
     for line in text.splitlines():
         try:
-            found.append(Line(**json.loads(line)))
+            lines.append(Line(**json.loads(line)))
         except (ValueError, TypeError):
             continue  # being written
-    return sorted(found, key=lambda line: line.t)
+    return sorted(lines, key=lambda line: line.t)
 
 
 @dataclass(frozen=True)
 class Recovery:
-    """One failure, in seconds after the kill; None for what was not seen."""
+    """The stages of one recovery in seconds after the kill. A stage that was not observed is None."""
 
     detected: float | None
     relaunched: float | None
@@ -48,13 +48,13 @@ class Recovery:
     averaged: float | None
     committed: float | None
     step: float | None
-    """What a step took the killed replica before."""
+    """The killed replica's step time before the kill."""
     survivors_lost_s: float
     survivors_lost_steps: int
 
 
 def recovery(lines: Sequence[Line], victim: int, killed: float, detected: float | None, window: int) -> Recovery:
-    """`window`: the steps after the kill in which survivors are compared with their pace before it."""
+    """Returns one recovery. Survivors' losses are measured over the `window` steps after the kill."""
     before = {line.pid for line in lines if line.t <= killed}
 
     def first(what: str) -> float | None:
@@ -71,44 +71,45 @@ def recovery(lines: Sequence[Line], victim: int, killed: float, detected: float 
         met=first("met"),
         averaged=first("step"),
         committed=first("commit"),
-        step=pace(line.t for line in lines if line.replica == victim and line.what == "step" and line.t <= killed),
+        step=median_interval(
+            line.t for line in lines if line.replica == victim and line.what == "step" and line.t <= killed
+        ),
         survivors_lost_s=max((seconds for seconds, _ in losses), default=0.0),
         survivors_lost_steps=max((steps for _, steps in losses), default=0),
     )
 
 
-def pace(times: Iterable[float]) -> float | None:
-    """The median time between two; None for fewer than two."""
+def median_interval(times: Iterable[float]) -> float | None:
+    """Returns None for fewer than two times."""
     between = [b - a for a, b in itertools.pairwise(times)]
     return statistics.median(between) if between else None
 
 
 def survivor_loss(lines: Sequence[Line], replica: int, killed: float, window: int) -> tuple[float, int]:
-    """Seconds that this survivor was behind its own pace once it was `window` steps further, and the steps
-    that it had to do again."""
+    """Returns the survivor's delay in seconds after `window` more steps, relative to its earlier step time, and the
+    number of steps that it repeated."""
     steps = [line for line in lines if line.replica == replica and line.what == "step"]
     reached: dict[int, float] = {}
     for line in steps:
         reached.setdefault(line.step, line.t)
-    done = [line.step for line in steps if line.t <= killed]
-    if len(done) < 3:
+    completed = [line.step for line in steps if line.t <= killed]
+    if len(completed) < 3:
         return 0.0, 0
-    last = max(done)
+    last = max(completed)
     times = [reached[step] for step in sorted(reached) if step <= last]
-    own_pace = pace(times[-window - 1 :]) or 0.0
+    step_time = median_interval(times[-window - 1 :]) or 0.0
     target = min(last + window, max(reached))
-    behind = reached[target] - reached[last] - (target - last) * own_pace
+    behind = reached[target] - reached[last] - (target - last) * step_time
     after = [line.step for line in steps if line.t > killed and line.step <= target]
-    again = len(after) - len({step for step in after if step > last})
-    return max(behind, 0.0), again
+    repeated = len(after) - len({step for step in after if step > last})
+    return max(behind, 0.0), repeated
 
 
 def useful_steps(lines: Iterable[Line]) -> int:
-    """Steps of all replicas whose work was committed: those between a process's commits, and those of the process
-    before it up to where it went on by `restored`. A step that a replica commits again, after going back to a
-    checkpoint, counts once. A commit with another number than the last step is that of a replica that was
-    healed: it has its peers' state, and its own steps are lost."""
-    done, open_steps, newest = set[tuple[int, int]](), dict[int, list[int]](), dict[int, int]()
+    """Counts the committed steps of all replicas, including steps that a new process restored from the keeper. A step
+    that is repeated after resuming from a checkpoint counts once. If a commit's number differs from the last step, the
+    replica has healed from a peer and its own steps are lost."""
+    completed, open_steps, newest = set[tuple[int, int]](), dict[int, list[int]](), dict[int, int]()
     for line in lines:
         if line.what == "restored":
             before = open_steps.pop(newest.get(line.replica, line.pid), [])
@@ -119,14 +120,14 @@ def useful_steps(lines: Iterable[Line]) -> int:
         elif line.what == "commit":
             steps = open_steps.pop(line.pid, [])
             if steps and steps[-1] == line.step:
-                done.update((line.replica, step) for step in steps)
-    return len(done)
+                completed.update((line.replica, step) for step in steps)
+    return len(completed)
 
 
 @dataclass(frozen=True)
 class Whole:
-    """A run to its end: seconds from the first step to the last end, the steps that counted, and the median
-    seconds of a step of replica 0, which no fault hits."""
+    """A complete run: the seconds from its first step to its end, its useful steps, its number of faults, and the
+    median step time of replica 0, which is never killed."""
 
     seconds: float
     steps: int
@@ -143,12 +144,12 @@ def whole(lines: Sequence[Line], faults: int) -> Whole:
     begin = next((line.t for line in lines if line.what == "step"), None)
     ends = [line.t for line in lines if line.what == "end"]
     if begin is None or not ends:
-        raise ValueError("the run did not come to its end")
-    step = pace(line.t for line in lines if line.replica == 0 and line.what == "step")
+        raise ValueError("the run did not finish")
+    step = median_interval(line.t for line in lines if line.replica == 0 and line.what == "step")
     return Whole(max(ends) - begin, useful_steps(lines), faults, step)
 
 
 def middle(values: Iterable[Any]) -> tuple[float, float, float] | None:
-    """Median, smallest and largest of what was seen."""
-    seen = [float(value) for value in values if value is not None]
-    return (statistics.median(seen), min(seen), max(seen)) if seen else None
+    """Returns the median, minimum and maximum of the values that are not None."""
+    samples = [float(value) for value in values if value is not None]
+    return (statistics.median(samples), min(samples), max(samples)) if samples else None

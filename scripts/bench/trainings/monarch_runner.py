@@ -1,9 +1,9 @@
-"""Monarch for the recovery benchmark: a mesh of one process for each replica, spawned anew when it dies.
+"""The Monarch baseline: one single-process mesh per replica, respawned when it dies.
 
     python monarch_runner.py FOLDER      (FOLDER/task.json: how many replicas, and the trainer's arguments)
 
-The trainer runs in an actor's endpoint; the call fails when the process dies, and a new mesh takes its
-place. Written for torchmonarch 0.7.0, in which a mesh cannot be repaired but another one can be spawned.
+The trainer runs in an actor's endpoint. When the process dies, the call fails and a new mesh replaces it. Written for
+torchmonarch 0.7.0, which cannot restart the processes of an existing mesh.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ class Trainer(Actor):  # type: ignore[misc]
         trainer.main(arguments)
 
 
-async def keep(replica: int, task: dict[str, Any], over: asyncio.Event) -> None:
-    """One replica until it has trained all steps."""
+async def supervise_replica(replica: int, task: dict[str, Any], finished: asyncio.Event) -> None:
+    """Respawns one replica until training has finished."""
     start = 0
-    while not over.is_set():
+    while not finished.is_set():
         start += 1
         mesh = this_host().spawn_procs(per_host={"gpus": 1}, name=f"r{replica}s{start}")
         actor = mesh.spawn(f"trainer{replica}s{start}", Trainer)
@@ -49,20 +49,20 @@ async def keep(replica: int, task: dict[str, Any], over: asyncio.Event) -> None:
             await actor.train.call_one(
                 replica, task["replicas"], start, os.environ["TORCHFT_LIGHTHOUSE"], task["trainer"]
             )
-            over.set()
+            finished.set()
         except Exception as error:
             print(f"detected replica {replica}: {str(error)[:100]!r}", flush=True)
 
 
 async def supervise(task: dict[str, Any]) -> None:
-    over = asyncio.Event()
-    replicas = [asyncio.create_task(keep(replica, task, over)) for replica in range(task["replicas"])]
+    finished = asyncio.Event()
+    replicas = [asyncio.create_task(supervise_replica(replica, task, finished)) for replica in range(task["replicas"])]
     await asyncio.wait(replicas)
 
 
 def main() -> None:
-    monarch.actor.unhandled_fault_hook = lambda failure: None  # the failed call says it
-    # By default a death that falls into a poll is noticed 30 s later.
+    monarch.actor.unhandled_fault_hook = lambda failure: None  # the failed call reports the fault
+    # By default, a process that dies during a poll is detected 30 s later.
     monarch.config.configure(get_proc_state_max_idle="1s", get_actor_state_max_idle="1s")
     task = json.loads((Path(sys.argv[1]) / "task.json").read_text())
     asyncio.run(supervise(task))

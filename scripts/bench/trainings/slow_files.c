@@ -1,5 +1,5 @@
-/* Preloaded, this makes each open and stat of a file below the folders in SLOW_FILES take SLOW_FILES_US microseconds
- * longer, as in a folder that comes over a network and is asked about each file. */
+/* An LD_PRELOAD library that simulates a network file system. It delays each open and stat below the directories in
+ * SLOW_FILES by SLOW_FILES_US microseconds. */
 #define _GNU_SOURCE
 #include <dirent.h>
 #include <dlfcn.h>

@@ -1,9 +1,8 @@
-"""torchft's own way on Slurm, for the recovery benchmark: a job per replica, and a loop that submits again.
+"""The torchft baseline on Slurm: one job per replica, and a loop that resubmits failed jobs.
 
     python slurm_runner.py FOLDER        (FOLDER/task.json: how many replicas, and the trainer's command)
 
-Asks squeue what is there and submits what is missing. The interval is the shortest that a cluster of one
-user bears; a shared one is asked every 5 to 10 s.
+Polls squeue every 0.2 s, which only a single-user cluster tolerates. On a shared cluster, 5 to 10 s is usual.
 """
 
 from __future__ import annotations
@@ -19,22 +18,22 @@ from pathlib import Path
 
 INTERVAL = 0.2
 START = "BENCH_START"
-"""As trainer.py reads it; this process imports no torch."""
+"""Duplicates trainer.START, to avoid importing torch."""
 
 
 def submit(replica: int, task: dict[str, object], folder: Path, start: int = 1) -> str:
-    """One job, the replica's `start`th; gives its id."""
+    """Submits the replica's `start`-th job and returns its id."""
     trainer = task["trainer"]
     assert isinstance(trainer, list)
     script = f"#!/bin/bash\nexport REPLICA_GROUP_ID={replica} NUM_REPLICA_GROUPS={task['replicas']} {START}={start}\n"
     script += f"exec {shlex.join([sys.executable, *map(str, trainer)])}\n"
     options = ["--parsable", "--no-requeue", "-N1", "-n1", "--mem=1", f"--output={folder}/job-%j.log"]
-    done = subprocess.run(["sbatch", *options], input=script, text=True, capture_output=True, check=True)
-    return done.stdout.strip()
+    result = subprocess.run(["sbatch", *options], input=script, text=True, capture_output=True, check=True)
+    return result.stdout.strip()
 
 
 def alive() -> set[str]:
-    """Ids of the jobs that wait or run."""
+    """Returns the ids of pending and running jobs."""
     argv = ["squeue", "--noheader", "--format=%i", "--states=PENDING,RUNNING,CONFIGURING"]
     return set(subprocess.run(argv, text=True, capture_output=True, check=True).stdout.split())
 
@@ -57,9 +56,9 @@ def main() -> None:
     try:
         while not ended(folder):
             time.sleep(INTERVAL)
-            there = alive()
+            active = alive()
             for replica, job in jobs.items():
-                if job not in there and not ended(folder):
+                if job not in active and not ended(folder):
                     print(f"detected replica {replica}: job {job} is gone", flush=True)
                     starts[replica] += 1
                     jobs[replica] = submit(replica, task, folder, starts[replica])

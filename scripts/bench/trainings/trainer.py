@@ -1,20 +1,17 @@
-"""The training program of the recovery benchmark: the same model, data and steps for every way to run it.
+"""The training program of the recovery benchmark. Every method uses the same model, data and steps.
 
     python trainer.py torchft|static --out FILE --size SIZE --algorithm ddp|diloco --steps N ...
 
-`torchft`: one replica of a torchft training, with torchft's own classes or, by `--ours`, with slurm-ft's.
-`static`: one rank of a plain torch.distributed training over all replicas, which ends when a peer dies and
-goes on from its checkpoint when it is started again.
+`torchft` runs one replica with torchft's classes, or with slurm-ft's if --ours is given. `static` runs one rank of a
+plain torch.distributed job, which exits when a peer dies and resumes from its checkpoint after a restart.
 
-Both write the same lines to one log, each a JSON object in a single append: `t` (CLOCK_MONOTONIC in seconds,
-one clock for the whole machine), `pid`, `replica`, `what` and `step`. `born` is the start of the process by
-the kernel's account, `step` a step whose work is done, `commit` a step that counts: all replicas have agreed
-on it (ddp), or have averaged what they learnt since the last one (diloco); `met`: the replica has its state
-and is in a group with its peers (torchft with ddp); `restored`: it goes on from what a keeper held, after that step.
+Both append JSON lines to one log, with `t` (CLOCK_MONOTONIC in seconds), `pid`, `replica`, `step` and `what`. `what` is
+`born` for the start of the process, `step` for a computed step, `commit` for a step that all replicas agreed on (ddp)
+or averaged (diloco), `met` once the replica has its state and is in a quorum (torchft with ddp), or `restored` when it
+resumes from the keeper after that step.
 
-The model is a stack of linear layers on random data, each batch a function of (seed, replica, step). `--pace`
-gives each step a least duration, spent asleep: it stands for the work of a GPU, for which this machine has
-no cores. Uses top-level imports that a zygote can see.
+The model is a stack of linear layers, and each batch is a function of (seed, replica, step). `--pace` pads each step
+with sleep to simulate GPU work. Imports are at the top level so that the zygote preloads them.
 """
 
 from __future__ import annotations
@@ -46,13 +43,13 @@ SIZES = {"tiny": (128, 4), "small": (512, 8), "full": (2048, 12)}
 SEED = 1234
 BATCH = 4
 START = "BENCH_START"
-"""The variable in which a rival's runner says how often it has started this replica, from 1."""
-LIMIT = timedelta(seconds=60)
-GROUP_LIMIT = timedelta(seconds=20)
+"""The variable in which a baseline's runner passes the replica's attempt number, from 1."""
+TIMEOUT = timedelta(seconds=60)
+GROUP_TIMEOUT = timedelta(seconds=20)
 
 
-def born() -> float:
-    """When the kernel started this process, on the monotonic clock; 10 ms coarse."""
+def process_start_time() -> float:
+    """Returns when the kernel started this process, on the monotonic clock, with a resolution of 10 ms."""
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     boot_offset = time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic()
     return int(fields[19]) / os.sysconf("SC_CLK_TCK") - boot_offset
@@ -70,8 +67,7 @@ class Log:
 
 
 class Model(nn.Module):  # type: ignore[misc]
-    """Linear layers. Their values are anything until `start`, which a process that has a state to go on from can
-    do without."""
+    """Linear layers, uninitialized until `start`. A process that restores its state skips the initialization."""
 
     def __init__(self, size: str) -> None:
         super().__init__()
@@ -80,7 +76,7 @@ class Model(nn.Module):  # type: ignore[misc]
         self.layers = nn.ModuleList(nn.utils.skip_init(nn.Linear, width, width, bias=False) for _ in range(layers))
 
     def start(self) -> None:
-        """Random values, alike everywhere."""
+        """Initializes the weights identically in every replica."""
         torch.manual_seed(SEED)
         with torch.no_grad():
             for parameter in self.parameters():
@@ -104,12 +100,12 @@ class Work:
         self._due = time.monotonic()
 
     def backward(self, step: int) -> None:
-        dice = torch.Generator().manual_seed(SEED + 1000 * step + self._replica)
-        x = torch.randn(BATCH, self._width, generator=dice)
+        rng = torch.Generator().manual_seed(SEED + 1000 * step + self._replica)
+        x = torch.randn(BATCH, self._width, generator=rng)
         nn.functional.mse_loss(self.model(x), x.roll(1, 1)).backward()
 
     def pace(self) -> None:
-        """Sleep for what is left of this step's least duration."""
+        """Sleeps until the step has taken its minimum time."""
         time.sleep(max(self._due + self._options.pace - time.monotonic(), 0.0))
         self._due = time.monotonic()
 
@@ -117,7 +113,7 @@ class Work:
         return [p.grad for p in self.model.parameters() if p.grad is not None]
 
 
-# --- torchft: a replica that its peers can do without ------------------------------------------------------
+# --- torchft: replicas fail independently ---
 
 
 def make_manager(options: argparse.Namespace, replica: int, work: Work, step: dict[str, int]) -> torchft.Manager:
@@ -130,15 +126,15 @@ def make_manager(options: argparse.Namespace, replica: int, work: Work, step: di
         step.update(sent["step"])
 
     settings: dict[str, Any] = {
-        "pg": torchft.ProcessGroupGloo(timeout=GROUP_LIMIT),
+        "pg": torchft.ProcessGroupGloo(timeout=GROUP_TIMEOUT),
         "min_replica_size": 1,
         "use_async_quorum": False,
         "init_sync": False,
         "replica_id": f"replica_{replica}",
         "state_dict": state,
         "load_state_dict": load,
-        "timeout": LIMIT,
-        "quorum_timeout": LIMIT,
+        "timeout": TIMEOUT,
+        "quorum_timeout": TIMEOUT,
         "hostname": "127.0.0.1",
         "rank": 0,
         "world_size": 1,
@@ -146,11 +142,11 @@ def make_manager(options: argparse.Namespace, replica: int, work: Work, step: di
     if options.ours:
         from slurm_ft.train import ft
 
-        manager = ft.Manager(checkpoint_transport=ft.PeerTransport(LIMIT, host="127.0.0.1"), **settings)
+        manager = ft.Manager(checkpoint_transport=ft.PeerTransport(TIMEOUT, host="127.0.0.1"), **settings)
         manager.receive_in_place()
         return manager
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    transport = HTTPTransport(timeout=LIMIT, num_chunks=0)
+    transport = HTTPTransport(timeout=TIMEOUT, num_chunks=0)
     transport.address = lambda: f"http://127.0.0.1:{transport._server.socket.getsockname()[1]}/checkpoint/"
     manager = torchft.Manager(checkpoint_transport=transport, store_addr="127.0.0.1", store_port=store.port, **settings)
     manager._kept_store = store
@@ -158,7 +154,7 @@ def make_manager(options: argparse.Namespace, replica: int, work: Work, step: di
 
 
 class Counter:
-    """The step as a part of what a keeper holds."""
+    """Wraps the step counter so that the keeper can store it."""
 
     def __init__(self, step: dict[str, int]) -> None:
         self._step = step
@@ -170,9 +166,9 @@ class Counter:
         self._step.update(state)
 
 
-def keeping(work: Work, manager: torchft.Manager, step: dict[str, int], sync: Any = None) -> tuple[Any, bool]:
-    """A context for each optimizer step, which keeps the state in memory that outlives this process; where the
-    run has no keeper it does nothing. And whether this process goes on from what the one before has left."""
+def set_up_keeper(work: Work, manager: torchft.Manager, step: dict[str, int], sync: Any = None) -> tuple[Any, bool]:
+    """Returns a context manager for optimizer steps, which is a no-op without a keeper, and whether the state of an
+    earlier process was restored."""
     if not os.environ.get("SLURM_FT_KEEPER"):
         return contextlib.nullcontext, False
     keep = importlib.import_module("slurm_ft.train").keep
@@ -193,14 +189,14 @@ def run_torchft(options: argparse.Namespace, log: Log, replica: int) -> None:
 
 def train_ddp(options: Any, log: Log, work: Work, manager: torchft.Manager, step: dict[str, int]) -> None:
     """Every step is averaged and voted on."""
-    kept_step, restored = keeping(work, manager, step)
+    kept_step, restored = set_up_keeper(work, manager, step)
     if restored:
         log("restored", step["step"])
     fresh = True
     while step["step"] < options.steps:
         manager.start_quorum()
         log("met", step["step"])
-        if fresh and step["step"] == 0:  # neither this host nor a peer had a state
+        if fresh and step["step"] == 0:  # no state from the keeper or a peer
             work.model.start()
         fresh = False
         number = step["step"] + 1
@@ -212,10 +208,10 @@ def train_ddp(options: Any, log: Log, work: Work, manager: torchft.Manager, step
         log("step", number)
         if not manager.should_commit():
             continue
-        place = 0
+        offset = 0
         for gradient in work.gradients():
-            gradient.copy_(flat[place : place + gradient.numel()].view_as(gradient))
-            place += gradient.numel()
+            gradient.copy_(flat[offset : offset + gradient.numel()].view_as(gradient))
+            offset += gradient.numel()
         with kept_step():
             work.optimizer.step()
             step["step"] = number
@@ -223,19 +219,19 @@ def train_ddp(options: Any, log: Log, work: Work, manager: torchft.Manager, step
 
 
 def train_diloco(options: Any, log: Log, work: Work, manager: torchft.Manager, step: dict[str, int]) -> None:
-    """Steps by itself; every `sync` of them what was learnt is averaged and voted on."""
+    """Trains locally, and averages and votes every `sync` steps."""
     work.model.start()
     outer = torch.optim.SGD(work.model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
     inner = work.optimizer
     diloco = importlib.import_module("slurm_ft.train.local_sgd").DiLoCo if options.ours else DiLoCo
     with diloco(manager, [work.model], inner, outer, options.sync, pin_memory=False) as context:
-        kept_step, restored = keeping(work, manager, step, context)
+        kept_step, restored = set_up_keeper(work, manager, step, context)
         step["step"] = manager.current_step() * options.sync + context._local_step
         if restored:
             log("restored", step["step"])
         if int(os.environ.get(START, "1")) > 1:
-            # For rivals, what slurm_ft.train.local_sgd does by itself: one that starts again asks for the state after
-            # one step, not after an interval that is thrown away.
+            # Give the baselines what slurm_ft.train.local_sgd does: a restarted replica heals after one step, instead
+            # of training a whole interval that is then discarded.
             context._local_step = options.sync - 1
         while step["step"] < options.steps:
             before, number = manager.current_step(), step["step"] + 1
@@ -245,17 +241,17 @@ def train_diloco(options: Any, log: Log, work: Work, manager: torchft.Manager, s
             log("step", number)
             with kept_step():
                 inner.step()
-            # One that was healed within `step` has taken its peers' place in the data.
+            # A replica that healed in `step` continues at its peers' position in the data.
             step["step"] = manager.current_step() * options.sync + context._local_step
             if manager.current_step() > before:
                 log("commit", step["step"])
 
 
-# --- static: all or nothing --------------------------------------------------------------------------------
+# --- static: all ranks restart together ---
 
 
 def run_static(options: argparse.Namespace, log: Log) -> None:
-    dist.init_process_group("gloo", timeout=GROUP_LIMIT)
+    dist.init_process_group("gloo", timeout=GROUP_TIMEOUT)
     rank, ranks = dist.get_rank(), dist.get_world_size()
     log("joined")
     work = Work(options, rank)
@@ -263,12 +259,12 @@ def run_static(options: argparse.Namespace, log: Log) -> None:
     outer = torch.optim.SGD(work.model.parameters(), lr=0.7, momentum=0.9, nesterov=True)
     step, file = 0, Path(options.checkpoint)
     if file.exists():
-        kept = torch.load(file, weights_only=True)
-        work.model.load_state_dict(kept["model"])
-        work.optimizer.load_state_dict(kept["optimizer"])
-        outer.load_state_dict(kept["outer"])
-        step = kept["step"]
-        del kept
+        checkpoint = torch.load(file, weights_only=True)
+        work.model.load_state_dict(checkpoint["model"])
+        work.optimizer.load_state_dict(checkpoint["optimizer"])
+        outer.load_state_dict(checkpoint["outer"])
+        step = checkpoint["step"]
+        del checkpoint
     else:
         work.model.start()
     log("healed", step)
@@ -303,10 +299,10 @@ def average(tensors: list[torch.Tensor], ranks: int) -> None:
     flat = torch.cat([tensor.view(-1) for tensor in tensors])
     dist.all_reduce(flat)
     flat /= ranks
-    place = 0
+    offset = 0
     for tensor in tensors:
-        tensor.copy_(flat[place : place + tensor.numel()].view_as(tensor))
-        place += tensor.numel()
+        tensor.copy_(flat[offset : offset + tensor.numel()].view_as(tensor))
+        offset += tensor.numel()
 
 
 def save(file: Path, parts: dict[str, Any], step: int) -> None:
@@ -318,18 +314,18 @@ def save(file: Path, parts: dict[str, Any], step: int) -> None:
 def parse(arguments: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("kind", choices=["torchft", "static"])
-    parser.add_argument("--out", required=True, help="the log")
+    parser.add_argument("--out", required=True, help="log file to append to")
     parser.add_argument("--size", choices=SIZES, default="small")
     parser.add_argument("--algorithm", choices=["ddp", "diloco"], default="ddp")
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--sync", type=int, default=20, help="steps between averages (diloco) and checkpoints (static)")
-    parser.add_argument("--pace", type=float, default=0.0, help="the least seconds of a step")
-    parser.add_argument("--ours", action="store_true", help="slurm-ft's Manager and transport")
-    parser.add_argument("--checkpoint", default="", help="static: the file")
+    parser.add_argument("--pace", type=float, default=0.0, help="minimum step time in seconds")
+    parser.add_argument("--ours", action="store_true", help="use slurm-ft's Manager and transport")
+    parser.add_argument("--checkpoint", default="", help="checkpoint file of the static mode")
     return parser.parse_args(arguments)
 
 
-def main(arguments: list[str] | None = None, started: Callable[[], float] = born) -> None:
+def main(arguments: list[str] | None = None, started: Callable[[], float] = process_start_time) -> None:
     options = parse(arguments)
     environ = os.environ
     replica = int(environ.get("REPLICA_GROUP_ID") or environ.get("RANK", "0"))

@@ -1,8 +1,7 @@
-"""The ways to keep the benchmark's trainer alive: slurm-ft's own, and those of others.
+"""The recovery methods that the benchmark compares: slurm-ft's restart levels, and other launchers as baselines.
 
-Each way says why it cannot run here (`missing`), or starts a run. A run can be asked for the process of a
-replica, and can be ended. Rivals get the settings that were best for them: the same Lighthouse as slurm-ft's
-where they use torchft, a monitor interval of 0.1 s, polling every 0.2 s, no check of names on loopback.
+The baselines get their best settings: the same Lighthouse as slurm-ft where they use torchft, a monitor interval of 0.1
+s, polling every 0.2 s, and no name lookups on loopback.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ TRAINER = str(HERE / "trainer.py")
 BIN = Path(sys.executable).parent
 LIGHTHOUSE_SECONDS = 30.0
 RUNTIME = "apptainer"
-"""For ranks in containers. Its processes have the same numbers inside and outside, by which they are known here."""
+"""The container runtime. Apptainer shares the pid namespace, so the pids in the trainer's log are valid outside."""
 ENVIRONMENT = {
     **os.environ,
     "PATH": f"{BIN}:{os.environ['PATH']}",
@@ -46,21 +45,19 @@ ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
     "RUST_LOG": "error",
     "PYTHONUNBUFFERED": "1",
-    # torch asks for the name of each address that it connects to; a nameserver that loses one question in 30,
-    # as this machine's does, would cost 5 s whomever it hits.
+    # torch does a reverse DNS lookup for each connection. By default, a lost query would add 5 s.
     "RES_OPTIONS": "timeout:1 attempts:1",
-    # Faster steps and faster ends for everybody; slurm-ft sets it by itself.
+    # Huge pages speed up steps and process exit. slurm-ft sets this by default, so the baselines get it too.
     "THP_MEM_ALLOC_ENABLE": "1",
-    # torch 2.13 keeps one store over all restarts of torchrun, and a restarted gloo reads the addresses of the
-    # dead group there (pytorch #135712): without this switch no restart ever comes up.
+    # torch 2.13 shares one store across torchrun's restarts, so a restarted gloo reads the dead group's addresses
+    # (pytorch #135712). Without this setting, every restart fails.
     "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
 }
 
 
 @dataclass(frozen=True)
 class Setting:
-    """What is trained. `steps` ends the run; `pace` is the least duration of a step in seconds; `slow_files` are
-    milliseconds (see below)."""
+    """The workload. `pace` is the minimum step time in seconds, and `slow_files` the delay per file in ms."""
 
     size: str
     algorithm: str
@@ -78,8 +75,7 @@ class Setting:
 
 
 def slow_files(milliseconds: float, folder: Path) -> dict[str, str]:
-    """The variables by which each `open` and `stat` of a file of the Python environment, or its base, takes a command
-    and its children so much longer."""
+    """Returns environment variables that delay each `open` and `stat` in the Python environment and its base."""
     if not milliseconds:
         return {}
     library = folder / "slow_files.so"
@@ -89,23 +85,23 @@ def slow_files(milliseconds: float, folder: Path) -> dict[str, str]:
 
 
 class Run:
-    """A run under way: a process that looks after it, its words with the time they came, its log."""
+    """An active run: its supervising process, that process's timestamped output, and the trainer's log."""
 
     def __init__(self, folder: Path, setting: Setting, command: list[str], **environment: str) -> None:
         self.folder, self.setting, self.out = folder, setting, folder / "log"
-        self.words: list[tuple[float, str]] = []
+        self.output: list[tuple[float, str]] = []
         environment = {**ENVIRONMENT, **slow_files(setting.slow_files, folder), **environment}
         self._process = subprocess.Popen(
             command, env=environment, cwd=folder, text=True, errors="replace",
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
         )  # fmt: skip
         self._others: list[subprocess.Popen[Any]] = []
-        threading.Thread(target=self._listen, daemon=True).start()
+        threading.Thread(target=self._read_output, daemon=True).start()
 
-    def _listen(self) -> None:
+    def _read_output(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            self.words.append((time.monotonic(), line.rstrip()))
+            self.output.append((time.monotonic(), line.rstrip()))
 
     def lines(self) -> list[log.Line]:
         return log.read(self.out)
@@ -115,10 +111,10 @@ class Run:
         return self._process.poll() is not None
 
     def tail(self) -> str:
-        return "\n".join(words for _, words in self.words[-15:])
+        return "\n".join(output for _, output in self.output[-15:])
 
     def victim(self, replica: int) -> int:
-        """The process that trains this replica now. Raises LookupError when none does."""
+        """Returns the pid of the replica's trainer. Raises LookupError if it is not running."""
         pids = [line.pid for line in self.lines() if line.replica == replica]
         if not pids or not Path(f"/proc/{pids[-1]}").exists():
             raise LookupError(f"replica {replica} has no process")
@@ -128,9 +124,9 @@ class Run:
         os.kill(self.victim(replica), signal.SIGKILL)
 
     def detected(self, replica: int, killed: float) -> float | None:
-        """Seconds from the kill to the first word of it; None when this way says nothing."""
-        words = re.compile(r"failed \(exitcode|detected replica")
-        return next((t - killed for t, line in self.words if t >= killed and words.search(line)), None)
+        """Returns the seconds from the kill until the launcher reported it, or None if it did not."""
+        pattern = re.compile(r"failed \(exitcode|detected replica")
+        return next((t - killed for t, line in self.output if t >= killed and pattern.search(line)), None)
 
     def end(self) -> None:
         for process in [self._process, *self._others]:
@@ -156,32 +152,32 @@ def _kill_if_ours(pid: int) -> None:
 # --- slurm-ft ----------------------------------------------------------------------------------------------
 
 
-class OwnRun(Run):
-    """A run of slurm-ft; `hurt` breaks a replica in the way that leads to the rung that is measured."""
+class SlurmFTRun(Run):
+    """A slurm-ft run. `inject` causes the failure that triggers the restart level to measure."""
 
-    hurt: Callable[[OwnRun, int], None] | None = None
+    inject: Callable[[SlurmFTRun, int], None] | None = None
     cluster: DevCluster | None = None
 
     def end(self) -> None:
-        if self.cluster is not None and not self.over:  # the end of `submit` is not the end of its job
+        if self.cluster is not None and not self.over:  # terminating `submit` does not end its job
             environ = self.cluster.environ
             subprocess.run(["scancel", "--full", f"--user={os.getuid()}"], env=environ, check=False)
-            give_up = time.monotonic() + 30
+            deadline = time.monotonic() + 30
             while subprocess.run(["squeue", "-h"], env=environ, capture_output=True).stdout.strip():
-                if time.monotonic() > give_up:
+                if time.monotonic() > deadline:
                     break
                 time.sleep(0.1)
         super().end()
 
     def events(self, kind: Kind, replica: int) -> list[Event]:
-        found = event_log.read(self.folder / "run" / "events.jsonl")
-        return [event for event in found if event.kind is kind and event.replica == replica]
+        events = event_log.read(self.folder / "run" / "events.jsonl")
+        return [event for event in events if event.kind is kind and event.replica == replica]
 
     def kill(self, replica: int) -> None:
-        if self.hurt is None:
+        if self.inject is None:
             super().kill(replica)
         else:
-            self.hurt(self, replica)
+            self.inject(self, replica)
 
     def detected(self, replica: int, killed: float) -> float | None:
         at = time.time() - time.monotonic() + killed
@@ -192,8 +188,7 @@ class OwnRun(Run):
 
 @dataclass
 class World:
-    """What the ways stand on: a folder, and the devcluster where Slurm is installed. `spares`: its hosts beyond
-    one for each replica."""
+    """What all methods share: a directory, and a devcluster if Slurm is installed, with `spares` extra nodes."""
 
     folder: Path
     spares: int = 1
@@ -203,22 +198,22 @@ class World:
 
     def place(self) -> Path:
         self.count += 1
-        place, packed = self.folder / f"r{self.count}", self.folder / ARCHIVE_DIRECTORY
-        place.mkdir()
+        path, packed = self.folder / f"r{self.count}", self.folder / ARCHIVE_DIRECTORY
+        path.mkdir()
         packed.mkdir(exist_ok=True)
-        (place / ARCHIVE_DIRECTORY).symlink_to(packed)  # the Python environment is packed once for all runs
-        return place
+        (path / ARCHIVE_DIRECTORY).symlink_to(packed)  # the Python environment is packed once for all runs
+        return path
 
 
 def torchft_missing() -> str:
-    """'' when this Python has torchft, which the trainer imports for every way."""
+    """Returns an error message if torchft is missing, else ''. The trainer imports it for every method."""
     return "" if importlib.util.find_spec("torchft") else "no torchft: pip install '/path/to/slurm-ft[train]'"
 
 
 @dataclass(frozen=True)
 class Way:
-    """One way. `start` begins a run; `missing` gives the reason why it cannot, or ''. `needs_slurm`: not
-    without a cluster. A way that is `own` is one of slurm-ft's."""
+    """A recovery method. `start` starts a run, and `missing` returns why it cannot, or ''. `own` is true for slurm-ft's
+    methods."""
 
     name: str
     start: Callable[[World, Setting], Run]
@@ -227,27 +222,27 @@ class Way:
     own: bool = False
 
 
-def _own(
-    *options: str, hurt: Callable[[OwnRun, int], None] | None = None, inside: bool = False
+def _slurm_ft(
+    *options: str, inject: Callable[[SlurmFTRun, int], None] | None = None, in_container: bool = False
 ) -> Callable[[World, Setting], Run]:
-    """`inside`: its ranks are in containers."""
+    """Returns a function that starts a slurm-ft run with these options."""
 
     def start(world: World, setting: Setting) -> Run:
         folder = world.place()
-        image = images.make(RUNTIME, folder) if inside else None
+        image = images.make(RUNTIME, folder) if in_container else None
         common = ["--replicas", str(setting.replicas), "--run-dir", str(folder / "run"), *options]
-        # Benchmarks break a replica more often than a budget allows for.
+        # The benchmark kills replicas more often than the default restart budget allows.
         common += ["--restarts-in-place", "1000", "--restarts-by-step", "1000"]
         program = ["--", "python", TRAINER, *setting.arguments("torchft", folder / "log"), "--ours"]
         environ = {} if image is None else image.environ
         common += [] if image is None else [*image.options, f"--bind={HERE.parents[2]}"]
         if world.cluster is None:
-            run = OwnRun(folder, setting, ["slurm-ft", "run", "--cluster", "local", *common, *program], **environ)
+            run = SlurmFTRun(folder, setting, ["slurm-ft", "run", "--cluster", "local", *common, *program], **environ)
         else:
             submit = ["slurm-ft", "submit", "--local-run-dir", "--runs", str(folder / "runs"), "--time", "30"]
             environ = _cluster_only(world.cluster) | environ
-            run = OwnRun(folder, setting, [*submit, *common, *program], **environ)
-        run.hurt, run.cluster = hurt, world.cluster
+            run = SlurmFTRun(folder, setting, [*submit, *common, *program], **environ)
+        run.inject, run.cluster = inject, world.cluster
         return run
 
     return start
@@ -257,17 +252,17 @@ def _cluster_only(cluster: DevCluster) -> dict[str, str]:
     return {name: value for name, value in cluster.environ.items() if os.environ.get(name) != value and name != "PATH"}
 
 
-def _kill_agent(run: OwnRun, replica: int) -> None:
+def _kill_agent(run: SlurmFTRun, replica: int) -> None:
     os.kill(int(run.events(Kind.AGENT_JOINED, replica)[-1].data["agent_pid"]), signal.SIGKILL)
 
 
-def _kill_host(run: OwnRun, replica: int) -> None:
+def _kill_host(run: SlurmFTRun, replica: int) -> None:
     assert run.cluster is not None
     run.cluster.kill_host(str(run.events(Kind.AGENT_JOINED, replica)[-1].data["host"]))
 
 
-def _start_with_spares(world: World, setting: Setting, inside: bool = False) -> Run:
-    return _own("--spares", str(world.spares), hurt=_kill_host, inside=inside)(world, setting)
+def _start_with_spares(world: World, setting: Setting, in_container: bool = False) -> Run:
+    return _slurm_ft("--spares", str(world.spares), inject=_kill_host, in_container=in_container)(world, setting)
 
 
 def container_missing() -> str:
@@ -275,19 +270,19 @@ def container_missing() -> str:
 
 
 def keeper_missing() -> str:
-    """'' when this slurm-ft has a keeper to choose."""
+    """Returns why the keeper is unavailable, or ''."""
     if why := torchft_missing():
         return why
-    words = subprocess.run(["slurm-ft", "run", "--help"], env=ENVIRONMENT, capture_output=True, text=True).stdout
-    return "" if "--keeper" in words else "this slurm-ft has no keeper (`slurm-ft run --help` has no --keeper)"
+    output = subprocess.run(["slurm-ft", "run", "--help"], env=ENVIRONMENT, capture_output=True, text=True).stdout
+    return "" if "--keeper" in output else "this slurm-ft has no keeper (`slurm-ft run --help` has no --keeper)"
 
 
-# --- rivals ------------------------------------------------------------------------------------------------
+# --- other launchers ---
 
 
 def start_lighthouse(folder: Path) -> tuple[subprocess.Popen[Any], str]:
-    """A Lighthouse with slurm-ft's settings; its process and address. Raises RuntimeError, and leaves no process, when
-    it does not come up."""
+    """Starts a Lighthouse with slurm-ft's settings, and returns its process and address. Kills it and raises
+    RuntimeError if it does not start."""
     file, settings = folder / "lighthouse", Lighthouse()
     command = [
         sys.executable, "-m", "slurm_ft.controller.lighthouse", "--host", "127.0.0.1", "--address-file", str(file),
@@ -298,9 +293,9 @@ def start_lighthouse(folder: Path) -> tuple[subprocess.Popen[Any], str]:
     ]  # fmt: skip
     process = subprocess.Popen(command, env=ENVIRONMENT, start_new_session=True)
     with _killed_on_error(process):
-        give_up = time.monotonic() + LIGHTHOUSE_SECONDS
+        deadline = time.monotonic() + LIGHTHOUSE_SECONDS
         while not (file.exists() and file.read_text()):
-            if time.monotonic() > give_up or process.poll() is not None:
+            if time.monotonic() > deadline or process.poll() is not None:
                 raise RuntimeError("the Lighthouse did not come up")
             time.sleep(0.02)
         return process, file.read_text().strip()
@@ -317,7 +312,7 @@ def _killed_on_error(process: subprocess.Popen[Any]) -> Iterator[None]:
 
 
 def run_beside_lighthouse(folder: Path, setting: Setting, command: list[str], **environment: str) -> Run:
-    """A run with a Lighthouse of its own, which ends with it."""
+    """Starts a run and a Lighthouse that ends with it."""
     lighthouse, address = start_lighthouse(folder)
     with _killed_on_error(lighthouse):
         run = Run(folder, setting, command, TORCHFT_LIGHTHOUSE=address, **environment)
@@ -343,7 +338,7 @@ def start_torchrun(world: World, setting: Setting) -> Run:
 
 
 def ft_launcher() -> str | None:
-    """nvidia-resiliency-ext's launcher: NVRX_PYTHON names the Python of its environment, else this one's."""
+    """Returns the path of nvidia-resiliency-ext's launcher, next to NVRX_PYTHON or else on PATH."""
     python = os.environ.get("NVRX_PYTHON")
     return shutil.which(str(Path(python).with_name("ft_launcher"))) if python else shutil.which("ft_launcher")
 
@@ -369,9 +364,9 @@ def monarch_python() -> str:
 
 def monarch_missing() -> str:
     if "MONARCH_PYTHON" in os.environ:
-        return "" if Path(monarch_python()).exists() else "MONARCH_PYTHON is no file"
-    found = importlib.util.find_spec("monarch")
-    if not found:
+        return "" if Path(monarch_python()).exists() else "MONARCH_PYTHON does not exist"
+    spec = importlib.util.find_spec("monarch")
+    if not spec:
         return "no Monarch: pip install torchmonarch==0.7.0, or set MONARCH_PYTHON to its Python"
     return torchft_missing()
 
@@ -381,27 +376,27 @@ def start_monarch(world: World, setting: Setting) -> Run:
     task = {"replicas": setting.replicas, "trainer": setting.arguments("torchft", folder / "log")}
     (folder / "task.json").write_text(json.dumps(task))
     command = [monarch_python(), str(HERE / "monarch_runner.py"), str(folder)]
-    # Its default asks every 10 s whether a process lives; 0.1 s is the best that was seen to work.
+    # Monarch polls its processes every 10 s by default. 0.1 s was the shortest interval that worked.
     tuned = {"HYPERACTOR_MESH_SUPERVISION_POLL_FREQUENCY": "100ms"}
     return run_beside_lighthouse(folder, setting, command, **tuned)
 
 
 WAYS = (
-    Way("slurm-ft in place, keeper live", _own("--keeper", "live"), keeper_missing, own=True),
-    Way("slurm-ft in place, keeper snapshot", _own("--keeper", "snapshot"), keeper_missing, own=True),
-    Way("slurm-ft in place, peer", _own(), own=True),
-    Way("slurm-ft in place, peer, --no-zygote", _own("--no-zygote"), own=True),
-    Way("slurm-ft by step (agent killed)", _own(hurt=_kill_agent), own=True),
-    Way("slurm-ft by step, --stage", _own("--stage", "/tmp", hurt=_kill_agent), own=True),
-    Way("slurm-ft by step, --standby all", _own("--standby", "all", hurt=_kill_agent), own=True),
+    Way("slurm-ft in place, keeper live", _slurm_ft("--keeper", "live"), keeper_missing, own=True),
+    Way("slurm-ft in place, keeper snapshot", _slurm_ft("--keeper", "snapshot"), keeper_missing, own=True),
+    Way("slurm-ft in place, peer", _slurm_ft(), own=True),
+    Way("slurm-ft in place, peer, --no-zygote", _slurm_ft("--no-zygote"), own=True),
+    Way("slurm-ft by step (agent killed)", _slurm_ft(inject=_kill_agent), own=True),
+    Way("slurm-ft by step, --stage", _slurm_ft("--stage", "/tmp", inject=_kill_agent), own=True),
+    Way("slurm-ft by step, --standby all", _slurm_ft("--standby", "all", inject=_kill_agent), own=True),
     Way("slurm-ft spare (host killed)", _start_with_spares, needs_slurm=True, own=True),
     *(
         Way(f"{name}, in a container", start, container_missing, needs_slurm, own=True)
         for name, start, needs_slurm in (
-            ("slurm-ft in place, keeper live", _own("--keeper", "live", inside=True), False),
-            ("slurm-ft in place, peer", _own(inside=True), False),
-            ("slurm-ft by step (agent killed)", _own(hurt=_kill_agent, inside=True), False),
-            ("slurm-ft spare (host killed)", partial(_start_with_spares, inside=True), True),
+            ("slurm-ft in place, keeper live", _slurm_ft("--keeper", "live", in_container=True), False),
+            ("slurm-ft in place, peer", _slurm_ft(in_container=True), False),
+            ("slurm-ft by step (agent killed)", _slurm_ft(inject=_kill_agent, in_container=True), False),
+            ("slurm-ft spare (host killed)", partial(_start_with_spares, in_container=True), True),
         )
     ),
     Way("torchft, a Slurm job per replica", start_torchft_on_slurm, needs_slurm=True),

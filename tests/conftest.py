@@ -11,10 +11,10 @@ pytest_plugins = ["tests.diagnostics"]
 # Tests start thousands of Python processes. Without cached bytecode, each would compile slurm_ft again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
-# As in a rank (slurm_ft/agent/ranks.py): torch asks a nameserver at each connection.
+# As in a rank: torch does a DNS lookup for each connection, and a lost query must not cost 5 s.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:3")
 
-# A loaded machine is slow, and a failure must be the same when it is looked for again.
+# No deadline, because a loaded machine is slow. No randomness, so that failures are reproducible.
 hypothesis.settings.register_profile("slurm-ft", deadline=None, max_examples=50, derandomize=True)
 hypothesis.settings.load_profile("slurm-ft")
 
@@ -47,7 +47,7 @@ SLOW = (
     "cluster/test_mesh.py",
     "cluster/test_monarch.py",
     "cluster/test_network.py",
-    "cluster/test_rungs.py",
+    "cluster/test_restart_levels.py",
     "cluster/test_scripts.py",
     "cluster/test_site.py",
     "cluster/test_submitit_plugin.py",
@@ -58,7 +58,7 @@ SLOW = (
     "local/test_failover.py",
     "local/test_faults.py",
     "local/test_keeper.py",
-    "local/test_programs_of_others.py",
+    "local/test_unmodified_programs.py",
     "local/test_training_scripts.py",
     "local/test_weights.py",
     "native/test_gpu_check.py",
@@ -68,7 +68,7 @@ SLOW = (
     "train/test_titan.py",
     "train/test_titan_saves.py",
 )
-"""What only `scripts/test --all` runs: tests that take long, of promises at which a quicker test looks as well."""
+"""Tests that only `scripts/test --all` runs. They take long, and quicker tests cover the same features in part."""
 
 GROUPS = {
     # These create bridges and remove stale ones, which is not safe concurrently.

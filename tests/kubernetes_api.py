@@ -1,10 +1,10 @@
-"""A small API server for tests without a Kubernetes. It keeps what is made, tells watchers, and refuses in the words of
-a real one (tests/recorded/kubernetes, made by scripts/record_kubernetes).
+"""A fake Kubernetes API server. It stores objects, serves watches, and replays the error responses of a real server
+(tests/recorded/kubernetes, written by scripts/record_kubernetes).
 
     with KubernetesApi() as api:
-        api.refuse("quota")                  # the next POST is answered as by a server whose quota is full
-        ...                                  # a client of api.url makes the pod `r0`
-        api.become("r0", "running")          # it is now what was recorded of a running pod
+        api.refuse("quota")                  # the next POST fails because the quota is exhausted
+        ...                                  # a client of api.url creates the pod `r0`
+        api.become("r0", "running")          # the pod gets the recorded status of a running pod
         api.end_watches()
 """
 
@@ -29,25 +29,25 @@ Reply = tuple[int, dict[str, str], Object | str]
 
 
 def recorded(name: str, **replaced: str) -> Object:
-    """An answer of a real API server: status, headers, and body or events. `replaced`: words, by what stands there."""
+    """Returns a recorded response: status, headers, and body or events. `replaced` maps old strings to new ones."""
     text = (RECORDED / f"{name}.json").read_text()
     for old, new in replaced.items():
         text = text.replace(old, new)
-    found: Object = json.loads(text)
-    return found
+    resource: Object = json.loads(text)
+    return resource
 
 
 class KubernetesApi:
-    """All kinds of objects are kept alike, by their path. Nothing happens to them but what the test says."""
+    """Stores objects of any kind by path. They change only through requests and the methods below."""
 
     def __init__(self) -> None:
         self.objects: dict[str, Object] = {}
         self.logs: dict[str, str] = {}
-        """What the containers of a pod have printed, by the pod's name."""
+        """Container output by pod name."""
         self.asked: list[tuple[str, str]] = []
         """Method and path of each request."""
         self._refusals: dict[str, list[str]] = defaultdict(list)
-        self._events: list[tuple[int, str, str, Object]] = []  # version, path, type, the object then
+        self._events: list[tuple[int, str, str, Object]] = []  # version, path, event type, object at that version
         self._version, self._oldest, self._round = 1000, 0, 0
         self._changed = threading.Condition()
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), self._handler())
@@ -66,124 +66,132 @@ class KubernetesApi:
         self._server.shutdown()
         self._server.server_close()
 
-    # -- what a test says
+    # --- controls for tests ---
 
     def refuse(self, name: str, method: str = "POST", times: int = 1) -> None:
-        """The next requests of this method get the recorded answer."""
+        """Replays the recorded response `name` for the next `times` requests with this method."""
         self._refusals[method] += [name] * times
 
     def become(self, pod: str, name: str, namespace: str = "default") -> None:
-        """The pod has the status of the recorded one from now on, and is marked for its end if that one was."""
-        path, then = f"/api/v1/namespaces/{namespace}/pods/{pod}", recorded(name)["body"]
+        """Gives the pod the status and deletion timestamp of the recorded pod `name`."""
+        path, recording = f"/api/v1/namespaces/{namespace}/pods/{pod}", recorded(name)["body"]
         with self._changed:
-            found = self.objects[path]
-            leaving = {key: value for key, value in then["metadata"].items() if key.startswith("deletion")}
-            about = found["metadata"] | leaving
-            spec = {"nodeName": then["spec"]["nodeName"]} if "nodeName" in then["spec"] else {}
+            resource = self.objects[path]
+            deletion = {key: value for key, value in recording["metadata"].items() if key.startswith("deletion")}
+            metadata = resource["metadata"] | deletion
+            spec = {"nodeName": recording["spec"]["nodeName"]} if "nodeName" in recording["spec"] else {}
             self._put(
-                path, "MODIFIED", found | {"metadata": about, "status": then["status"], "spec": found["spec"] | spec}
+                path,
+                "MODIFIED",
+                resource | {"metadata": metadata, "status": recording["status"], "spec": resource["spec"] | spec},
             )
 
     def remove(self, path: str) -> None:
-        """Somebody else deletes an object."""
+        """Deletes an object, as another client would."""
         with self._changed:
             self._put(path, "DELETED", self.objects.pop(path))
 
     def end_watches(self) -> None:
-        """Watches end, as those of a real server do after some minutes."""
+        """Closes all watches, as a real server does after a few minutes."""
         with self._changed:
             self._round += 1
             self._changed.notify_all()
 
     def forget(self) -> None:
-        """Who watches from an earlier version on is told that it is gone."""
+        """Expires all resource versions, so that watches from them get 410 Gone."""
         with self._changed:
             self._version += 1
             self._oldest = self._version
         self.end_watches()
 
-    # -- answers
+    # --- request handlers ---
 
-    def answer(self, method: str, path: str, asked: dict[str, str], body: Object) -> Reply:
+    def answer(self, method: str, path: str, query: dict[str, str], body: Object) -> Reply:
         with self._changed:
             self.asked.append((method, path))
             if self._refusals[method]:
                 return _reply(recorded(self._refusals[method].pop(0)))
-            return getattr(self, f"_{method.lower()}")(path, asked, body)
+            return getattr(self, f"_{method.lower()}")(path, query, body)
 
-    def _post(self, path: str, asked: dict[str, str], body: Object) -> Reply:
+    def _post(self, path: str, query: dict[str, str], body: Object) -> Reply:
         name = body["metadata"]["name"]
         if f"{path}/{name}" in self.objects:
             return _reply(recorded("exists", first=name))
         namespace = path.split("/namespaces/")[-1].split("/")[0] if "/namespaces/" in path else ""
-        made = {"namespace": namespace, "uid": f"uid-{self._version}", "creationTimestamp": _now()}
+        defaults = {"namespace": namespace, "uid": f"uid-{self._version}", "creationTimestamp": _now()}
         status = {"status": recorded("created")["body"]["status"]} if path.endswith("/pods") else {}
-        return 201, {}, self._put(f"{path}/{name}", "ADDED", status | body | {"metadata": made | body["metadata"]})
+        return 201, {}, self._put(f"{path}/{name}", "ADDED", status | body | {"metadata": defaults | body["metadata"]})
 
-    def _get(self, path: str, asked: dict[str, str], body: Object) -> Reply:
+    def _get(self, path: str, query: dict[str, str], body: Object) -> Reply:
         if path in self.objects:
             return 200, {}, self.objects[path]
-        if _names_one(path):
+        if _is_object_path(path):
             return _reply(recorded("unknown", nobody=path.rpartition("/")[2]))
-        chosen = [
-            one for known, one in sorted(self.objects.items()) if _collection(known) == path and _fits(one, asked)
+        items = [
+            item
+            for known, item in sorted(self.objects.items())
+            if _collection(known) == path and _matches_selectors(item, query)
         ]
-        about: Object = {"resourceVersion": str(self._version)}
-        first, limit = int(asked.get("continue", 0)), int(asked.get("limit", 0)) or len(chosen)
-        if len(chosen) > first + limit:
-            about |= {"continue": str(first + limit), "remainingItemCount": len(chosen) - first - limit}
-        return 200, {}, {"kind": "List", "apiVersion": "v1", "metadata": about, "items": chosen[first : first + limit]}
+        metadata: Object = {"resourceVersion": str(self._version)}
+        first, limit = int(query.get("continue", 0)), int(query.get("limit", 0)) or len(items)
+        if len(items) > first + limit:
+            metadata |= {"continue": str(first + limit), "remainingItemCount": len(items) - first - limit}
+        return (
+            200,
+            {},
+            {"kind": "List", "apiVersion": "v1", "metadata": metadata, "items": items[first : first + limit]},
+        )
 
-    def _patch(self, path: str, asked: dict[str, str], body: Object) -> Reply:
+    def _patch(self, path: str, query: dict[str, str], body: Object) -> Reply:
         if path not in self.objects:
             return _reply(recorded("unknown", nobody=path.rpartition("/")[2]))
         return 200, {}, self._put(path, "MODIFIED", _merged(self.objects[path], body))
 
-    def _delete(self, path: str, asked: dict[str, str], body: Object) -> Reply:
-        """A pod that is marked for its end and still there is on a dead node: only force removes it."""
+    def _delete(self, path: str, query: dict[str, str], body: Object) -> Reply:
+        """A pod that remains after its deletion timestamp was set is on a dead node. Only force removes it."""
         if path not in self.objects:
             return _reply(recorded("unknown", nobody=path.rpartition("/")[2]))
-        found = self.objects[path]
-        forced = str(asked.get("gracePeriodSeconds", body.get("gracePeriodSeconds", ""))) == "0"
-        if "deletionTimestamp" in found["metadata"] and not forced:
-            return 200, {}, found
+        resource = self.objects[path]
+        forced = str(query.get("gracePeriodSeconds", body.get("gracePeriodSeconds", ""))) == "0"
+        if "deletionTimestamp" in resource["metadata"] and not forced:
+            return 200, {}, resource
         if not forced:
-            found = self._put(path, "MODIFIED", _merged(found, {"metadata": {"deletionTimestamp": _now()}}))
+            resource = self._put(path, "MODIFIED", _merged(resource, {"metadata": {"deletionTimestamp": _now()}}))
         del self.objects[path]
-        self._put(path, "DELETED", found)
-        return 200, {}, found
+        self._put(path, "DELETED", resource)
+        return 200, {}, resource
 
-    def _put(self, path: str, kind: str, found: Object) -> Object:
-        """Keep an object as it is from now on, and tell those who watch."""
+    def _put(self, path: str, kind: str, resource: Object) -> Object:
+        """Stores a new version of an object and notifies the watches."""
         self._version += 1
-        found = _merged(found, {"metadata": {"resourceVersion": str(self._version)}})
+        resource = _merged(resource, {"metadata": {"resourceVersion": str(self._version)}})
         if kind != "DELETED":
-            self.objects[path] = found
-        self._events.append((self._version, path, kind, found))
+            self.objects[path] = resource
+        self._events.append((self._version, path, kind, resource))
         self._changed.notify_all()
-        return found
+        return resource
 
-    def watched(self, path: str, asked: dict[str, str]) -> Iterator[Object]:
-        """The events after a version, until the watch ends."""
-        version, ends = int(asked.get("resourceVersion") or 0), time.monotonic() + int(asked.get("timeoutSeconds", 300))
+    def watched(self, path: str, query: dict[str, str]) -> Iterator[Object]:
+        """Yields the events after the requested version until the watch ends."""
+        version, ends = int(query.get("resourceVersion") or 0), time.monotonic() + int(query.get("timeoutSeconds", 300))
         with self._changed:
             self.asked.append(("WATCH", path))
-            this, gone = self._round, version < self._oldest
+            watch_round, gone = self._round, version < self._oldest
         if gone:
             yield from recorded("watch-gone")["events"]
             return
         while True:
             with self._changed:
-                news = [event for event in self._events if event[0] > version]
-                if not news:
-                    if self._round != this or (left := ends - time.monotonic()) <= 0:
+                events = [event for event in self._events if event[0] > version]
+                if not events:
+                    if self._round != watch_round or (left := ends - time.monotonic()) <= 0:
                         return
                     self._changed.wait(left)
                     continue
-            version = news[-1][0]
-            for _, where, kind, found in news:
-                if _collection(where) == path and _fits(found, asked):
-                    yield {"type": kind, "object": found}
+            version = events[-1][0]
+            for _, where, kind, resource in events:
+                if _collection(where) == path and _matches_selectors(resource, query):
+                    yield {"type": kind, "object": resource}
 
     def _handler(api) -> type[BaseHTTPRequestHandler]:
         class Handler(BaseHTTPRequestHandler):
@@ -191,16 +199,16 @@ class KubernetesApi:
 
             def serve(self) -> None:
                 url = urlsplit(self.path)
-                asked = {key: values[-1] for key, values in parse_qs(url.query).items()}
+                query = {key: values[-1] for key, values in parse_qs(url.query).items()}
                 text = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-                if asked.get("watch") in ("1", "true", "True"):
-                    self.stream(url.path, asked)
+                if query.get("watch") in ("1", "true", "True"):
+                    self.stream(url.path, query)
                 elif url.path.endswith("/log"):
                     self.send(200, {"Content-Type": "text/plain"}, api.logs.get(url.path.split("/")[-2], "").encode())
                 else:
-                    status, headers, found = api.answer(self.command, url.path, asked, json.loads(text or "{}"))
-                    said = found if isinstance(found, str) else json.dumps(found)
-                    self.send(status, {"Content-Type": JSON} | headers, said.encode())
+                    status, headers, resource = api.answer(self.command, url.path, query, json.loads(text or "{}"))
+                    output = resource if isinstance(resource, str) else json.dumps(resource)
+                    self.send(status, {"Content-Type": JSON} | headers, output.encode())
 
             do_GET = do_POST = do_PATCH = do_DELETE = serve
 
@@ -211,19 +219,19 @@ class KubernetesApi:
                 self.end_headers()
                 self.wfile.write(text)
 
-            def stream(self, path: str, asked: dict[str, str]) -> None:
+            def stream(self, path: str, query: dict[str, str]) -> None:
                 self.send_response(200)
                 self.send_header("Content-Type", JSON)
                 self.send_header("Transfer-Encoding", "chunked")
                 self.end_headers()
-                for event in api.watched(path, asked):
+                for event in api.watched(path, query):
                     self.write_chunk(json.dumps(event).encode() + b"\n")
                 self.write_chunk(b"")
 
             def write_chunk(self, text: bytes) -> None:
                 self.wfile.write(f"{len(text):x}\r\n".encode() + text + b"\r\n")
 
-            def log_message(self, *words: object) -> None:
+            def log_message(self, *args: object) -> None:
                 pass
 
         return Handler
@@ -233,26 +241,26 @@ def _reply(answer: Object) -> Reply:
     return answer["status"], answer["headers"], answer["body"]
 
 
-def _names_one(path: str) -> bool:
-    """Is this the path of one object, there or not, and not of all of its kind?"""
-    words = path.strip("/").split("/")
-    words = words[2:] if words[0] == "api" else words[3:]
-    return len(words[2:] if words[0] == "namespaces" and len(words) > 2 else words) > 1
+def _is_object_path(path: str) -> bool:
+    """Returns whether the path names a single object rather than a collection."""
+    parts = path.strip("/").split("/")
+    parts = parts[2:] if parts[0] == "api" else parts[3:]
+    return len(parts[2:] if parts[0] == "namespaces" and len(parts) > 2 else parts) > 1
 
 
 def _collection(path: str) -> str:
     return path.rpartition("/")[0]
 
 
-def _fits(found: Object, asked: dict[str, str]) -> bool:
-    """Label and field selectors, as far as they say that something equals something."""
-    labels = found["metadata"].get("labels", {})
-    wanted = [one.partition("=") for one in asked.get("labelSelector", "").split(",") if one]
+def _matches_selectors(resource: Object, query: dict[str, str]) -> bool:
+    """Supports only equality in label and field selectors."""
+    labels = resource["metadata"].get("labels", {})
+    wanted = [item.partition("=") for item in query.get("labelSelector", "").split(",") if item]
     names = [
-        one.partition("=")[2] for one in asked.get("fieldSelector", "").split(",") if one.startswith("metadata.name")
+        item.partition("=")[2] for item in query.get("fieldSelector", "").split(",") if item.startswith("metadata.name")
     ]
     return all(labels.get(key) == value.lstrip("=") for key, _, value in wanted) and all(
-        found["metadata"]["name"] == name.lstrip("=") for name in names
+        resource["metadata"]["name"] == name.lstrip("=") for name in names
     )
 
 

@@ -1,7 +1,7 @@
-"""What /proc says of another process, for tests.
+"""Reads the state of other processes from /proc.
 
-After a SIGKILL the kernel needs a moment: wait until a process is gone (`wait_until(lambda: not lives(pid))`), and
-assert it at once only where the code under test has waited for that end itself.
+SIGKILL is asynchronous. Use `wait_until(lambda: not lives(pid))`, unless the code under test has already waited for the
+process to exit.
 """
 
 from pathlib import Path
@@ -13,7 +13,7 @@ def stat(pid: int) -> list[str]:
 
 
 def state(pid: int) -> str:
-    """'R', 'S', 'T', 'Z', ... as proc(5) has them."""
+    """Returns the state letter of proc(5), such as R, S, T or Z."""
     return stat(pid)[0]
 
 
@@ -22,7 +22,7 @@ def parent(pid: int) -> int:
 
 
 def lives(pid: int) -> bool:
-    """Does this process run? One that has ended and is not reaped yet does not."""
+    """Returns whether the process exists and is not a zombie."""
     try:
         return state(pid) not in "ZX"
     except OSError:

@@ -44,11 +44,11 @@ async def until(condition: Callable[[], T], seconds: float = 10.0, what: str = "
     return value
 
 
-def run(story: Awaitable[None]) -> None:
+def run(coroutine: Awaitable[None]) -> None:
     """Run a coroutine in a new event loop, with a timeout."""
 
-    async def within() -> None:
+    async def with_timeout() -> None:
         async with asyncio.timeout(TIMEOUT):
-            await story
+            await coroutine
 
-    asyncio.run(within())
+    asyncio.run(with_timeout())

@@ -1,4 +1,4 @@
-"""scripts/install_centre: what it makes works where it stands, and its removal leaves nothing."""
+"""scripts/install_centre: the installation is relocatable, and its removal leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -31,9 +31,7 @@ def test_it_has_a_lighthouse_and_no_torch(centre: Path, tmp_path: Path) -> None:
     assert "No module named 'torch'" in run(python, "-c", "import torch", folder=tmp_path, code=1).stderr
 
 
-def test_the_sample_of_the_sites_settings_becomes_the_sites_file(
-    centre: Path, module_system: ModuleSystem, tmp_path: Path
-) -> None:
+def test_sample_config_works_as_the_site_config(centre: Path, module_system: ModuleSystem, tmp_path: Path) -> None:
     sample = centre / "etc" / "slurm-ft" / "config.toml.sample"
     site = sample.with_suffix("")
     site.write_text(f'qos = "centre"\n{sample.read_text()}')
@@ -43,7 +41,7 @@ def test_the_sample_of_the_sites_settings_becomes_the_sites_file(
     assert f"# {site}\n" in next(line + "\n" for line in out.splitlines() if line.startswith('qos = "centre"'))
 
 
-def test_the_samples_find_the_installation_that_they_are_part_of(centre: Path, tmp_path: Path) -> None:
+def test_sample_prolog_finds_its_installation(centre: Path, tmp_path: Path) -> None:
     share = centre / "share" / "slurm-ft"
     assert sorted(path.name for path in share.iterdir()) == ["epilog.sh", "prolog.sh", "slurm-ft.nhc"]
     prolog = tmp_path / "prolog.sh"
@@ -73,12 +71,12 @@ echo "${SLURM_FT_ROOT-gone}"
 [ "$before" = "$PATH|$MANPATH|$XDG_DATA_DIRS" ] && echo "as before"
 """
     out = module_system.shell(lines, centre / "share" / "modulefiles", tmp_path)
-    # One empty entry or two (Lmod): both stand for the system's own pages.
+    # Lmod writes two empty entries instead of one. Both mean the system's man path.
     loaded = f"{centre}|{centre}/share/man:|{centre}/share:/usr/local/share:/usr/share\n"
     assert out.replace("::", ":") == f"{VERSION}{loaded}gone\nas before\n"
 
 
-def test_what_a_user_has_in_the_variables_stays(centre: Path, module_system: ModuleSystem, tmp_path: Path) -> None:
+def test_unload_preserves_the_users_variables(centre: Path, module_system: ModuleSystem, tmp_path: Path) -> None:
     lines = """
 export MANPATH=/opt/man XDG_DATA_DIRS=/usr/share:/opt/share
 module load slurm-ft
@@ -90,7 +88,7 @@ for entry in $(echo "$MANPATH:$XDG_DATA_DIRS" | tr : " "); do echo "$entry"; don
     )
 
 
-def test_help_and_whatis_are_there(centre: Path, module_system: ModuleSystem, tmp_path: Path) -> None:
+def test_module_help_and_whatis(centre: Path, module_system: ModuleSystem, tmp_path: Path) -> None:
     lines = "module help slurm-ft 2>&1; module whatis slurm-ft 2>&1"
     out = module_system.shell(lines, centre / "share" / "modulefiles", tmp_path)
     assert "exec slurm-ft run -- python train.py" in out
@@ -106,14 +104,14 @@ def test_man_finds_the_pages_of_the_module(centre: Path, module_system: ModuleSy
 
 
 def installed(prefix: Path, *modules: Path) -> None:
-    """A stand-in for an installation: what the removal looks at."""
+    """Creates a fake installation with the files that --remove reads."""
     for path in (*modules, prefix / "venv" / "pyvenv.cfg"):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.touch()
     (prefix / ".slurm-ft-centre").write_text("".join(f"{path}\n" for path in modules))
 
 
-def test_removal_takes_the_folder_and_its_modulefiles_and_no_other(tmp_path: Path) -> None:
+def test_remove_deletes_only_the_prefix_and_its_modulefiles(tmp_path: Path) -> None:
     modules = tmp_path / "modules" / "slurm-ft"
     installed(tmp_path / "0.1", modules / "0.1", modules / "0.1.lua")
     (modules / "0.2").touch()
@@ -121,12 +119,12 @@ def test_removal_takes_the_folder_and_its_modulefiles_and_no_other(tmp_path: Pat
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["0.2", "modules", "slurm-ft"]
 
 
-def test_a_folder_that_is_not_ours_is_neither_removed_nor_installed_into(tmp_path: Path) -> None:
+def test_foreign_directory_is_neither_removed_nor_installed_into(tmp_path: Path) -> None:
     (tmp_path / "theirs").mkdir()
     (tmp_path / "theirs" / "file").touch()
     for flags in (("--remove",), ()):
-        done = run(INSTALL, "--prefix", str(tmp_path / "theirs"), *flags, folder=tmp_path, code=1)
-        assert "error: " in done.stderr and "hint: " in done.stderr
+        result = run(INSTALL, "--prefix", str(tmp_path / "theirs"), *flags, folder=tmp_path, code=1)
+        assert "error: " in result.stderr and "hint: " in result.stderr
     assert (tmp_path / "theirs" / "file").exists()
 
 

@@ -1,5 +1,5 @@
-"""What a person does who has only the docs: a centre's installation, a module, a template, a real job that loses a
-host, and reading what happened. The job is submitted under Environment Modules and read under Lmod."""
+"""End to end, as documented: install, load the module, copy a template, lose a node in a real job, and read the report.
+The job is submitted under Environment Modules and inspected under Lmod."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def module_systems() -> tuple[ModuleSystem, ModuleSystem]:
     return environment_modules(), lmod()
 
 
-def test_install_load_copy_submit_lose_a_host_and_read_what_happened(
+def test_install_submit_lose_a_node_and_read_the_report(
     centre: Path, module_systems: tuple[ModuleSystem, ModuleSystem], devcluster: DevCluster, tmp_path: Path
 ) -> None:
     shutil.copy(ROOT / "tests" / "cluster" / "programs" / "steps.py", tmp_path / "train.py")
@@ -42,19 +42,19 @@ def test_install_load_copy_submit_lose_a_host_and_read_what_happened(
     ).strip()
     run = tmp_path / "runs" / f"any_script-{job}"
 
-    def found(kind: Kind, replica: int) -> list[Event]:
+    def events(kind: Kind, replica: int) -> list[Event]:
         return [e for e in event_log.read(run / "events.jsonl") if (e.kind, e.replica) == (kind, replica)]
 
-    wait_until(lambda: found(Kind.PROGRESSED, 0) and found(Kind.PROGRESSED, 1), 60, "both replicas train")
-    dead = found(Kind.AGENT_JOINED, 1)[-1].data["host"]
+    wait_until(lambda: events(Kind.PROGRESSED, 0) and events(Kind.PROGRESSED, 1), 60, "both replicas train")
+    dead = events(Kind.AGENT_JOINED, 1)[-1].data["host"]
     devcluster.kill_host(dead)
     try:
         out = shell(second, "slurm-ft status --follow >followed; echo code $?; slurm-ft report; slurm-ft explain 1")
     finally:
         devcluster.revive_host(dead)
-    spare = found(Kind.HOST_REPLACED, 1)[-1].data["spare"]
+    spare = events(Kind.HOST_REPLACED, 1)[-1].data["spare"]
     assert "code 0\n" in out
     assert "(on a spare node)" in out
     assert f"spare node {spare} replaces {dead}" in (tmp_path / "followed").read_text()
-    # Slurm's word or the silence of the agent, whichever came first.
+    # Either Slurm or the missing heartbeat reports the failure first.
     assert f"first failure of replica 1: the agent on {dead}" in out or f"Node failure on {dead}" in out

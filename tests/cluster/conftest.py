@@ -1,4 +1,4 @@
-"""A real Slurm for the tests of this folder: started once, gone with the test process, whatever ends it."""
+"""A real Slurm that starts once and exits with the test process, even if that is killed."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="session")
 def slurm_root(pytestconfig: pytest.Config) -> str:
-    """The Slurm to test with, other than the machine's own (scripts/slurm_matrix); else ''."""
+    """The prefix of the Slurm release to test (scripts/slurm_matrix), or '' for the installed one."""
     return str(pytestconfig.getoption("--slurm-root"))
 
 
@@ -39,7 +39,7 @@ def slurm_programs(slurm_root: str) -> None:
 
 @pytest.fixture
 def short_folder(slurm_programs: None) -> Iterator[Path]:
-    """A place with a path short enough for sockets; a cluster that a test left there is ended."""
+    """A directory whose path is short enough for Unix sockets. Stops any cluster that the test leaves there."""
     parent = Path(tempfile.mkdtemp(prefix="sft-", dir="/tmp"))
     yield parent / "c"
     DevCluster(folder=parent / "c").down(grace=0)
@@ -48,7 +48,7 @@ def short_folder(slurm_programs: None) -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def devcluster(slurm_programs: None, slurm_root: str) -> Iterator[DevCluster]:
-    """Four hosts with four pretended GPUs each. A test that kills a host revives it."""
+    """Four nodes with four fake GPUs each. A test that kills a node must revive it."""
     parent = Path(tempfile.mkdtemp(prefix="sft-", dir="/tmp"))
     shape: dict[str, Any] = {"hosts": 4, "gpus": 4, "node_timeout": 5, "slurm_root": slurm_root}
     with DevCluster(folder=parent / "c", die_with=os.getpid(), **shape) as cluster:

@@ -25,7 +25,7 @@ def slurm(devcluster: DevCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
 
 
-def test_a_run_in_a_job_is_submitted_awaited_and_attached_by_its_job_id(slurm: None, tmp_path: Path) -> None:
+def test_submit_wait_and_attach_by_job_id(slurm: None, tmp_path: Path) -> None:
     runs = tmp_path / "runs"
     with slurm_ft.Cluster(runs=runs, shared=True, partition="dev", time=5, exclusive=True) as cluster:
         run = cluster.submit(RunSpec("api", ReplicaSpec((sys.executable, STEPS, "5")), 2))
@@ -39,7 +39,7 @@ def test_a_run_in_a_job_is_submitted_awaited_and_attached_by_its_job_id(slurm: N
     assert "#SBATCH --partition=dev" in script and "#SBATCH --exclusive" in script
 
 
-def test_what_slurm_refuses_is_said_in_its_words(slurm: None, tmp_path: Path) -> None:
+def test_rejected_job_raises_with_slurms_message(slurm: None, tmp_path: Path) -> None:
     cluster = slurm_ft.Cluster("slurm", runs=tmp_path, shared=True, partition="none-such")
     with pytest.raises(UsageError, match=r"[Pp]artition"):
         cluster.submit(RunSpec("api", ReplicaSpec(("true",))))

@@ -1,5 +1,5 @@
-"""A training whose ranks are in containers, on a real Slurm: it loses a rank, an agent and a host, is repaired at the
-rungs at which it is repaired without containers, and goes on from memory that has outlived its ranks."""
+"""Ranks in containers on a real Slurm. The run loses a rank, an agent and a node, recovers at the usual restart levels,
+and resumes from the keeper's memory."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ def image(request: pytest.FixtureRequest, devcluster: DevCluster, tmp_path: Path
     conf.unlink()
 
 
-def _went_on_from(job: Job, replica: int, attempt: int) -> int:
-    """The step from which the keeper's memory had an attempt go on."""
+def _resumed_step(job: Job, replica: int, attempt: int) -> int:
+    """Returns the step that an attempt restored from the keeper."""
     log = job.run / "replicas" / str(replica) / f"attempt_{attempt}" / "0.log"
-    found = wait_until_found(log, r"goes on from step (\d+)")
-    return int(found[1])
+    match = wait_for_match(log, r"resumes from step (\d+)")
+    return int(match[1])
 
 
-def wait_until_found(log: Path, pattern: str) -> re.Match[str]:
+def wait_for_match(log: Path, pattern: str) -> re.Match[str]:
     wait_until(lambda: log.exists() and re.search(pattern, log.read_text()), 30, f"{log} has {pattern}")
-    found = re.search(pattern, log.read_text())
-    assert found is not None
-    return found
+    match = re.search(pattern, log.read_text())
+    assert match is not None
+    return match
 
 
-def test_a_rank_an_agent_and_a_host_are_lost_and_repaired_as_without_containers(
+def test_rank_agent_and_node_failures_recover_in_containers(
     submit, devcluster: DevCluster, image: Image, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in image.environ.items():
@@ -55,12 +55,12 @@ def test_a_rank_an_agent_and_a_host_are_lost_and_repaired_as_without_containers(
     job: Job = submit("--replicas", "3", "--spares", "1", "--keeper", "live", *image.options, *program)
     for replica in (0, 1, 2):
         job.until(Kind.PROGRESSED, replica)
-        assert _went_on_from(job, replica, 1) == 0
+        assert _resumed_step(job, replica, 1) == 0
     job.kill_rank(0)
     job.kill_agent(1)
     for replica in (0, 1):
         job.until(Kind.PROGRESSED, replica, lambda event: event.data["attempt"] == 2)
-        assert _went_on_from(job, replica, 2) > 0
+        assert _resumed_step(job, replica, 2) > 0
     assert job.events(Kind.RANKS_STARTED, 0)[-1].data["rung"] == "in place"
     assert [event.data["step"] for event in job.events(Kind.STEP_LAUNCHED, 1)] == [1, 2]
     dead = job.events(Kind.AGENT_JOINED, 2)[-1].data["host"]

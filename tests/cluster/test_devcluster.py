@@ -1,4 +1,4 @@
-"""The devcluster on real daemons: what it starts, what it kills, and that it leaves nothing."""
+"""The devcluster with real daemons: startup, node failures and cleanup."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from tests.waiting import wait_until
 
 PROGRAM = [sys.executable, "-m", "slurm_ft.testing.devcluster"]
 
-# A job whose processes try to get away: other sessions, double forks, cleared environments, a client on the head.
-# The fraction tells our sleepers from those of the same test in another process.
-OURS = f".{os.getpid()}"
+# A job whose processes escape tracking with new sessions, double forks and cleared environments. TAG
+# distinguishes its sleep processes from those of a concurrent test run.
+TAG = f".{os.getpid()}"
 JOB = f"""#!/bin/bash
 #SBATCH --nodes=4 --no-kill --exclusive --output=/dev/null
-srun --overlap --exact -N1 -n1 -w node3 --mem=0 sleep 1001{OURS} &
-srun --overlap --exact -N1 -n1 -w node3 --mem=0 bash -c '(env -i setsid sleep 1002{OURS} &); exec sleep 1003{OURS}' &
-env -i setsid sleep 1004{OURS} &
+srun --overlap --exact -N1 -n1 -w node3 --mem=0 sleep 1001{TAG} &
+srun --overlap --exact -N1 -n1 -w node3 --mem=0 bash -c '(env -i setsid sleep 1002{TAG} &); exec sleep 1003{TAG}' &
+env -i setsid sleep 1004{TAG} &
 wait
 """
 
@@ -40,24 +40,24 @@ def invoke(*arguments: str | Path) -> Result:
 
 
 def slurm(cluster: DevCluster, *command: str, text: str | None = None) -> str:
-    done = subprocess.run(
+    result = subprocess.run(
         command, env=cluster.environ, input=text, capture_output=True, text=True, timeout=30, check=True
     )
-    return done.stdout
+    return result.stdout
 
 
 def sleepers() -> dict[str, int]:
-    """Pids of the sleep processes of JOB, by their argument; found without the code under test."""
-    found = {}
-    for place in Path("/proc").iterdir():
-        if place.name.isdigit():
+    """Returns the pids of JOB's sleep processes by argument, without using the code under test."""
+    pids = {}
+    for path in Path("/proc").iterdir():
+        if path.name.isdigit():
             try:
-                words = (place / "cmdline").read_bytes().split(b"\0")
+                argv = (path / "cmdline").read_bytes().split(b"\0")
             except OSError:
                 continue
-            if words[0].endswith(b"sleep") and words[1].endswith(OURS.encode()):
-                found[words[1].decode().removesuffix(OURS)] = int(place.name)
-    return found
+            if argv[0].endswith(b"sleep") and argv[1].endswith(TAG.encode()):
+                pids[argv[1].decode().removesuffix(TAG)] = int(path.name)
+    return pids
 
 
 @pytest.fixture
@@ -84,28 +84,28 @@ def test_up_run_down(short_folder: Path) -> None:
 
     exports = invoke("env", "--folder", short_folder).stdout
     shell = f"{exports}\nsrun -N2 --gpus-per-node=2 bash -c 'echo $SLURMD_NODENAME $ROCR_VISIBLE_DEVICES'"
-    said = subprocess.run(["bash", "-c", shell], capture_output=True, text=True, timeout=30, check=True).stdout
-    assert sorted(said.splitlines()) == ["node1 0,1", "node2 0,1"]
+    output = subprocess.run(["bash", "-c", shell], capture_output=True, text=True, timeout=30, check=True).stdout
+    assert sorted(output.splitlines()) == ["node1 0,1", "node2 0,1"]
     assert "node2 idle" in invoke("status", "--folder", short_folder).stdout
     assert invoke("run", "--folder", short_folder, "--", "sh", "-c", "exit 7").exit_code == 7
 
-    found = DevCluster(folder=short_folder).processes()
-    assert {"munged", "slurmctld", "slurmd", "init"} <= {process.role for process in found}
+    running = DevCluster(folder=short_folder).processes()
+    assert {"munged", "slurmctld", "slurmd", "init"} <= {process.role for process in running}
     assert invoke("down", "--folder", short_folder).exit_code == 0
-    assert not any(lives(process.pid) for process in found)
+    assert not any(lives(process.pid) for process in running)
     assert not short_folder.exists()
-    assert invoke("down", "--folder", short_folder).exit_code == 0  # nothing to end is no error
+    assert invoke("down", "--folder", short_folder).exit_code == 0  # down is idempotent
 
 
-def test_run_without_a_cluster_brings_its_own(short_folder: Path) -> None:
+def test_run_starts_a_temporary_cluster(short_folder: Path) -> None:
     command = ["--hosts", "1", "--folder", short_folder, "--", "srun", "sh", "-c", "kill -9 $$"]
     assert invoke("run", *command).exit_code == 128 + signal.SIGKILL
     assert not short_folder.exists()
 
 
 def test_status_without_a_cluster(short_folder: Path) -> None:
-    answer = invoke("status", "--folder", short_folder)
-    assert answer.exit_code == 2 and "no devcluster" in answer.output
+    result = invoke("status", "--folder", short_folder)
+    assert result.exit_code == 2 and "no devcluster" in result.output
 
 
 def test_help_shows_examples() -> None:
@@ -117,10 +117,10 @@ def test_help_shows_examples() -> None:
 # -- hosts
 
 
-def test_a_killed_host_loses_all_its_processes_and_comes_back(devcluster: DevCluster, job: str) -> None:
+def test_killed_node_loses_all_processes_and_can_be_revived(devcluster: DevCluster, job: str) -> None:
     before = sleepers()
     killed = devcluster.kill_host("node3")
-    assert sorted(sleepers()) == ["1004"]  # what escaped on node3 is dead, what escaped on node1 lives
+    assert sorted(sleepers()) == ["1004"]  # only the escaped process on node1 survives
     assert {before["1001"], before["1002"], before["1003"]} < {process.pid for process in killed}
     assert {"slurmd", "slurmstepd", "init"} <= {process.role for process in killed}
     assert devcluster.processes("node3") == []
@@ -135,16 +135,14 @@ def test_a_killed_host_loses_all_its_processes_and_comes_back(devcluster: DevClu
     assert slurm(devcluster, "srun", "-w", "node3", "printenv", "SLURMD_NODENAME") == "node3\n"
 
 
-def test_a_killed_head_host_takes_its_clients_along(devcluster: DevCluster, job: str) -> None:
+def test_killing_the_batch_node_kills_its_srun_clients(devcluster: DevCluster, job: str) -> None:
     killed = devcluster.kill_host("node1")
     assert {"srun", "slurm_script"} <= {process.name for process in killed}
     assert sorted(sleepers()) == ["1001", "1002", "1003"]
     devcluster.revive_host("node1")
 
 
-def test_a_host_that_comes_back_does_not_wait_for_the_end_of_a_job_that_was_cancelled(
-    devcluster: DevCluster, job: str
-) -> None:
+def test_revived_node_does_not_wait_for_a_cancelled_job(devcluster: DevCluster, job: str) -> None:
     devcluster.kill_host("node2")
     slurm(devcluster, "scancel", job)
     devcluster.revive_host("node2")
@@ -165,7 +163,7 @@ def test_hosts_that_cannot_be_killed_or_revived(devcluster: DevCluster) -> None:
         devcluster.revive_host("node4")
 
 
-def test_a_shell_with_the_environment_is_not_the_clusters(devcluster: DevCluster) -> None:
+def test_shell_with_the_clusters_environment_is_not_a_cluster_process(devcluster: DevCluster) -> None:
     with subprocess.Popen(["sleep", "100"], env=devcluster.environ) as shell:
         assert shell.pid not in {process.pid for process in devcluster.processes()}
         shell.kill()
@@ -174,7 +172,7 @@ def test_a_shell_with_the_environment_is_not_the_clusters(devcluster: DevCluster
 # -- crashes
 
 
-def test_down_ends_all_jobs_and_what_escaped(short_folder: Path) -> None:
+def test_down_kills_jobs_and_escaped_processes(short_folder: Path) -> None:
     cluster = DevCluster(folder=short_folder)
     cluster.up()
     slurm(cluster, "sbatch", text=JOB)
@@ -226,29 +224,29 @@ def test_a_stale_folder_is_used_again(short_folder: Path) -> None:
         assert cluster.states() == {"node1": "idle"}
 
 
-# -- refusals
+# --- error handling ---
 
 
 def test_a_taken_port_is_replaced(short_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         real: Callable[[int], list[int]] = config.choose_ports
-        answers = [[taken.getsockname()[1], *real(1)], [*real(1), taken.getsockname()[1]], real(2)]
-        monkeypatch.setattr(config, "choose_ports", lambda count: answers.pop(0))
+        port_choices = [[taken.getsockname()[1], *real(1)], [*real(1), taken.getsockname()[1]], real(2)]
+        monkeypatch.setattr(config, "choose_ports", lambda count: port_choices.pop(0))
         with DevCluster(hosts=1, folder=short_folder) as cluster:
             assert cluster.states() == {"node1": "idle"}
-    assert answers == []
+    assert port_choices == []
 
 
 def test_missing_programs_are_named(short_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(config, "SYSTEM_FOLDERS", ())
     monkeypatch.setenv("PATH", "/nowhere")
-    answer = invoke("up", "--folder", short_folder)
-    assert answer.exit_code == 97
-    assert "not installed on this machine: munged, slurmctld" in answer.output
-    assert "apt-get install slurmctld" in answer.output
+    result = invoke("up", "--folder", short_folder)
+    assert result.exit_code == 97
+    assert "not installed on this machine: munged, slurmctld" in result.output
+    assert "apt-get install slurmctld" in result.output
 
 
-def test_a_daemon_that_fails_is_quoted(short_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_daemon_failure_includes_its_log(short_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(config, "slurm_conf", lambda *_: "ClusterName=broken\n")
     cluster = DevCluster(folder=short_folder)
     with pytest.raises(LaunchError, match=r"(slurmctld|node.) ended while") as caught:
@@ -258,7 +256,7 @@ def test_a_daemon_that_fails_is_quoted(short_folder: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(
-    ("make", "words"),
+    ("make", "text"),
     [
         (lambda path: (path.mkdir(), (path / "thesis.tex").touch()), "is not a devcluster"),
         (lambda path: path.touch(), "not a folder"),
@@ -266,22 +264,22 @@ def test_a_daemon_that_fails_is_quoted(short_folder: Path, monkeypatch: pytest.M
         (lambda path: None, "too long"),
     ],
 )
-def test_folders_that_are_refused(short_folder: Path, make: Callable[[Path], object], words: str) -> None:
-    folder = short_folder.parent / ("x" * 90 if words == "too long" else "x")
+def test_folders_that_are_refused(short_folder: Path, make: Callable[[Path], object], text: str) -> None:
+    folder = short_folder.parent / ("x" * 90 if text == "too long" else "x")
     make(folder)
     for command in ("up", "down"):
-        answer = invoke(command, "--folder", folder)
-        assert answer.exit_code == 2 and words in answer.output and "--folder" in answer.output
+        result = invoke(command, "--folder", folder)
+        assert result.exit_code == 2 and text in result.output and "--folder" in result.output
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a folder that belongs to somebody else")
-def test_a_folder_of_somebody_else_is_refused(short_folder: Path) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a directory owned by another user")
+def test_directory_of_another_user_is_rejected(short_folder: Path) -> None:
     (short_folder.parent / "x").mkdir()
     os.chown(short_folder.parent / "x", 65534, 65534)
-    answer = invoke("up", "--folder", short_folder.parent / "x")
-    assert answer.exit_code == 2 and "belongs to user 65534" in answer.output
+    result = invoke("up", "--folder", short_folder.parent / "x")
+    assert result.exit_code == 2 and "belongs to user 65534" in result.output
 
 
-def test_a_shape_that_makes_no_sense() -> None:
-    answer = invoke("up", "--hosts", "0")
-    assert answer.exit_code == 2 and "--hosts 0 is too small" in answer.output
+def test_zero_nodes_are_rejected() -> None:
+    result = invoke("up", "--hosts", "0")
+    assert result.exit_code == 2 and "--hosts 0 is too small" in result.output

@@ -1,4 +1,4 @@
-"""The head host dies, or is only stopped; nobody can take over; Slurm itself is away. On a real Slurm."""
+"""Failover on a real Slurm: a dead or paused head node, no possible successor, and a slurmctld outage."""
 
 from __future__ import annotations
 
@@ -23,34 +23,34 @@ from tests.waiting import wait_until
 
 SECONDS = 60.0
 QUICK = Policy(kill_grace=1.0, stop_grace=2.0, head_timeout=8.0, orphan_timeout=60.0, backoff=0.1)
-HEAD = ("look_after.py", "slurm_ft.controller.", "slurm_ft.submit.takeover")
+HEAD = ("supervise_run.py", "slurm_ft.controller.", "slurm_ft.submit.takeover")
 
 
 class Managed(Job):
-    """A run with a policy that no option offers, in a batch script of its own; it trains until `done()`."""
+    """A batch job with a policy that the command line cannot express. It trains until `done()` is called."""
 
     def __init__(self, cluster: DevCluster, folder: Path, policy: Policy, replicas: int, path: str = "") -> None:
         self.run, self.paths = folder / "run", RunPaths(folder / "run")
         self._finish = folder / "finish"
         command = (sys.executable, str(PROGRAMS / "until.py"), str(self._finish))
         open_run(self.paths, RunSpec("until", ReplicaSpec(command), replicas, policy=policy).validate())
-        places = f"{path}:{Path(sys.executable).parent}:{os.environ['PATH']}"
-        self.environ = {**cluster.environ, "PATH": places, "SLURM_FT_RUN": str(self.run)}
+        search_path = f"{path}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+        self.environ = {**cluster.environ, "PATH": search_path, "SLURM_FT_RUN": str(self.run)}
         script = folder / "job.sh"
-        script.write_text(f"#!/bin/bash\nexec {sys.executable} {PROGRAMS}/look_after.py {self.run}\n")
+        script.write_text(f"#!/bin/bash\nexec {sys.executable} {PROGRAMS}/supervise_run.py {self.run}\n")
         options = ("--parsable", f"--nodes={replicas}", "--no-kill", "--time=5", f"--output={folder}/out", str(script))
-        done = subprocess.run(["sbatch", *options], env=self.environ, capture_output=True, text=True, check=True)
-        self.job_id = done.stdout.strip()
+        result = subprocess.run(["sbatch", *options], env=self.environ, capture_output=True, text=True, check=True)
+        self.job_id = result.stdout.strip()
 
-    def slurms_word(self) -> str:
-        """The job's state and exit code, as Slurm has them."""
+    def slurm_state(self) -> str:
+        """Returns the job's state and exit code from scontrol."""
         argv = ["scontrol", "--oneliner", "show", "job", self.job_id]
         out = subprocess.run(argv, env=self.environ, capture_output=True, text=True, timeout=30).stdout
-        fields = dict(word.partition("=")[::2] for word in out.split())
+        fields = dict(field.partition("=")[::2] for field in out.split())
         return f"{fields.get('JobState')} {fields.get('ExitCode')}"
 
     def ended(self) -> int:
-        """The run's exit code, as soon as it has ended."""
+        """Waits for the run to end and returns its exit code."""
         self.wait_until(lambda: self.events(Kind.RUN_ENDED), SECONDS, "the run ends")
         return int(self.events(Kind.RUN_ENDED)[-1].data["code"])
 
@@ -68,17 +68,17 @@ class Managed(Job):
     def adopted(self, epoch: int) -> None:
         self.wait_until(lambda: [e for e in self.events(Kind.ADOPTED) if e.epoch == epoch], SECONDS, f"epoch {epoch}")
 
-    def processes(self, *words: str) -> dict[int, str]:
-        """Of the run's processes those with one of these words on their command line."""
-        found = {}
+    def processes(self, *patterns: str) -> dict[int, str]:
+        """Returns the run's processes whose command line contains one of the patterns."""
+        cmdlines = {}
         for name in _processes_with(str(self.run)):
             try:
                 line = Path(f"/proc/{name}/cmdline").read_bytes().replace(b"\0", b" ").decode()
             except OSError:
                 continue
-            if any(word in line for word in words):
-                found[int(name)] = line
-        return found
+            if any(pattern in line for pattern in patterns):
+                cmdlines[int(name)] = line
+        return cmdlines
 
     def ranks(self) -> set[int]:
         return set(self.processes("until.py"))
@@ -86,7 +86,7 @@ class Managed(Job):
 
 @pytest.fixture
 def managed(devcluster: DevCluster, tmp_path: Path) -> Iterator[Callable[..., Managed]]:
-    """Starts a run; afterwards no job and no process of it is left."""
+    """Starts runs, and checks afterwards that no job or process remains."""
     jobs: list[Managed] = []
 
     def start(policy: Policy, replicas: int = 3, path: str = "") -> Managed:
@@ -108,8 +108,8 @@ def _committed(job: Job, replica: int) -> list[Event]:
     return [event for event in job.events(Kind.COMMIT, replica) if event.data["committed"]]
 
 
-def test_the_head_host_dies_and_its_run_goes_on_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:  # noqa: F811
-    """RW-18, but nothing starts from the top: one job, one session, and no healthy rank is restarted."""
+def test_run_survives_the_loss_of_its_head_node_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:  # noqa: F811
+    """There is one job and one session, and no healthy rank restarts."""
     job: Job = submit("--replicas", "3", "--spares", "1",
                       "--", "python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))  # fmt: skip
     for replica in range(3):
@@ -124,7 +124,7 @@ def test_the_head_host_dies_and_its_run_goes_on_in_the_same_job(devcluster: DevC
     assert [event.epoch for event in job.events(Kind.HEAD_STARTED)] == [1, 2]
     assert len(_job_ids(job)) == 1
     assert job.events(Kind.HOST_REPLACED, 0)[0].data["bad"] == dead
-    for replica in (1, 2):  # they were well all the time
+    for replica in (1, 2):  # the healthy replicas
         assert len(job.events(Kind.RANKS_STARTED, replica)) == 1
         steps = [event.data["step"] for event in _committed(job, replica)]
         assert all(after == before + 1 for before, after in pairwise(steps)), steps
@@ -136,14 +136,14 @@ def test_the_head_host_dies_and_its_run_goes_on_in_the_same_job(devcluster: DevC
     assert "DONE:0" in job.slurm_ft("status", str(job.run))
 
 
-def test_a_head_that_was_only_stopped_finds_itself_deposed_and_harms_nothing(managed, devcluster: DevCluster) -> None:
-    """Before that: the controller is killed, and the srun of a step, and nobody loses anything."""
+def test_paused_head_is_deposed_without_harm(managed, devcluster: DevCluster) -> None:
+    """First kills the controller and one srun client, which must not affect any rank either."""
     job: Managed = managed(QUICK)
     ranks = job.ranks()
     os.kill(next(iter(job.processes("slurm_ft.controller.main"))), signal.SIGKILL)
     job.adopted(1)
     clients = job.processes("--job-name=sft-r1-s1 ")
-    for pid in sorted(clients, reverse=True):  # the guard first, so that the step itself is left alone
+    for pid in sorted(clients, reverse=True):  # srun's guard process first, or it would cancel the job step
         os.kill(pid, signal.SIGKILL)
 
     old = job.processes(*HEAD, "srun --jobid")
@@ -153,23 +153,23 @@ def test_a_head_that_was_only_stopped_finds_itself_deposed_and_harms_nothing(man
     for pid in old:
         os.kill(pid, signal.SIGCONT)
     job.wait_until(
-        lambda: len(old.keys() & job.processes(*HEAD, "srun --jobid").keys()) == 1, SECONDS, "its children left"
+        lambda: len(old.keys() & job.processes(*HEAD, "srun --jobid").keys()) == 1, SECONDS, "its children exit"
     )
     assert job.ranks() == ranks
     job.slurm_ft("inject", str(job.run), "--replica", "2", "--kind", "kill")
     job.until(Kind.PROGRESSED, 2, lambda e: e.data["attempt"] == 2)
-    assert job.slurms_word() == "RUNNING 0:0"
+    assert job.slurm_state() == "RUNNING 0:0"
     job.done()
     assert job.ended() == 0
-    # Slurm has the run's exit code from the head that waited for it.
-    wait_until(lambda: job.slurms_word() == "COMPLETED 0:0", SECONDS, "the job is over")
+    # The deposed head waits for the run and passes its exit code to Slurm.
+    wait_until(lambda: job.slurm_state() == "COMPLETED 0:0", SECONDS, "the job is over")
     assert not job.events(Kind.STEP_EXITED, 1)[0].t < job.events(Kind.RANK_DONE, 1)[0].t
     assert [len(job.events(Kind.RANKS_STARTED, replica)) for replica in range(3)] == [1, 1, 2]
     assert [len(job.events(Kind.STEP_LAUNCHED, replica)) for replica in range(3)] == [1, 1, 1]
     assert [event.epoch for event in job.events(Kind.RUN_ENDED)] == [2]
 
 
-def test_an_allocation_that_nobody_can_look_after_is_released(managed, devcluster: DevCluster, tmp_path: Path) -> None:
+def test_allocation_is_released_when_failover_is_impossible(managed, devcluster: DevCluster, tmp_path: Path) -> None:
     srun = tmp_path / "bin" / "srun"
     srun.parent.mkdir()
     srun.write_text(f'#!/bin/sh\n[ -e {tmp_path}/broken ] && exit 97\nexec /usr/bin/srun "$@"\n')
@@ -189,17 +189,17 @@ def test_an_allocation_that_nobody_can_look_after_is_released(managed, devcluste
     assert claim is not None and claim.ended == 75
 
 
-def test_slurm_is_away_and_only_what_needs_it_waits(managed, devcluster: DevCluster) -> None:
-    """RW-52: no answer is no answer. A rank is restarted meanwhile; a lost step waits, at no cost."""
+def test_slurmctld_outage_delays_only_new_job_steps(managed, devcluster: DevCluster) -> None:
+    """In-place restarts still work. A new job step waits without using up the restart budget."""
     job: Managed = managed(Policy(kill_grace=1.0, step=Budget(1, 1800.0), backoff=0.1))
     devcluster.stop_slurmctld()
     try:
         job.slurm_ft("inject", str(job.run), "--replica", "1", "--kind", "kill")
         job.until(Kind.PROGRESSED, 1, lambda e: e.data["attempt"] == 2)
         job.kill_agent(2)
-        job.wait_until(lambda: len(_unanswered(job)) >= 2, SECONDS, "two launches without an answer")
+        job.wait_until(lambda: len(_unanswered(job)) >= 2, SECONDS, "two launches time out")
         why = "Slurm does not respond; retrying the launch in"
-        job.wait_until(lambda: why in job.slurm_ft("explain", str(job.run)), SECONDS, "it is explained")
+        job.wait_until(lambda: why in job.slurm_ft("explain", str(job.run)), SECONDS, "explain shows the outage")
     finally:
         devcluster.start_slurmctld()
     job.until(Kind.PROGRESSED, 2, lambda e: e.data["attempt"] == 2)

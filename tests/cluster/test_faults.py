@@ -1,4 +1,4 @@
-"""Faults on purpose in a real job: what only progress shows, what the whole run shares, and what Slurm knows of."""
+"""Injected faults in a real job: hangs, failures of shared services, and node failures."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from slurm_ft.core.events import Kind
 from tests.cluster.test_training import PROGRAMS, Job, submit  # noqa: F401
 
 HANG_AFTER = "15"
-"""Longer than the program's 10 s for a collective: who hangs may do so in one, and then its peers stand still for
-these 10 s, and one that is rid of it a moment after another does not hang."""
+"""Exceeds the program's collective timeout of 10 s. Peers of a hung rank can block for that long, and must not count as
+hung themselves."""
 
 
-def test_a_hang_the_lighthouse_and_a_stalled_log_are_survived_in_one_job(submit, tmp_path) -> None:  # noqa: F811
+def test_job_survives_a_hang_a_lighthouse_crash_and_a_stalled_log(submit, tmp_path) -> None:  # noqa: F811
     program = ("python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))
     job: Job = submit("--replicas", "3", "--hang-after", HANG_AFTER, "--", *program)
     for replica in range(3):
         job.until(Kind.COMMIT, replica)
 
     job.slurm_ft("inject", str(job.run), "--kind", "lighthouse")
-    for replica in range(3):  # in a quorum whose id is far beyond those that were seen
+    for replica in range(3):  # the new Lighthouse skips far past the earlier quorum ids
         job.until(Kind.COMMIT, replica, lambda e: e.data["quorum_id"] > quorum_ids.MARGIN and e.data["committed"])
 
-    def noted(words: str) -> bool:
+    def noted(phrase: str) -> bool:
         texts = (event.data["text"] for event in job.events(Kind.NOTE))
-        return any(words in text and "events waited in memory" in text for text in texts)
+        return any(phrase in text and "events waited in memory" in text for text in texts)
 
-    for kind, words in (("slow-fs", "is not responding"), ("disk-full", "cannot be written")):
+    for kind, phrase in (("slow-fs", "is not responding"), ("disk-full", "cannot be written")):
         job.slurm_ft("inject", str(job.run), "--kind", kind, "--seconds", "2")
-        job.wait_until(lambda: noted(words), 60, f"a note after {kind}")  # noqa: B023
+        job.wait_until(lambda: noted(phrase), 60, f"a note after {kind}")  # noqa: B023
 
     job.slurm_ft("inject", str(job.run), "--replica", "1", "--kind", "gil-deadlock")
     failed = job.until(Kind.RANK_FAILED, 1)
@@ -41,11 +41,11 @@ def test_a_hang_the_lighthouse_and_a_stalled_log_are_survived_in_one_job(submit,
         assert len(job.events(Kind.RANKS_STARTED, replica)) == 1
     assert not job.events(Kind.STEP_EXITED, 0)[0].data.get("code")
     quorums = [event.data["quorum_id"] for event in job.events(Kind.QUORUM, 0)]
-    assert quorums == sorted(quorums), "no quorum id came twice"
+    assert quorums == sorted(quorums), "quorum ids must not be reused"
 
 
-def test_a_host_whose_processes_are_frozen_is_left_for_a_spare(submit, tmp_path) -> None:  # noqa: F811
-    """What a user may do to his own run, without root: no connection is reset, as when a host is gone."""
+def test_frozen_node_is_replaced_by_a_spare(submit, tmp_path) -> None:  # noqa: F811
+    """This fault needs no root. As with a dead node, no connection is reset."""
     job: Job = submit(
         "--replicas", "2", "--spares", "1", "--", "python", str(PROGRAMS / "until.py"), str(tmp_path / "end")
     )

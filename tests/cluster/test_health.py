@@ -1,4 +1,4 @@
-"""Health on a real Slurm: unfit hosts are replaced, unfit spares are not taken, and all hosts of a job are checked."""
+"""Health checks on a real Slurm: unhealthy nodes and spares, `check --hosts`, and the sample prolog and epilog."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ __all__ = ["submit"]
 SAMPLES = Path(__file__).resolve().parents[2] / "scripts" / "centre"
 
 
-def test_unfit_hosts_are_replaced_by_spares_that_are_fit(submit, tmp_path: Path, monkeypatch) -> None:  # type: ignore[no-untyped-def]
-    """A host that fails its check before the first attempt, a spare that fails it and is well again, and a host that
-    fails it when a broken replica is to start again there: one run."""
-    ill = tmp_path / "ill"
-    ill.mkdir()
+def test_unhealthy_nodes_are_replaced_by_healthy_spares(submit, tmp_path: Path, monkeypatch) -> None:  # type: ignore[no-untyped-def]
+    """One node fails its check before the first attempt, one spare fails it temporarily, and one node fails it before a
+    restart."""
+    markers = tmp_path / "ill"
+    markers.mkdir()
     for host in ("node2", "node3"):
-        (ill / host).touch()
-    check = f"test ! -e {ill}/$SLURMD_NODENAME || {{ echo ERROR: $SLURMD_NODENAME is ill; exit 1; }}"
+        (markers / host).touch()
+    check = f"test ! -e {markers}/$SLURMD_NODENAME || {{ echo ERROR: $SLURMD_NODENAME is ill; exit 1; }}"
     monkeypatch.setenv("SLURM_FT_SPARE_CHECK", "1")
     job = submit("--replicas", "2", "--spares", "2", "--health-check", check, "--",
                  "python", str(PROGRAMS / "steps.py"), "4000")  # fmt: skip
-    unfit = job.until(Kind.HOST_UNFIT, 1)
+    unhealthy = job.until(Kind.HOST_UNFIT, 1)
     job.until(Kind.PROGRESSED, 1)
     job.until(Kind.PROGRESSED, 0)
-    assert (unfit.data["host"], unfit.data["what"]) == ("node2", "node2 is ill")
+    assert (unhealthy.data["host"], unhealthy.data["what"]) == ("node2", "node2 is ill")
     assert job.events(Kind.HOST_REPLACED, 1)[-1].data == {"bad": "node2", "spare": "node4"}
     assert [e.data["host"] for e in job.events(Kind.HOST_UNFIT) if e.replica is None] == ["node3"]
 
-    (ill / "node3").unlink()
+    (markers / "node3").unlink()
     job.until(Kind.HOST_FIT, None)
-    (ill / "node1").touch()
+    (markers / "node1").touch()
     job.kill_rank(0)
     job.until(Kind.PROGRESSED, 0, lambda e: e.data["attempt"] == 2)
     assert job.events(Kind.HOST_REPLACED, 0)[-1].data == {"bad": "node1", "spare": "node3"}
@@ -52,33 +52,31 @@ def test_unfit_hosts_are_replaced_by_spares_that_are_fit(submit, tmp_path: Path,
 
 
 def check(cluster: DevCluster, folder: Path, *options: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """`slurm-ft check --hosts` in a job of three hosts."""
+    """Runs `slurm-ft check --hosts` in a job of three nodes."""
     environ = {**cluster.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", **variables}
     argv = ["salloc", "-Q", "-N3", "-w", "node[1-3]", SLURM_FT, "check", "--hosts", "--shared", str(folder), *options]
     return subprocess.run(argv, env=environ, capture_output=True, text=True, timeout=90)
 
 
-def test_all_hosts_of_a_job_are_checked_by_one_step_with_a_line_for_each_fault(
-    devcluster: DevCluster, tmp_path: Path
-) -> None:
-    well = check(devcluster, tmp_path, "--network", "--storage")
-    assert (well.stdout, well.stderr, well.returncode) == ("", "", 0)
+def test_check_hosts_prints_a_line_per_node_and_problem(devcluster: DevCluster, tmp_path: Path) -> None:
+    healthy = check(devcluster, tmp_path, "--network", "--storage")
+    assert (healthy.stdout, healthy.stderr, healthy.returncode) == ("", "", 0)
     bad = check(devcluster, tmp_path, "--network", "--node", "--gpus", "64", NCCL_SOCKET_IFNAME="hsn7")
-    words = ("0 of 64 GPUs were found", "network interface `hsn7` in NCCL_SOCKET_IFNAME does not exist")
-    expected = [f"ERROR: node{number}: {word}" for number in (1, 2, 3) for word in words]
+    messages = ("0 of 64 GPUs were found", "network interface `hsn7` in NCCL_SOCKET_IFNAME does not exist")
+    expected = [f"ERROR: node{number}: {message}" for number in (1, 2, 3) for message in messages]
     assert [line for line in bad.stdout.splitlines() if "left over" not in line] == expected
     assert bad.returncode == 1
     assert list(tmp_path.iterdir()) == []
 
 
 def samples(folder: Path) -> Path:
-    """The centre's samples below a prefix, with a log of their own; the host is unfit while `folder/ill` is there."""
+    """Installs the sample scripts below `folder`, logging to a file. The check fails while `folder/ill` exists."""
     share = folder / "share" / "slurm-ft"
     share.mkdir(parents=True, exist_ok=True)
     for name in ("prolog.sh", "epilog.sh"):
         text = (SAMPLES / name).read_text()
         assert text.count("logger -t slurm-ft --") == 1
-        # Other clusters of this machine have a job of this number and a node of this name too.
+        # Other devclusters on this machine use the same job ids and node names.
         own = f"printf '%s\\n' \"$facts\" | grep -qx 'SFT_TEST={folder}' || continue\n  say \"job"
         text = text.replace('say "job $SLURM_JOB_ID has', f"{own} $SLURM_JOB_ID has")
         text = text.replace("logger -t slurm-ft --", f"printf '%s\\n' >>{folder}/log")
@@ -87,14 +85,12 @@ def samples(folder: Path) -> Path:
     program = folder / "bin" / "slurm-ft"
     program.parent.mkdir(exist_ok=True)
     program.write_text(f"#!/bin/sh\necho \"$@\" >>{folder}/calls\ntest -e {folder}/ill || exit 0\n"
-                       "echo \"ERROR: 3 of 4 GPU's are there\"; exit 1\n")  # fmt: skip
+                       "echo \"ERROR: 3 of 4 GPU's were found\"; exit 1\n")  # fmt: skip
     program.chmod(0o755)
     return share
 
 
-def test_the_sample_prolog_and_epilog_log_what_is_wrong_and_end_what_a_job_has_left(
-    devcluster: DevCluster, tmp_path: Path
-) -> None:
+def test_sample_prolog_and_epilog_log_problems_and_kill_leftovers(devcluster: DevCluster, tmp_path: Path) -> None:
     conf = devcluster.folder / "slurm.conf"
     before = conf.read_text()
     share = samples(tmp_path)
@@ -117,7 +113,7 @@ def test_the_sample_prolog_and_epilog_log_what_is_wrong_and_end_what_a_job_has_l
 
         (tmp_path / "ill").touch()
         assert run([*srun, "true"]).returncode == 0
-        wait_until(lambda: len(log.read_text().splitlines()) == 4, 20, "prolog and epilog have spoken")
+        wait_until(lambda: len(log.read_text().splitlines()) == 4, 20, "the prolog and epilog have logged")
         drain = "to drain: scontrol update NodeName=node1 State=DRAIN Reason='slurm-ft: 3 of 4 GPUs were found'"
         assert log.read_text().splitlines()[1::2] == [drain, drain]
         prolog = share / "prolog.sh"

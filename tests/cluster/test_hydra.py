@@ -1,4 +1,4 @@
-"""`hydra/launcher=slurm_ft`: the jobs of a hydra sweep are a capped job array, and each is repaired in its job."""
+"""`hydra/launcher=slurm_ft` runs a sweep as a throttled job array whose tasks restart within their jobs."""
 
 from __future__ import annotations
 
@@ -45,5 +45,5 @@ def test_a_sweep_of_six_with_a_cap_of_two_survives_a_kill(devcluster: DevCluster
     os.kill(int(pid.read_text()), signal.SIGKILL)
     assert sweep.wait(120) == 0
     times = [(tmp_path / f"done-{x}").read_text().split()[:2] for x in range(1, 7)]
-    spans = [(float(began), float(ended)) for began, ended in times]
-    assert max(sum(began <= moment < ended for began, ended in spans) for moment, _ in spans) <= 2
+    spans = [(float(start_time), float(ended)) for start_time, ended in times]
+    assert max(sum(start_time <= moment < ended for start_time, ended in spans) for moment, _ in spans) <= 2

@@ -1,4 +1,4 @@
-"""The keeper on a real Slurm: a step of its own beside the replicas' steps."""
+"""The keeper on a real Slurm, where it runs in its own job step."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.waiting import wait_until
 
 __all__ = ["submit"]
 
-WORDS = re.compile(r"keeper (\d+): goes on from step (\d+)")
+RESUME_LINE = re.compile(r"keeper (\d+): resumes from step (\d+)")
 
 
 def _steps(cluster: DevCluster) -> list[str]:
@@ -24,21 +24,19 @@ def _steps(cluster: DevCluster) -> list[str]:
 
 
 def _keeper(job: Job, replica: int, attempt: int) -> tuple[int, int]:
-    """(process of its keeper, step that it went on from), as the rank has it."""
+    """Returns the keeper's pid and the restored step, from the rank's log."""
     log = job.run / "replicas" / str(replica) / f"attempt_{attempt}" / "0.log"
-    job.wait_until(lambda: log.exists() and WORDS.search(log.read_text()), 30, f"{log} speaks of its keeper")
-    found = WORDS.search(log.read_text())
-    assert found is not None
-    return int(found[1]), int(found[2])
+    job.wait_until(lambda: log.exists() and RESUME_LINE.search(log.read_text()), 30, f"the resume line in {log}")
+    match = RESUME_LINE.search(log.read_text())
+    assert match is not None
+    return int(match[1]), int(match[2])
 
 
 def _trains(job: Job, replica: int, attempt: int) -> None:
     job.until(Kind.PROGRESSED, replica, lambda event: event.data["attempt"] == attempt, 30)
 
 
-def test_the_keeper_is_its_own_step_and_a_step_that_was_queued_again_finds_its_memory(
-    submit, devcluster: DevCluster, tmp_path: Path
-) -> None:
+def test_new_job_step_restores_from_the_keepers_job_step(submit, devcluster: DevCluster, tmp_path: Path) -> None:
     finish = tmp_path / "finish"
     program = ("--", "python", str(PROGRAMS / "kept_steps.py"), str(finish))
     job = submit("--replicas", "2", "--keeper", "live", *program)
@@ -51,8 +49,8 @@ def test_the_keeper_is_its_own_step_and_a_step_that_was_queued_again_finds_its_m
     job.kill_agent(1)
     _trains(job, 1, 2)
     assert [event.data["step"] for event in job.events(Kind.STEP_LAUNCHED, 1)] == [1, 2]
-    again, step = _keeper(job, 1, 2)
-    assert again == before and step > 0
+    after, step = _keeper(job, 1, 2)
+    assert after == before and step > 0
     assert Path(f"/proc/{before}/cgroup").exists()
     finish.touch()
     job.finish(0)

@@ -1,6 +1,6 @@
-"""A host dies between two synchronisations of DiLoCo: what `--copies 2` saves, and what is lost without.
+"""A node dies between two DiLoCo sync steps, with and without `--copies 2`.
 
-On a real Slurm. Each host has a network of its own, so a dead one answers nobody.
+Runs on a real Slurm. Each node has its own network namespace, so a dead node does not respond at all.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, Job
 
 STEPS = 160
-"""Between two synchronisations: 8 s and more, which is longer than a repair."""
+"""Training steps per sync step. They take at least 8 s, which is longer than a recovery."""
 VICTIM = 1
 NAME = f"{VICTIM}-0.snapshot"
-WORDS = re.compile(r"goes on from (\w+) at step (\d+)")
+RESUME_LINE = re.compile(r"resumes from (\w+) at step (\d+)")
 
 
 @pytest.fixture(scope="module")
@@ -56,19 +56,19 @@ def end(cluster: DevCluster, job: Job) -> None:
 
 
 def copied_step(job: Job) -> int:
-    """Of the newest copy of the victim's state; -1 without one."""
+    """Returns the step of the newest copy of the victim's state, or -1 if there is none."""
     _, holder = KeeperRegistry(RunPaths(job.run)).locate_copy(NAME)
     if not holder:
         return -1
     with KeeperClient.connect(socket_path(job.run, holder)) as keeper:
-        found = keeper.get(f"copy.{NAME}")
-    assert found is not None
-    step = max(snapshot.step for snapshot in SnapshotFile(found.descriptors[0]).snapshots())
-    close_all(found.descriptors)
+        entry = keeper.get(f"copy.{NAME}")
+    assert entry is not None
+    step = max(snapshot.step for snapshot in SnapshotFile(entry.descriptors[0]).snapshots())
+    close_all(entry.descriptors)
     return step
 
 
-def lose_the_host(cluster: DevCluster, job: Job) -> tuple[str, int, int]:
+def kill_victim_node(cluster: DevCluster, job: Job) -> tuple[str, int, int]:
     """Kill the victim's host. Returns the source and step that its replica resumes from, and the last copied step."""
     host = job.events(Kind.AGENT_JOINED, VICTIM)[-1].data["host"]
     cluster.cut(host)
@@ -78,30 +78,30 @@ def lose_the_host(cluster: DevCluster, job: Job) -> tuple[str, int, int]:
 
     def resumed() -> re.Match[str] | None:
         step = copied_step(job)
-        found = WORDS.search(log.read_text()) if log.exists() else None
-        if not found:  # Once it has resumed, the new rank makes newer copies.
+        match = RESUME_LINE.search(log.read_text()) if log.exists() else None
+        if not match:  # Once it has resumed, the new rank makes newer copies.
             copied.append(step)
-        return found
+        return match
 
-    found = job.wait_until(resumed, 180, "the spare's rank begins")
-    return found[1], int(found[2]), copied[-1]
+    match = job.wait_until(resumed, 180, "the spare's rank begins")
+    return match[1], int(match[2]), copied[-1]
 
 
-def test_a_spare_goes_on_from_the_last_copy_of_a_dead_hosts_state(cluster: DevCluster, tmp_path: Path) -> None:
+def test_spare_resumes_from_the_last_copy_of_a_dead_nodes_state(cluster: DevCluster, tmp_path: Path) -> None:
     job = start(cluster, tmp_path, "--copies", "2")
     try:
         job.wait_until(lambda: copied_step(job) >= STEPS // 4, 180, "a quarter of the interval is copied")
-        source, step, copied = lose_the_host(cluster, job)
+        source, step, copied = kill_victim_node(cluster, job)
         assert (source, step) == ("snapshot", copied)
         job.finish(0)
     finally:
         end(cluster, job)
     (healed,) = [event.data for event in job.events(Kind.PHASE, VICTIM) if event.data.get("source")]
     assert healed["source"] == "neighbour" and healed["source_step"] >= STEPS // 4
-    assert "state from: a neighbor's memory" in job.slurm_ft("report", str(job.run))
+    assert "state from: another node's memory" in job.slurm_ft("report", str(job.run))
     for replica, attempt in ((0, 1), (VICTIM, 2)):
         log = (job.run / f"replicas/{replica}/attempt_{attempt}/0.log").read_text()
-        assert f"synchronised after step {STEPS} with 4 replicas" in log
+        assert f"synchronized after step {STEPS} with 4 replicas" in log
 
 
 @pytest.mark.slow
@@ -112,6 +112,6 @@ def test_without_copies_the_interval_is_lost(cluster: DevCluster, tmp_path: Path
     job = start(cluster, tmp_path)
     try:
         job.wait_until(lambda: [e for e in job.events(Kind.PROGRESS, 0) if e.data["step"] >= STEPS // 4], 180)
-        assert lose_the_host(cluster, job) == ("none", 0, -1)
+        assert kill_victim_node(cluster, job) == ("none", 0, -1)
     finally:
         end(cluster, job)

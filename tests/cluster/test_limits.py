@@ -1,4 +1,4 @@
-"""Time limits on a real Slurm: the run saves, ends, and comes back by itself from where it saved."""
+"""Time limits on a real Slurm: the run saves, exits, and resumes from its checkpoint in the next job."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def program(folder: Path, steps: int) -> tuple[str, ...]:
 
 
 def warn(job: Job, job_id: str) -> None:
-    """What Slurm does before the time limit, with `--signal=B:USR2@120`."""
+    """Sends the signal that `--signal=B:USR2@120` sends before the time limit."""
     argv = ["scancel", "--signal=USR2", "--batch", job_id]
     subprocess.run(argv, env=job.environ, check=True, timeout=30)
 
@@ -37,7 +37,7 @@ def queue(cluster: DevCluster) -> list[str]:
 
 
 def no_gap(folder: Path, steps: int) -> None:
-    """Every step was trained, and a later session begins where the one before it had saved."""
+    """Checks that every step was trained, and that each attempt trained consecutive steps."""
     rows = [line.split() for line in (folder / "ledger").read_text().splitlines()]
     by_attempt = {a: [int(s) for _, n, s in rows if n == a] for a in dict.fromkeys(row[1] for row in rows)}
     assert sorted({step for group in by_attempt.values() for step in group}) == list(range(1, steps + 1))
@@ -45,12 +45,12 @@ def no_gap(folder: Path, steps: int) -> None:
         assert group == list(range(group[0], group[0] + len(group)))
 
 
-def test_before_its_time_limit_a_run_saves_is_requeued_and_goes_on_from_there(
+def test_run_saves_requeues_and_resumes_at_the_time_limit(
     devcluster: DevCluster,
     submit,
     tmp_path: Path,
 ) -> None:
-    """RW-18: the same job id begins again, and nothing of the first session is overwritten or run twice."""
+    """The job keeps its id, and nothing from the first session is overwritten or repeated."""
     job = submit("--replicas", "1", "--", *program(tmp_path, 40))
     job.until(Kind.PROGRESSED, 0)
     job_id = sessions(job)[0]
@@ -66,7 +66,7 @@ def test_before_its_time_limit_a_run_saves_is_requeued_and_goes_on_from_there(
     assert sessions(job) == [job_id, job_id]
     assert [e.data["attempt"] for e in job.events(Kind.RANKS_STARTED)] == [1, 2]
     assert [e.data["restart"] for e in job.events(Kind.RUN_STARTED)] == [0, 1]
-    assert job.events(Kind.RANKS_STARTED)[1].data["rung"] == ""  # no repair, and nothing taken from a budget
+    assert job.events(Kind.RANKS_STARTED)[1].data["rung"] == ""  # a requeue does not count as a restart
     assert not job.events(Kind.RANK_FAILED)
     second = [line.split()[2] for line in (tmp_path / "ledger").read_text().splitlines() if line.split()[1] == "2"]
     assert int(second[0]) == saved["step"] + 1 if second else saved["step"] == 40
@@ -74,7 +74,7 @@ def test_before_its_time_limit_a_run_saves_is_requeued_and_goes_on_from_there(
     assert (job.run / "replicas/0/attempt_1/0.log").exists() and (job.run / "replicas/0/attempt_2/0.log").exists()
 
 
-def test_a_chain_goes_on_in_its_next_link_and_a_finished_run_cancels_the_rest(
+def test_chain_resumes_in_its_next_job_and_cancels_the_rest_when_done(
     devcluster: DevCluster,
     submit,
     tmp_path: Path,
@@ -85,7 +85,7 @@ def test_a_chain_goes_on_in_its_next_link_and_a_finished_run_cancels_the_rest(
     links = json.loads((job.run / "chain.json").read_text())["links"]
     assert len(links) == 3 and set(links) <= set(queue(devcluster))
     warn(job, links[0])
-    job.wait_until(lambda: len(sessions(job)) == 2, 60, "the next link")
+    job.wait_until(lambda: len(sessions(job)) == 2, 60, "the next job of the chain")
     (tmp_path / "go").touch()
     out = job.finish(0)
 
@@ -99,7 +99,7 @@ def test_a_chain_goes_on_in_its_next_link_and_a_finished_run_cancels_the_rest(
     assert "incidents: 0" in job.slurm_ft("report", str(job.run))
 
 
-def test_a_stopped_run_takes_the_rest_of_its_chain_with_it(
+def test_stop_cancels_the_rest_of_the_chain(
     devcluster: DevCluster,
     submit,
     tmp_path: Path,
@@ -113,12 +113,12 @@ def test_a_stopped_run_takes_the_rest_of_its_chain_with_it(
     wait_until(lambda: not queue(devcluster), 30, "the second link is cancelled")
 
 
-def test_without_a_spare_a_replica_waits_for_its_dead_host_and_the_run_goes_on_smaller(
+def test_run_continues_with_fewer_replicas_without_a_spare(
     devcluster: DevCluster,
     submit,
     tmp_path: Path,
 ) -> None:
-    """RW-46: Slurm takes the host out of the job, new steps on it are refused at once, and nothing hangs."""
+    """Slurm removes the dead node from the job and rejects new job steps on it at once, so nothing hangs."""
     job = submit("--replicas", "2", "--min-replicas", "1", "--", "python", str(PROGRAMS / "steps.py"), "2000")
     job.until(Kind.PROGRESSED, 1)
     job.until(Kind.PROGRESSED, 0)
@@ -128,8 +128,8 @@ def test_without_a_spare_a_replica_waits_for_its_dead_host_and_the_run_goes_on_s
         parked = job.until(Kind.PARKED, 1)
         assert parked.data["hosts"] == [dead]
         job.until(Kind.PROGRESS, 0, lambda e: e.t > parked.t)
-        words = f"the replica waits for {dead} while the other replicas continue"
-        job.wait_until(lambda: words in job.slurm_ft("explain", str(job.run)), 10, "the state, a second old, says so")
+        text = f"the replica waits for {dead} while the other replicas continue"
+        job.wait_until(lambda: text in job.slurm_ft("explain", str(job.run)), 10, "explain shows the wait")
         job.slurm_ft("stop", str(job.run))
         job.finish(143)
     finally:

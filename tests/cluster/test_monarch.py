@@ -1,4 +1,4 @@
-"""Monarch in one Slurm job: a host dies, a spare takes its place, the job and the other hosts go on."""
+"""Monarch in one Slurm job: a spare replaces a dead node while the other nodes keep running."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_dead_hosts_worker_loop_is_replaced_on_a_spare_of_the_same_job(
         wait_until(lambda: "kill the host" in _text(out) or not _running(devcluster, job), 120, "the program runs")
         dead = _text(out).partition("kill the host ")[2].split()[0]
         devcluster.kill_host(dead)
-        wait_until(lambda: _text(out).count("all placed [") == 2, 60, "it is back on all hosts")
+        wait_until(lambda: _text(out).count("all placed [") == 2, 60, "the program runs on all nodes again")
         wait_until(lambda: not _running(devcluster, job), 60, "the job has ended")
     finally:
         subprocess.run(["scancel", job], env=environ, timeout=30)
@@ -53,5 +53,5 @@ def _text(path: Path) -> str:
 
 def _running(cluster: DevCluster, job: str) -> bool:
     argv = ["squeue", "--noheader", f"--jobs={job}", "--format=%T"]
-    done = subprocess.run(argv, env=cluster.environ, capture_output=True, text=True, timeout=30)
-    return done.stdout.strip() in ("RUNNING", "COMPLETING")
+    result = subprocess.run(argv, env=cluster.environ, capture_output=True, text=True, timeout=30)
+    return result.stdout.strip() in ("RUNNING", "COMPLETING")

@@ -1,4 +1,4 @@
-"""Hosts with a network of their own, on a real Slurm: one is cut off in mid-training, replaced, and healed."""
+"""Network partitions and stragglers on a real Slurm, with one network namespace per node."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, Job
 from tests.waiting import wait_until
 
-PATIENCE = "600,600,5"
-"""Each replica's own time-out for a collective, in seconds: that of the survivors is longer than this test may take,
-and the one that is cut off soon looks for a new quorum."""
+TIMEOUTS = "600,600,5"
+"""The collective timeout of each replica in seconds. Those of the survivors exceed the test's duration, while the
+isolated replica soon requests a new quorum."""
 
 
 @pytest.fixture(scope="module")
 def cluster(slurm_programs: None) -> Iterator[DevCluster]:
-    """Four hosts, each in a network of its own."""
+    """Four nodes, each in its own network namespace."""
     if why := devcluster_network.unavailable_reason():
         pytest.skip(why)
     parent = Path(tempfile.mkdtemp(prefix="sft-", dir="/tmp"))
@@ -44,8 +44,8 @@ def cluster(slurm_programs: None) -> Iterator[DevCluster]:
 
 @pytest.fixture
 def job(cluster: DevCluster, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Job]:
-    patience, work, *options = getattr(request, "param", (PATIENCE, "0"))
-    program = ("python", str(PROGRAMS / "user_steps.py"), "100000", patience, str(tmp_path), work)
+    timeouts, work, *options = getattr(request, "param", (TIMEOUTS, "0"))
+    program = ("python", str(PROGRAMS / "user_steps.py"), "100000", timeouts, str(tmp_path), work)
     job = Job(cluster, tmp_path, "--replicas", "3", "--spares", "1", *options, "--", *program)
     yield job
     for host in cluster.hosts:
@@ -55,12 +55,12 @@ def job(cluster: DevCluster, tmp_path: Path, request: pytest.FixtureRequest) -> 
 
 
 def commits(job: Job, replica: int, attempt: int = 1) -> list[events.Event]:
-    found = job.events(Kind.COMMIT, replica)
-    return [event for event in found if event.data["committed"] and event.data["attempt"] == attempt]
+    recorded = job.events(Kind.COMMIT, replica)
+    return [event for event in recorded if event.data["committed"] and event.data["attempt"] == attempt]
 
 
 def ranks_on(cluster: DevCluster, host: str) -> list[int]:
-    """Training processes on a host."""
+    """Returns the pids of the training processes on a node."""
     return [p.pid for p in cluster.processes(host) if b"user_steps.py" in cmdline(p.pid)]
 
 
@@ -71,11 +71,11 @@ def cmdline(pid: int) -> bytes:
         return b""
 
 
-def answers(cluster: DevCluster, host: str) -> bool:
-    """Does a port on the host that nobody listens on refuse a connection? It does when packets get there and back."""
-    place = (cluster.network.address(cluster.shape.subnet, host), 1)
+def is_reachable(cluster: DevCluster, host: str) -> bool:
+    """Connects to a closed port. A refusal proves that packets travel in both directions."""
+    address = (cluster.network.address(cluster.shape.subnet, host), 1)
     try:
-        socket.create_connection(place, timeout=0.5).close()
+        socket.create_connection(address, timeout=0.5).close()
     except ConnectionRefusedError:
         return True
     except OSError:
@@ -83,26 +83,26 @@ def answers(cluster: DevCluster, host: str) -> bool:
     return True
 
 
-def test_a_host_has_a_name_and_an_address_of_its_own_and_can_be_cut_healed_and_slowed(cluster: DevCluster) -> None:
+def test_node_has_its_own_address_and_can_be_cut_healed_and_slowed(cluster: DevCluster) -> None:
     script = "hostname; getent hosts node4; ip -o -4 addr show eth0"
     for host in ("node2", "node3"):
         argv = cluster.network.inside(host, ["sh", "-c", script])
-        words = subprocess.run(argv, capture_output=True, text=True, timeout=20, check=True).stdout.split()
-        assert words[:3] == [host, cluster.network.address(cluster.shape.subnet, "node4"), "node4"]
-        assert f"{cluster.network.address(cluster.shape.subnet, host)}/24" in words
-    assert answers(cluster, "node3")
+        fields = subprocess.run(argv, capture_output=True, text=True, timeout=20, check=True).stdout.split()
+        assert fields[:3] == [host, cluster.network.address(cluster.shape.subnet, "node4"), "node4"]
+        assert f"{cluster.network.address(cluster.shape.subnet, host)}/24" in fields
+    assert is_reachable(cluster, "node3")
     cluster.cut("node3")
     assert cluster.is_cut("node3") and not cluster.is_cut("node2")
-    assert not answers(cluster, "node3")
-    assert answers(cluster, "node2")
+    assert not is_reachable(cluster, "node3")
+    assert is_reachable(cluster, "node2")
     cluster.heal("node3")
-    assert answers(cluster, "node3")
+    assert is_reachable(cluster, "node3")
     cluster.slow("node3", rate="10mbit")
-    assert answers(cluster, "node3")
+    assert is_reachable(cluster, "node3")
     try:
         cluster.slow("node3", delay="10ms")
     except UsageError as error:
-        assert "netem" in error.message, "it says so where the kernel cannot"
+        assert "netem" in error.message, "the error must name the missing kernel feature"
     cluster.heal("node3")
     with pytest.raises(UsageError, match="no delay or rate"):
         cluster.slow("node3")
@@ -110,15 +110,13 @@ def test_a_host_has_a_name_and_an_address_of_its_own_and_can_be_cut_healed_and_s
         cluster.cut("node9")
 
 
-def test_what_a_cluster_left_behind_is_swept_up_and_a_living_one_is_left_alone(
-    cluster: DevCluster, tmp_path: Path
-) -> None:
+def test_sweep_removes_only_stale_networks(cluster: DevCluster, tmp_path: Path) -> None:
     left = devcluster_network.Network(tmp_path, ("node1",))
     left.make(left.choose_subnet())
     assert devcluster_network.sweep(lambda folder: folder != tmp_path) == [left.id]
     names = subprocess.run(["ip", "-brief", "link"], capture_output=True, text=True, timeout=20).stdout
     assert left.bridge not in names and cluster.network.bridge in names
-    assert answers(cluster, "node1")
+    assert is_reachable(cluster, "node1")
 
 
 AGENT = """
@@ -129,45 +127,43 @@ from zmq.utils.monitor import parse_monitor_message
 
 paths = RunPaths(sys.argv[1])
 agent = agent_socket(zmq.Context(), Keys.load(paths), b"1.0.1", paths.endpoint.read_text())
-news = agent.get_monitor_socket()
+monitor = agent.get_monitor_socket()
 while True:
     agent.send(b"{}")
-    while news.poll(1000):
-        print(parse_monitor_message(news.recv_multipart())["event"].name, flush=True)
+    while monitor.poll(1000):
+        print(parse_monitor_message(monitor.recv_multipart())["event"].name, flush=True)
 """
 
 
-def test_an_agent_that_was_cut_off_dials_again_as_long_as_it_must(cluster: DevCluster, tmp_path: Path) -> None:
-    """TCP alone would wait longer and longer before it tries again, up to two minutes."""
+def test_agent_reconnects_promptly_after_a_partition(cluster: DevCluster, tmp_path: Path) -> None:
+    """TCP's own retransmission backoff would grow to two minutes."""
     paths = RunPaths(tmp_path / "run")
     paths.create()
     make_keys(paths)
     server = Server(paths, f"{devcluster_network.BLOCK}.{cluster.shape.subnet}.1")
     argv = cluster.network.inside("node2", [sys.executable, "-c", AGENT, str(paths.root)])
-    said = tmp_path / "said"
-    with open(said, "w") as output, subprocess.Popen(argv, stdout=output) as agent:
+    log = tmp_path / "said"
+    with open(log, "w") as output, subprocess.Popen(argv, stdout=output) as agent:
         try:
-            wait_until(lambda: "HANDSHAKE_SUCCEEDED" in said.read_text(), 20, "it is let in")
+            wait_until(lambda: "HANDSHAKE_SUCCEEDED" in log.read_text(), 20, "the agent connects")
             cluster.cut("node2")
-            wait_until(lambda: "DISCONNECTED" in said.read_text(), 20, "it gives the connection up")
+            wait_until(lambda: "DISCONNECTED" in log.read_text(), 20, "the agent disconnects")
             cluster.heal("node2")
-            wait_until(lambda: said.read_text().count("HANDSHAKE_SUCCEEDED") == 2, 20, "it is let in again")
+            wait_until(lambda: log.read_text().count("HANDSHAKE_SUCCEEDED") == 2, 20, "the agent reconnects")
         finally:
             cluster.heal("node2")
             agent.kill()
             server.close()
 
 
-def test_a_host_that_is_cut_off_is_replaced_and_does_not_disturb_the_run_when_it_is_back(
-    cluster: DevCluster, job: Job, tmp_path: Path
-) -> None:
+def test_isolated_node_is_replaced_and_rejoins_without_harm(cluster: DevCluster, job: Job, tmp_path: Path) -> None:
     hold = tmp_path / "hold-2"
     for replica in range(3):
         job.until(Kind.COMMIT, replica, lambda e: e.data["committed"])
-    # Everything goes by the fabric's addresses: with one host each, nothing on loopback reaches a peer.
+    # All traffic must use the nodes' addresses, because loopback does not reach other nodes.
     joined = {r: job.events(Kind.AGENT_JOINED, r)[-1].data for r in range(3)}
-    assert len({about["address"] for about in joined.values()}) == 3
-    assert all(about["address"].startswith(devcluster_network.BLOCK) for about in joined.values())
+    assert len({agent["address"] for agent in joined.values()}) == 3
+    assert all(agent["address"].startswith(devcluster_network.BLOCK) for agent in joined.values())
     assert devcluster_network.BLOCK in job.events(Kind.CONTROLLER_STARTED)[-1].data["endpoint"]
 
     victim = joined[2]["host"]
@@ -178,29 +174,29 @@ def test_a_host_that_is_cut_off_is_replaced_and_does_not_disturb_the_run_when_it
     hold.unlink()
     lost = job.until(Kind.AGENT_LOST, 2)
     assert lost.data["what"].startswith(f"{victim} has been unreachable"), (
-        "its kernel is asked, and not its agent awaited"
+        "the TCP probe must detect the loss before the heartbeat timeout"
     )
-    told = job.until(Kind.SURVIVORS_TOLD, 2)
-    assert told.data["told"] == [0, 1]
-    assert commits(job, 0)[-1].t < lost.t - 1, "the survivors stood still until they were told"
+    notified = job.until(Kind.SURVIVORS_TOLD, 2)
+    assert notified.data["told"] == [0, 1]
+    assert commits(job, 0)[-1].t < lost.t - 1, "the survivors block until they are notified"
     for replica in (0, 1):
-        job.until(Kind.COMMIT, replica, lambda e: e.data["committed"] and e.t > told.t, 30)
+        job.until(Kind.COMMIT, replica, lambda e: e.data["committed"] and e.t > notified.t, 30)
     replaced = job.until(Kind.HOST_REPLACED, 2)
     assert replaced.data == {"bad": victim, "spare": job.events(Kind.RUN_STARTED)[0].data["spares"][0]}
-    back = job.until(Kind.COMMIT, 2, lambda e: e.data["committed"] and e.data["attempt"] == 2, 60)
+    rejoined = job.until(Kind.COMMIT, 2, lambda e: e.data["committed"] and e.data["attempt"] == 2, 60)
 
-    assert ranks_on(cluster, victim), "its ranks live on, and nobody can reach them"
+    assert ranks_on(cluster, victim), "the isolated ranks are still running"
     cluster.heal(victim)
-    wait_until(lambda: not ranks_on(cluster, victim), 30, "the stale agent was sent away, with its ranks")
+    wait_until(lambda: not ranks_on(cluster, victim), 30, "the stale agent and its ranks exit")
     job.until(Kind.HOST_RETURNED, None, lambda e: e.data["host"] == victim)
     for replica, attempt in ((0, 1), (1, 1), (2, 2)):
         last = commits(job, replica, attempt)[-1]
         job.until(Kind.COMMIT, replica, lambda e, last=last: e.data["step"] > last.data["step"] + 5)
-    # What the stale rank committed or asked for changes nothing, and no survivor was restarted.
+    # The stale rank's commits and requests have no effect, and no survivor restarts.
     assert [e for e in job.events(Kind.COMMIT, 2) if e.t > lost.t and e.data["attempt"] == 1] == []
     assert not job.events(Kind.RANK_FAILED)
     assert {e.data["attempt"] for r in (0, 1) for e in job.events(Kind.RANKS_STARTED, r)} == {1}
-    quorums = {e.data["quorum_id"] for e in job.events(Kind.QUORUM) if e.t > back.t + 1}
+    quorums = {e.data["quorum_id"] for e in job.events(Kind.QUORUM) if e.t > rejoined.t + 1}
     assert quorums == set(), "the stale rank was in no quorum"
     for replica in range(3):
         steps = [e.data["step"] for e in job.events(Kind.COMMIT, replica) if e.data["committed"]]
@@ -209,12 +205,10 @@ def test_a_host_that_is_cut_off_is_replaced_and_does_not_disturb_the_run_when_it
     job.finish(143)
 
 
-# After a take-over a replica may be in a quorum of which it has not heard. Its peers wait for it until the time-out of
-# their group. Replica 0, on the head host, soon asks its own Lighthouse for a quorum.
+# After a failover, a replica may miss the announcement of a quorum that includes it. Its peers then wait until their
+# process group times out. Replica 0, on the head node, soon requests a quorum from the old Lighthouse.
 @pytest.mark.parametrize("job", [("5,20,20", "0")], indirect=True)
-def test_a_head_that_was_cut_off_is_followed_by_another_and_harms_nothing_when_it_is_back(
-    cluster: DevCluster, job: Job, tmp_path: Path
-) -> None:
+def test_isolated_head_fails_over_and_rejoins_without_harm(cluster: DevCluster, job: Job, tmp_path: Path) -> None:
     for replica in range(3):
         job.until(Kind.COMMIT, replica, lambda e: e.data["committed"])
     victim = job.events(Kind.RUN_STARTED)[0].data["head_host"]
@@ -233,8 +227,8 @@ def test_a_head_that_was_cut_off_is_followed_by_another_and_harms_nothing_when_i
     def controllers() -> list[int]:
         return [p.pid for p in cluster.processes(victim) if b"slurm_ft.controller.main" in cmdline(p.pid)]
 
-    # The run folder it still reaches, and finds there that it has been followed.
-    wait_until(lambda: not controllers(), 30, "the old controller leaves")
+    # The old controller can still read the run folder, where it sees that it has lost the lease.
+    wait_until(lambda: not controllers(), 30, "the old controller exits")
     assert participants.read_text() == "3", "the isolated replica committed nothing alone"
     cluster.heal(victim)
     for replica in others:
@@ -249,10 +243,8 @@ def test_a_head_that_was_cut_off_is_followed_by_another_and_harms_nothing_when_i
 
 
 @pytest.mark.serial  # load from other tests would make healthy hosts stragglers
-@pytest.mark.parametrize("job", [(PATIENCE, "0.02", "--slow-after", "4", "--replace-slow")], indirect=True)
-def test_a_host_held_back_by_its_quota_is_replaced_and_one_with_a_slow_network_is_named(
-    cluster: DevCluster, job: Job
-) -> None:
+@pytest.mark.parametrize("job", [(TIMEOUTS, "0.02", "--slow-after", "4", "--replace-slow")], indirect=True)
+def test_cpu_straggler_is_replaced_and_network_straggler_is_reported(cluster: DevCluster, job: Job) -> None:
     for replica in range(3):
         job.until(Kind.COMMIT, replica, lambda e: e.data["committed"])
     hosts = {r: job.events(Kind.AGENT_JOINED, r)[-1].data["host"] for r in range(3)}
@@ -268,11 +260,13 @@ def test_a_host_held_back_by_its_quota_is_replaced_and_one_with_a_slow_network_i
     cluster.slow(hosts[second], rate="500kbit")
     slow = job.until(Kind.HOST_SLOW, second)
     assert slow.data["host"] == hosts[second] and slow.data["what"].startswith("the network of")
-    assert {event.replica for event in job.events(Kind.HOST_SLOW)} == {first, second}, "no healthy host is named"
+    assert {event.replica for event in job.events(Kind.HOST_SLOW)} == {first, second}, "no healthy node is reported"
     for command in ("status", "explain", "report"):  # `status` reads a file that is written once a second
-        named = partial(job.slurm_ft, command, str(job.run))
+        output_of = partial(job.slurm_ft, command, str(job.run))
         job.wait_until(
-            lambda named=named: f"the network of {hosts[second]} takes" in named(), 10, f"{command} names it"
+            lambda output_of=output_of: f"the network of {hosts[second]} takes" in output_of(),
+            10,
+            f"{command} reports it",
         )
     job.slurm_ft("stop", str(job.run))
     job.finish(143)

@@ -1,6 +1,6 @@
-"""One contract for all who ask Slurm: squeue as text, scontrol, squeue --json, and pyslurm where it fits.
+"""All Slurm readers must return the same results: squeue's text, scontrol, squeue --json and pyslurm.
 
-A reader that cannot be had here says why in its skip.
+Readers that are unavailable on this machine are skipped with the reason.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ from slurm_ft.slurm.units import NoTime
 from slurm_ft.testing.devcluster import DevCluster
 from tests.waiting import wait_until
 
-Ask = Callable[[str], JobView | Unknown | Unreachable]
-UGLY = b"d\xe9j\xe0|vu a\nb " + uuid.uuid4().hex[:6].encode()
+Query = Callable[[str], JobView | Unknown | Unreachable]
+UNUSUAL_NAME = b"d\xe9j\xe0|vu a\nb " + uuid.uuid4().hex[:6].encode()
 
 
 def slurm(cluster: DevCluster, *command: str | bytes, text: str | None = None) -> str:
-    done = subprocess.run(
+    result = subprocess.run(
         command, env=cluster.environ, input=text and text.encode(), capture_output=True, timeout=30, check=True
     )
-    return done.stdout.decode().strip()
+    return result.stdout.decode().strip()
 
 
 @pytest.fixture(scope="module")
 def jobs(devcluster: DevCluster) -> Iterator[dict[str, str]]:
-    """A job that runs on two hosts, and an array with an ugly name that waits."""
+    """A running job on two nodes, and a pending array with special characters in its name."""
     sleeper = "#!/bin/bash\nexec sleep 300\n"
     common = ("sbatch", "--parsable", "--output=/dev/null")
     running = slurm(devcluster, *common, "-N2", "--time=0:30:00", "--no-kill", "--job-name=two", text=sleeper)
-    waiting = slurm(devcluster, *common, "--array=0-3%2", "--hold", b"--job-name=" + UGLY, text=sleeper)
+    waiting = slurm(devcluster, *common, "--array=0-3%2", "--hold", b"--job-name=" + UNUSUAL_NAME, text=sleeper)
     client = SlurmClient(reader=CommandReader(commands(devcluster)))
 
     def runs() -> bool:
@@ -56,11 +56,11 @@ def commands(cluster: DevCluster) -> Commands:
 
 
 def with_path(cluster: DevCluster) -> Callable[..., subprocess.CompletedProcess[bytes]]:
-    """subprocess.run, with programs looked up on the cluster's PATH: env= does not change where argv[0] is sought."""
+    """Returns a subprocess.run that resolves programs on the cluster's PATH."""
 
     def run(argv: list[str], **options: object) -> subprocess.CompletedProcess[bytes]:
         program = next(
-            (str(place) for folder in cluster.environ["PATH"].split(":") if (place := Path(folder, argv[0])).exists()),
+            (str(path) for folder in cluster.environ["PATH"].split(":") if (path := Path(folder, argv[0])).exists()),
             argv[0],
         )
         return subprocess.run([program, *argv[1:]], **options)  # type: ignore[call-overload,no-any-return]
@@ -70,31 +70,31 @@ def with_path(cluster: DevCluster) -> Callable[..., subprocess.CompletedProcess[
 
 @pytest.fixture(params=["commands", "scontrol", "json", "pyslurm"])
 def reader(request: pytest.FixtureRequest, devcluster: DevCluster, monkeypatch: pytest.MonkeyPatch) -> SlurmReader:
-    asked = commands(devcluster)
+    slurm_commands = commands(devcluster)
     if request.param == "commands":
-        return CommandReader(asked)
+        return CommandReader(slurm_commands)
     if request.param != "pyslurm":
-        own = CommandReader(asked)
-        ask = own.by_scontrol if request.param == "scontrol" else own.by_json
-        return Instead(asked, name=request.param, ask=ask)
+        command_reader = CommandReader(slurm_commands)
+        query = command_reader.by_scontrol if request.param == "scontrol" else command_reader.by_json
+        return FallbackReader(slurm_commands, name=request.param, query=query)
     monkeypatch.setenv("SLURM_CONF", devcluster.environ["SLURM_CONF"])
-    choice = choose(asked)
+    choice = choose(slurm_commands)
     if not choice.reader.name.startswith("pyslurm"):
         pytest.skip(choice.why)
     return choice.reader
 
 
 @dataclasses.dataclass(frozen=True)
-class Instead(CommandReader):
-    """CommandReader as it is where squeue's text cannot be read."""
+class FallbackReader(CommandReader):
+    """A CommandReader that always uses one of its fallbacks for unparsable squeue output."""
 
-    ask: Ask = lambda job_id: Unreachable("nobody")
+    query: Query = lambda job_id: Unreachable("no query is set")
 
     def job(self, job_id: str) -> JobView | Unknown | Unreachable:
-        return self.ask(job_id)
+        return self.query(job_id)
 
 
-def test_a_running_job_is_described_the_same_by_all(reader: SlurmReader, jobs: dict[str, str]) -> None:
+def test_running_job(reader: SlurmReader, jobs: dict[str, str]) -> None:
     view = reader.job(jobs["running"])
     assert isinstance(view, JobView), view
     assert view.state.state.running
@@ -104,7 +104,7 @@ def test_a_running_job_is_described_the_same_by_all(reader: SlurmReader, jobs: d
     assert (view.job_id, view.array_id) == (jobs["running"], jobs["running"])
 
 
-def test_an_array_that_waits_is_described_the_same_by_all(reader: SlurmReader, jobs: dict[str, str]) -> None:
+def test_pending_array(reader: SlurmReader, jobs: dict[str, str]) -> None:
     view = reader.job(jobs["waiting"])
     assert isinstance(view, JobView), view
     assert view.state.state.pending
@@ -112,21 +112,21 @@ def test_an_array_that_waits_is_described_the_same_by_all(reader: SlurmReader, j
     assert view.array_id.startswith(f"{jobs['waiting']}_[0-3")
 
 
-def test_rw52_a_job_that_is_not_there_is_unknown_to_all(reader: SlurmReader, jobs: dict[str, str]) -> None:
+def test_missing_job_is_unknown(reader: SlurmReader, jobs: dict[str, str]) -> None:
     assert reader.job("4711") == Unknown("4711")
 
 
-def test_my_jobs_have_their_names_whatever_is_in_them(reader: SlurmReader, jobs: dict[str, str]) -> None:
-    found = reader.my_jobs()
-    assert not isinstance(found, Unreachable)
-    names = {view.job_id: view.name for view in found}
+def test_my_jobs_preserves_special_characters_in_names(reader: SlurmReader, jobs: dict[str, str]) -> None:
+    listed = reader.my_jobs()
+    assert not isinstance(listed, Unreachable)
+    names = {view.job_id: view.name for view in listed}
     assert names[jobs["running"]] == "two"
-    # pyslurm cannot give a name that is not UTF-8.
-    assert names[jobs["waiting"]] in (UGLY.decode("utf-8", "replace"), "")
+    # pyslurm cannot return a name that is not UTF-8.
+    assert names[jobs["waiting"]] in (UNUSUAL_NAME.decode("utf-8", "replace"), "")
 
 
-def test_the_steps_of_a_job_are_listed_by_all(reader: SlurmReader, jobs: dict[str, str]) -> None:
-    found = reader.steps(jobs["running"])
-    assert not isinstance(found, Unknown | Unreachable)
-    assert [(step.step_id, step.name) for step in found] == [(f"{jobs['running']}.batch", "batch")]
-    assert found[0].nodelist.startswith("node")
+def test_job_steps_are_listed(reader: SlurmReader, jobs: dict[str, str]) -> None:
+    listed = reader.steps(jobs["running"])
+    assert not isinstance(listed, Unknown | Unreachable)
+    assert [(step.step_id, step.name) for step in listed] == [(f"{jobs['running']}.batch", "batch")]
+    assert listed[0].nodelist.startswith("node")

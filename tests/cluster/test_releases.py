@@ -1,8 +1,8 @@
-"""The short list that every release of Slurm must pass: scripts/slurm_matrix runs it on each of them.
+"""The tests that scripts/slurm_matrix runs on every supported Slurm release.
 
     pytest tests/cluster/test_releases.py --slurm-root DIR
 
-Without --slurm-root it is the machine's own Slurm, as in every other test here.
+Without --slurm-root, they use the installed Slurm.
 """
 
 from __future__ import annotations
@@ -51,19 +51,19 @@ def attempts(job: Job) -> list[int]:
 def test_boot_every_host_runs_a_step_with_the_users_own_python(devcluster: DevCluster) -> None:
     probe = "echo $SLURMD_NODENAME ${LD_LIBRARY_PATH:-none} $(python -c 'print(6 * 7)')"
     argv = ["srun", "-N4", "bash", "-c", probe]
-    done = subprocess.run(argv, env=devcluster.environ, capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stderr
-    assert sorted(done.stdout.splitlines()) == [f"node{number} none 42" for number in range(1, 5)]
+    result = subprocess.run(argv, env=devcluster.environ, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 0, result.stderr
+    assert sorted(result.stdout.splitlines()) == [f"node{number} none 42" for number in range(1, 5)]
 
 
-def test_a_run_whose_rank_is_killed_repairs_itself_and_all_commands_tell_of_it(submit: Submit, tmp_path: Path) -> None:
+def test_run_recovers_from_kills_and_commands_report_it(submit: Submit, tmp_path: Path) -> None:
     end = tmp_path / "end"
     job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "until.py"), str(end))
     job.until(Kind.PROGRESSED, 0)
     job.until(Kind.PROGRESSED, 1)
     job.kill_rank(1)
     job.until(Kind.PROGRESSED, 1, lambda event: event.data["attempt"] == 2)
-    job.wait_until(lambda: attempts(job) == [1, 2], what="status tells of the second attempt")
+    job.wait_until(lambda: attempts(job) == [1, 2], what="status shows the second attempt")
     job.kill_agent(0)
     job.until(Kind.PROGRESSED, 0, lambda event: event.data["attempt"] == 2)
     end.touch()
@@ -89,7 +89,7 @@ def test_a_cancelled_run_leaves_slurm(devcluster: DevCluster, submit: Submit) ->
     wait_until(lambda: state() in ("CANCELLED", "FAILED"), 30, "the job has ended")
 
 
-def test_where_a_jobs_first_host_manages_its_steps_they_are_found_and_the_run_says_what_depends_on_it(
+def test_stepmgr_job_steps_are_listed_and_the_run_warns(
     slurm_programs: None, slurm_root: str, short_folder: Path, tmp_path: Path
 ) -> None:
     version = subprocess.run([config.program("slurmctld", slurm_root), "-V"], capture_output=True, text=True).stdout

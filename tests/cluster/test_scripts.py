@@ -1,4 +1,4 @@
-"""Sbatch scripts as people write them, on a real Slurm: the same job as with sbatch, and a run that is looked after."""
+"""Typical sbatch scripts on a real Slurm: `submit` creates the same job as sbatch, and supervises the run."""
 
 from __future__ import annotations
 
@@ -44,28 +44,28 @@ FIELDS = ("JobName", "NumNodes", "NumCPUs", "NumTasks", "TimeLimit", "MinMemoryN
 
 
 def job(folder: Folder, *argv: str) -> list[dict[str, str]]:
-    """What Slurm makes of this call, for each component; the job never starts."""
+    """Submits a held job, and returns the scontrol fields of each of its components."""
     number = folder.call(argv[0], "--hold", *argv[1:]).split()[-1]
     shown = folder.call("scontrol", "-o", "show", "job", number)
     folder.call("scancel", number)
     return [dict(re.findall(rf"\b({'|'.join(FIELDS)})=(\S+)", line)) for line in shown.splitlines() if line]
 
 
-def test_submit_makes_the_job_that_sbatch_makes(devcluster: DevCluster, tmp_path: Path) -> None:
+def test_submit_creates_the_same_job_as_sbatch(devcluster: DevCluster, tmp_path: Path) -> None:
     folder = Folder(devcluster, tmp_path)
     different = {}
     for header in HEADERS:
         (tmp_path / "job.sbatch").write_text(f"#!/bin/bash\n#SBATCH {header}\nexec slurm-ft run -- sleep 1\n")
         dry = folder.call(SLURM_FT, "submit", "--dry-run", "job.sbatch")
         ours = shlex.split(next(line for line in dry.splitlines() if line.startswith("sbatch ")))
-        plain, got = job(folder, "sbatch", "job.sbatch"), job(folder, *ours)
-        if plain != got:
-            different[header] = (plain, got)
+        plain, submitted = job(folder, "sbatch", "job.sbatch"), job(folder, *ours)
+        if plain != submitted:
+            different[header] = (plain, submitted)
     assert not different
 
 
 def start(submit, folder: Path, header: str, launch: str, *options: str) -> Job:  # type: ignore[no-untyped-def]
-    """Submit such a script around the program that saves, and wait until it trains."""
+    """Submits a script that runs saves.py, and waits until it trains."""
     script = folder / "job.sbatch"
     command = shlex.join(program(folder, 40))
     script.write_text(
@@ -77,15 +77,15 @@ def start(submit, folder: Path, header: str, launch: str, *options: str) -> Job:
 
 
 @pytest.mark.parametrize(
-    ("header", "order"),
+    ("header", "scancel_options"),
     [("--signal=B:USR1@300", ("--batch", "--signal=USR1")), ("--signal=SIGUSR1@240", ("--signal=USR1",))],
     ids=["batch", "steps"],
 )
-def test_whatever_signal_the_script_names_warns_the_run_and_ends_no_rank(
-    submit, tmp_path: Path, header: str, order: tuple[str, ...]
+def test_configured_signal_warns_the_run_and_kills_no_rank(
+    submit, tmp_path: Path, header: str, scancel_options: tuple[str, ...]
 ) -> None:
     job = start(submit, tmp_path, f"-N 1 --no-kill --requeue {header}", "exec slurm-ft run")
-    subprocess.run(["scancel", *order, sessions(job)[0]], env=job.environ, check=True, timeout=30)
+    subprocess.run(["scancel", *scancel_options, sessions(job)[0]], env=job.environ, check=True, timeout=30)
     job.wait_until(lambda: job.events(Kind.RUN_ENDED), 30)
     (tmp_path / "go").touch()
     job.finish(0)
@@ -99,11 +99,11 @@ def test_whatever_signal_the_script_names_warns_the_run_and_ends_no_rank(
     [("--signal=B:USR2@170", "trap 'echo heard' USR2\nslurm-ft run", ()), ("", "slurm-ft run", ("--save-within=110",))],
     ids=["a trap", "no signal"],
 )
-def test_where_slurms_warning_cannot_arrive_the_head_looks_at_the_clock(
+def test_head_uses_a_timer_when_slurms_warning_cannot_reach_it(
     submit, tmp_path: Path, header: str, launch: str, options: tuple[str, ...]
 ) -> None:
-    """A trap waits for slurm-ft, and a shell that goes on gets no signal. The limit is 3 minutes, the warning is due
-    after a few seconds."""
+    """Without `exec`, the shell defers its trap until slurm-ft exits and forwards no signal. The time limit is 3
+    minutes, so the warning is due after a few seconds."""
     job = start(submit, tmp_path, f"-N 1 --requeue {header}", launch, "--time", "3", *options)
     job.wait_until(lambda: job.events(Kind.RUN_ENDED), 60)
     assert job.events(Kind.RUN_ENDED)[0].data["code"] == 75 and job.events(Kind.SAVE_ENDED)[0].data["complete"]
@@ -129,11 +129,9 @@ if not saved.exists():
 """
 
 
-def test_a_program_that_saves_by_the_jobs_signal_to_its_steps_gets_it_before_the_run_ends(
-    submit, tmp_path: Path
-) -> None:
-    """Slurm would send it 90 s before the limit, when the run is over. Here the warning is due some seconds after the
-    start."""
+def test_program_receives_the_jobs_signal_before_the_run_stops(submit, tmp_path: Path) -> None:
+    """Slurm would send the signal 90 s before the limit, after the run has stopped. Here the warning is due a few
+    seconds after the start."""
     (tmp_path / "program.py").write_text(SAVES_BY_SIGNAL)
     script = tmp_path / "job.sbatch"
     script.write_text(
@@ -146,9 +144,7 @@ def test_a_program_that_saves_by_the_jobs_signal_to_its_steps_gets_it_before_the
     job.finish(0)
 
 
-def test_with_srun_in_front_one_head_looks_after_the_run_and_the_job_ends_well(
-    devcluster: DevCluster, tmp_path: Path
-) -> None:
+def test_under_srun_only_one_head_supervises_the_run(devcluster: DevCluster, tmp_path: Path) -> None:
     folder = Folder(devcluster, tmp_path)
     (tmp_path / "job.sbatch").write_text(
         "#!/bin/bash\n#SBATCH -N 2 --no-kill --signal=B:USR2@120\nsrun slurm-ft run -- python train.py 20\n"
@@ -170,9 +166,7 @@ def test_in_a_heterogeneous_job_the_run_uses_the_first_component(devcluster: Dev
     assert "the run uses only its first component" in out and "2 of 2 replicas finished" in out
 
 
-def test_programs_that_a_script_runs_one_after_the_other_are_runs_of_their_own(
-    devcluster: DevCluster, tmp_path: Path
-) -> None:
+def test_consecutive_commands_in_a_script_are_separate_runs(devcluster: DevCluster, tmp_path: Path) -> None:
     folder = Folder(devcluster, tmp_path)
     (tmp_path / "job.sbatch").write_text(
         "#!/bin/bash\n#SBATCH -N 1 --no-kill\nfor steps in 2 3; do\n  slurm-ft run -- python train.py $steps\ndone\n"
@@ -183,9 +177,7 @@ def test_programs_that_a_script_runs_one_after_the_other_are_runs_of_their_own(
     assert "1 of 1 replicas finished" in folder.call(SLURM_FT, "status", str(second), "--follow")
 
 
-def test_each_task_of_an_array_is_a_run_of_its_own_whose_program_knows_its_task(
-    devcluster: DevCluster, tmp_path: Path
-) -> None:
+def test_each_array_task_is_a_separate_run_with_its_task_id(devcluster: DevCluster, tmp_path: Path) -> None:
     folder = Folder(devcluster, tmp_path)
     (tmp_path / "job.sbatch").write_text(
         "#!/bin/bash\n#SBATCH -N 1 --no-kill --array=2-3 --job-name=mine\nexec slurm-ft run -- "

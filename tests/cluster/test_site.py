@@ -1,4 +1,4 @@
-"""A site's settings on a real Slurm: they reach the job, and what the user or a module has set stays."""
+"""Site settings reach the job on a real Slurm, without overriding those of the user or a module."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NCCL_OF_THE_USER = "site"
 """
 
 
-def test_ranks_see_the_sites_network_variables_where_nobody_set_them(devcluster: DevCluster, tmp_path: Path) -> None:
+def test_site_network_variables_are_defaults(devcluster: DevCluster, tmp_path: Path) -> None:
     site, seen = tmp_path / "site.toml", tmp_path / "seen"
     site.write_text(SITE)
     environ = {
@@ -35,8 +35,8 @@ def test_ranks_see_the_sites_network_variables_where_nobody_set_them(devcluster:
     }
     argv = [SLURM_FT, "submit", "--local-run-dir", "--run-dir", str(tmp_path / "run"), "--runs", str(tmp_path / "runs")]
     argv += ["--time", "5", "--", "bash", "-c", f"env | grep -E '^(NCCL_OF|OF_SRUN|SLURM_FT_SCRATCH=)' | sort > {seen}"]
-    done = subprocess.run(argv, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(argv, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 0, result.stdout + result.stderr
     assert seen.read_text().splitlines() == [
         "NCCL_OF_THE_MODULE=module",
         "NCCL_OF_THE_SITE=a b $HOME",

@@ -1,4 +1,4 @@
-"""`--stage` on a real Slurm: every host has its copy, a spare starts from it, and none is left."""
+"""`--stage` on a real Slurm: every node, including a spare, runs from a local copy that is removed afterwards."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.waiting import wait_until
 
 @pytest.fixture
 def python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """That of a small virtual environment with slurm-ft in it, by a link to what this one has."""
+    """The Python of a small virtual environment, which finds slurm-ft and its dependencies through a .pth file."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "env"], check=True)
     (packages,) = (tmp_path / "env").glob("lib/python3*/site-packages")
     source = Path(test_training.__file__).parents[2]
@@ -35,14 +35,14 @@ def python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def disk() -> Iterator[Path]:
-    """What stands for the hosts' own disks; its path is short, as /tmp is."""
-    place = Path("/tmp/sft-disk")
-    place.mkdir()
-    yield place
-    shutil.rmtree(place)
+    """A directory that simulates node-local disks, with a short path like /tmp."""
+    path = Path("/tmp/sft-disk")
+    path.mkdir()
+    yield path
+    shutil.rmtree(path)
 
 
-def test_a_spare_starts_from_the_copy_and_none_is_left(
+def test_spare_starts_from_the_staged_copy_and_copies_are_removed(
     devcluster: DevCluster,
     submit,  # type: ignore[no-untyped-def]  # noqa: F811
     python: Path,

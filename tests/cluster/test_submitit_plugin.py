@@ -1,4 +1,4 @@
-"""An existing submitit script on `cluster="slurm_ft"`: its tasks are repaired inside their job."""
+"""Existing submitit scripts with `cluster="slurm_ft"`: failed tasks restart within their job."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from tests.waiting import wait_until
 
 def train(folder: str, fail_first: bool) -> tuple[int, int, str]:
     """A user's function: task 1 fails on its first attempt; task 0 waits to be killed once."""
-    here = submitit.JobEnvironment()
+    job_env = submitit.JobEnvironment()
     attempt = os.environ["SLURM_FT_ATTEMPT"]
-    print(f"task {here.global_rank} of {here.num_tasks}, attempt {attempt}", flush=True)
-    if fail_first and here.global_rank == 1 and attempt == "1":
+    print(f"task {job_env.global_rank} of {job_env.num_tasks}, attempt {attempt}", flush=True)
+    if fail_first and job_env.global_rank == 1 and attempt == "1":
         raise ValueError("a bad moment")
-    Path(folder, f"pid-{here.global_rank}-{attempt}").write_text(str(os.getpid()))
-    if here.global_rank == 0 and attempt == "1":
+    Path(folder, f"pid-{job_env.global_rank}-{attempt}").write_text(str(os.getpid()))
+    if job_env.global_rank == 0 and attempt == "1":
         signal.pause()
-    return here.global_rank, here.num_tasks, attempt
+    return job_env.global_rank, job_env.num_tasks, attempt
 
 
 def always_fails() -> None:
@@ -46,21 +46,19 @@ def executor(devcluster: DevCluster, tmp_path: Path, monkeypatch: pytest.MonkeyP
     yield submitit.AutoExecutor(tmp_path / "submitit", cluster="slurm_ft")
 
 
-def test_a_tasks_exception_or_death_is_repaired_in_the_job_and_the_result_is_the_last_ones(
-    executor: Any, tmp_path: Path
-) -> None:
+def test_failed_tasks_restart_and_return_the_last_result(executor: Any, tmp_path: Path) -> None:
     executor.update_parameters(nodes=2, timeout_min=5, slurm_partition="dev", slurm_ft_min_replicas=2)
     job = executor.submit(train, str(tmp_path), True)
     pid = tmp_path / "pid-0-1"
     wait_until(lambda: pid.exists() and pid.read_text(), 30, "task 0 runs")
-    wait_until(lambda: len(_of(job, Kind.RANKS_STARTED)) >= 3, 30, "task 1 is started again")
+    wait_until(lambda: len(_events(job, Kind.RANKS_STARTED)) >= 3, 30, "task 1 restarts")
     assert not job.done()
     os.kill(int(pid.read_text()), signal.SIGKILL)
     assert job.results() == [(0, 2, "2"), (1, 2, "2")]
     assert "task 1 of 2, attempt 2" in job.task(1).stdout()
     wait_until(lambda: job.run.exit_code is not None, 30, "the run has ended")
     assert job.run.exit_code == 0 and len(job.run.report().incidents) == 2
-    assert {event.data["job_id"] for event in _of(job, Kind.RUN_STARTED)} == {job.job_id}
+    assert {event.data["job_id"] for event in _events(job, Kind.RUN_STARTED)} == {job.job_id}
     assert job.state.startswith("DONE")
 
 
@@ -80,68 +78,66 @@ def test_a_misspelt_parameter_and_an_impossible_one_are_refused(executor: Any) -
         executor.update_parameters(nodes=2, slurm_ft_min_replicas=3)
 
 
-def _of(job: Any, kind: Kind) -> list[Any]:
+def _events(job: Any, kind: Kind) -> list[Any]:
     return [event for event in read(job.run.paths.events) if event.kind is kind]
 
 
 def _wait_for_a_signal() -> None:
     while True:
-        time.sleep(0.05)  # one that comes right before signal.pause() would be heard only after it
+        time.sleep(0.05)  # signal.pause() could miss a signal that arrives just before it
 
 
 class Counts:
-    """A checkpointable function: a session counts on from where the last one was warned."""
+    """A checkpointable function that resumes counting where the time limit warning interrupted it."""
 
     def __init__(self, folder: str, start: int = 0) -> None:
         self.folder, self.at = folder, start
 
     def __call__(self) -> int:
-        began = self.at
-        while self.at < began + 5:
+        initial = self.at
+        while self.at < initial + 5:
             self.at += 1
-        if began == 0:
+        if initial == 0:
             Path(self.folder, "counts").touch()
-            _wait_for_a_signal()  # the warning's handler leaves from here
+            _wait_for_a_signal()  # the signal handler exits the process
         return self.at
 
     def checkpoint(self) -> submitit.helpers.DelayedSubmission:
         return submitit.helpers.DelayedSubmission(Counts(self.folder, self.at))
 
 
-def test_a_checkpointed_function_goes_on_after_a_preemption_in_the_same_job(
-    executor: Any, devcluster: DevCluster, tmp_path: Path
-) -> None:
+def test_checkpointed_function_resumes_after_preemption(executor: Any, devcluster: DevCluster, tmp_path: Path) -> None:
     executor.update_parameters(nodes=1, timeout_min=60)
     job = executor.submit(Counts(str(tmp_path)))
     wait_until(lambda: (tmp_path / "counts").exists(), 30, "the first session runs")
     subprocess.run(["scancel", "--batch", "--signal=USR2", job.job_id], env=devcluster.environ, check=True, timeout=30)
     assert job.result() == 10
-    assert len(_of(job, Kind.RUN_STARTED)) == 2
+    assert len(_events(job, Kind.RUN_STARTED)) == 2
 
 
 @pytest.mark.parametrize("checkpointed", [False, True])
-def test_a_function_that_has_had_its_time_too_often_is_not_put_back(
+def test_timed_out_function_is_not_requeued_without_checkpoint_or_budget(
     executor: Any, tmp_path: Path, checkpointed: bool
 ) -> None:
-    executor.update_parameters(timeout_min=5)  # submitit: a run of minutes has timed out from the start
+    executor.update_parameters(timeout_min=5)  # submitit treats any warning in so short a job as a timeout
     executor._executor.max_num_timeout = 0 if checkpointed else 3
-    job = executor.submit(Counts(str(tmp_path))) if checkpointed else executor.submit(returns, str(tmp_path))
+    job = executor.submit(Counts(str(tmp_path))) if checkpointed else executor.submit(waits_for_requeue, str(tmp_path))
     wait_until(lambda: list(tmp_path.glob("[cb]*")), 30, "it runs")
     job._interrupt()
-    words = "timed-out too many times" if checkpointed else "timed-out and not checkpointable"
-    assert f"Job not requeued because: {words}" in str(job.exception())
-    assert len(_of(job, Kind.RUN_STARTED)) == 1
+    text = "timed-out too many times" if checkpointed else "timed-out and not checkpointable"
+    assert f"Job not requeued because: {text}" in str(job.exception())
+    assert len(_events(job, Kind.RUN_STARTED)) == 1
 
 
 def trains_together(folder: str, by_hand: bool) -> tuple[int, float, list[str], str]:
-    """What ordinary programs do on several nodes. The last rank dies once, when all have met."""
+    """An ordinary multi-node program. The last rank dies once, after the rendezvous."""
     import torch
     import torch.distributed as dist
 
     if by_hand:
-        here = submitit.JobEnvironment()
-        assert len(here.hostnames) == here.num_tasks  # their names are known on a cluster of machines
-        os.environ.update(RANK=str(here.global_rank), WORLD_SIZE=str(here.num_tasks), MASTER_ADDR="127.0.0.1")
+        job_env = submitit.JobEnvironment()
+        assert len(job_env.hostnames) == job_env.num_tasks  # these names resolve only on a real cluster
+        os.environ.update(RANK=str(job_env.global_rank), WORLD_SIZE=str(job_env.num_tasks), MASTER_ADDR="127.0.0.1")
     else:
         submitit.helpers.TorchDistributedEnvironment().export()
     dist.init_process_group("gloo")
@@ -153,20 +149,18 @@ def trains_together(folder: str, by_hand: bool) -> tuple[int, float, list[str], 
         os.kill(os.getpid(), signal.SIGKILL)
     dist.barrier()
     dist.destroy_process_group()
-    slurms = [os.environ[f"SLURM_{name}"] for name in ("PROCID", "NTASKS", "NNODES", "JOB_NAME")]
-    return dist.is_initialized(), total.item(), slurms, os.environ["SLURM_FT_ATTEMPT"]
+    slurm_variables = [os.environ[f"SLURM_{name}"] for name in ("PROCID", "NTASKS", "NNODES", "JOB_NAME")]
+    return dist.is_initialized(), total.item(), slurm_variables, os.environ["SLURM_FT_ATTEMPT"]
 
 
 @pytest.mark.parametrize("by_hand", [False, True])
-def test_an_ordinary_training_over_two_nodes_starts_again_as_a_whole(
-    executor: Any, tmp_path: Path, by_hand: bool
-) -> None:
+def test_two_node_program_restarts_as_one_replica(executor: Any, tmp_path: Path, by_hand: bool) -> None:
     executor.update_parameters(nodes=2, timeout_min=5, name="pair")
     job = executor.submit(trains_together, str(tmp_path), by_hand)
     assert job.results() == [(False, 1.0, [str(rank), "2", "2", "pair"], "2") for rank in range(2)]
 
 
-def joins() -> tuple[str, str, str]:
+def creates_manager() -> tuple[str, str, str]:
     from torchft.manager import Manager
 
     if os.environ["NUM_REPLICA_GROUPS"] == "1":
@@ -176,13 +170,13 @@ def joins() -> tuple[str, str, str]:
 
 def test_a_function_that_joins_a_lighthouse_has_a_replica_on_each_node(executor: Any) -> None:
     executor.update_parameters(nodes=2, timeout_min=5)
-    job = executor.submit(joins)
+    job = executor.submit(creates_manager)
     assert job.results() == [("0", "1", "1"), ("1", "1", "1")]
     assert job.run.spec.replicas == 2
 
 
-def speaks(number: int) -> int:
-    """Changes its surroundings as it likes, fails once, and says so on both streams."""
+def prints_and_fails_once(number: int) -> int:
+    """Prints to stdout and stderr, overwrites rank variables, and fails in its first attempt."""
     attempt = os.environ["SLURM_FT_ATTEMPT"]
     print(f"task {number} attempt {attempt}")
     print(f"warning {attempt}", file=sys.stderr)
@@ -192,9 +186,9 @@ def speaks(number: int) -> int:
     return number
 
 
-def test_a_sweep_is_an_array_whose_tasks_are_repaired_and_speak_for_themselves(executor: Any) -> None:
+def test_array_tasks_restart_and_keep_separate_logs(executor: Any) -> None:
     executor.update_parameters(timeout_min=5, slurm_array_parallelism=2)
-    jobs = executor.map_array(speaks, range(3))
+    jobs = executor.map_array(prints_and_fails_once, range(3))
     array = jobs[0].job_id.partition("_")[0]
     assert [job.job_id for job in jobs] == [f"{array}_{number}" for number in range(3)]
     assert [job.result() for job in jobs] == [0, 1, 2]
@@ -203,10 +197,10 @@ def test_a_sweep_is_an_array_whose_tasks_are_repaired_and_speak_for_themselves(e
         assert f"task {number} attempt 1" in out and f"task {number} attempt 2" in out and "warning" not in out
         assert "warning 1" in err and "warning 2" in err and "a bad moment" in err
         assert "warning 2" in job.run.logs() and "attempt 2" in job.run.logs()
-        wait_until(lambda job=job: job.state == "COMPLETED", 30, "it says so")
+        wait_until(lambda job=job: job.state == "COMPLETED", 30, "the job is COMPLETED")
 
 
-def returns(folder: str) -> str:
+def waits_for_requeue(folder: str) -> str:
     count = os.environ.get("SLURM_RESTART_COUNT", "0")
     if count == "0":
         Path(folder, "began").touch()
@@ -214,34 +208,32 @@ def returns(folder: str) -> str:
     return count
 
 
-def test_a_job_that_slurm_puts_back_into_the_queue_is_waited_for(
-    executor: Any, devcluster: DevCluster, tmp_path: Path
-) -> None:
-    job = executor.submit(returns, str(tmp_path))
+def test_result_waits_across_a_requeue(executor: Any, devcluster: DevCluster, tmp_path: Path) -> None:
+    job = executor.submit(waits_for_requeue, str(tmp_path))
     wait_until((tmp_path / "began").exists, 30, "it runs")
     subprocess.run(["scontrol", "requeue", job.job_id], env=devcluster.environ, check=True, timeout=30)
     assert job.result() == "1"
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_without_a_node_that_has_died_the_job_begins_again_on_others(
+def test_job_is_requeued_without_its_dead_node(
     executor: Any, devcluster: DevCluster, tmp_path: Path, which: int
 ) -> None:
-    """The first of the two has the batch script."""
+    """Node 0 runs the batch script."""
     executor.update_parameters(nodes=2, timeout_min=30)
-    job = executor.submit(returns, str(tmp_path))
+    job = executor.submit(waits_for_requeue, str(tmp_path))
     wait_until((tmp_path / "began").exists, 30, "it runs")
-    dead = _of(job, Kind.RUN_STARTED)[0].data["replicas"][0][which]
+    dead = _events(job, Kind.RUN_STARTED)[0].data["replicas"][0][which]
     devcluster.kill_host(dead)
     try:
         assert job.results() == ["1", "1"]
-        assert dead not in _of(job, Kind.RUN_STARTED)[1].data["replicas"][0]
+        assert dead not in _events(job, Kind.RUN_STARTED)[1].data["replicas"][0]
     finally:
         devcluster.revive_host(dead)
 
 
 def test_a_cancelled_job_raises_what_submitit_raises(executor: Any, tmp_path: Path) -> None:
-    job = executor.submit(returns, str(tmp_path))
+    job = executor.submit(waits_for_requeue, str(tmp_path))
     wait_until((tmp_path / "began").exists, 30, "it runs")
     assert job.state == "RUNNING"
     job.cancel()
@@ -250,7 +242,7 @@ def test_a_cancelled_job_raises_what_submitit_raises(executor: Any, tmp_path: Pa
         job.result()
 
 
-def unfit(folder: str) -> Any:
+def returns_unpicklable(folder: str) -> Any:
     with Path(folder, "calls").open("a") as calls:
         calls.write("call\n")
     return (number for number in ())
@@ -260,11 +252,11 @@ def dies() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def test_what_ends_without_a_result_raises_what_submitit_raises(executor: Any, tmp_path: Path) -> None:
+def test_missing_result_raises_submitits_exception(executor: Any, tmp_path: Path) -> None:
     executor.update_parameters(timeout_min=5, slurm_ft_restarts_in_place=1, slurm_ft_restarts_by_step=0)
-    jobs = executor.submit(unfit, str(tmp_path)), executor.submit(dies)
-    for job, words in zip(jobs, ("cannot pickle", "SIGKILL"), strict=True):
-        with pytest.raises(submitit.core.utils.UncompletedJobError, match=words) as raised:
+    jobs = executor.submit(returns_unpicklable, str(tmp_path)), executor.submit(dies)
+    for job, text in zip(jobs, ("cannot pickle", "SIGKILL"), strict=True):
+        with pytest.raises(submitit.core.utils.UncompletedJobError, match=text) as raised:
             job.result()
         assert type(raised.value) is submitit.core.utils.UncompletedJobError
     assert (tmp_path / "calls").read_text() == "call\n"

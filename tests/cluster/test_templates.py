@@ -1,4 +1,4 @@
-"""Each template, submitted on a real Slurm as a user would, made small by options that win over its lines."""
+"""Submits each template on a real Slurm, scaled down by options that override its directives."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_every_template_is_submitted_here() -> None:
 
 
 class Folder:
-    """A user's folder with a template and a training script that does nothing for a moment."""
+    """A user's working directory with a short dummy train.py."""
 
     def __init__(self, cluster: DevCluster, place: Path) -> None:
         self.place = place
@@ -48,12 +48,12 @@ class Folder:
         self.environ = {**cluster.environ, "PATH": path, "OMP_NUM_THREADS": "1"}
 
     def call(self, *argv: str, code: int = 0) -> str:
-        done = subprocess.run(
+        result = subprocess.run(
             argv, env=self.environ, cwd=self.place, capture_output=True, text=True, errors="replace", timeout=100
         )
-        left = "\n".join(path.read_text(errors="replace") for path in self.place.glob("slurm-*.out"))
-        assert done.returncode == code, done.stdout + done.stderr + left
-        return done.stdout + done.stderr
+        job_logs = "\n".join(path.read_text(errors="replace") for path in self.place.glob("slurm-*.out"))
+        assert result.returncode == code, result.stdout + result.stderr + job_logs
+        return result.stdout + result.stderr
 
 
 @pytest.fixture
@@ -62,15 +62,15 @@ def folder(devcluster: DevCluster, tmp_path: Path) -> Folder:
 
 
 @pytest.mark.parametrize("name", OPTIONS)
-def test_a_copied_template_is_submitted_and_its_run_ends_well(folder: Folder, name: str) -> None:
+def test_copied_template_runs_to_completion(folder: Folder, name: str) -> None:
     folder.call(SLURM_FT, "templates", "copy", name)
     steps = ("--steps", "12", "--sync-steps", "6") if name == "torchtitan_diloco" else ("--steps", "4")
     arguments = steps if "titan" in name else ("3",)
     out = folder.call(SLURM_FT, "submit", *SMALL, *OPTIONS[name], "--", f"{name}.sbatch", *arguments)
     assert "2 of 2 replicas finished" in out
     if name == "chain":
-        done = [folder.place / f"slurm-{job}_2.out" for job in _array_jobs(folder)]
-        wait_until(lambda: any("the run is done" in path.read_text() for path in done if path.exists()), 30)
+        logs = [folder.place / f"slurm-{job}_2.out" for job in _array_jobs(folder)]
+        wait_until(lambda: any("the run is done" in path.read_text() for path in logs if path.exists()), 30)
 
 
 def _array_jobs(folder: Folder) -> set[str]:
@@ -78,22 +78,22 @@ def _array_jobs(folder: Folder) -> set[str]:
     return {path.name[len("slurm-") :].partition("_")[0] for path in folder.place.glob("slurm-*_1.out")}
 
 
-def test_the_next_link_of_a_chain_goes_on_in_the_same_run_folder_when_time_is_up(folder: Folder) -> None:
+def test_chain_template_resumes_in_the_same_run_folder(folder: Folder) -> None:
     folder.call(SLURM_FT, "templates", "copy", "chain")
     folder.call(SLURM_FT, "submit", *SMALL, *OPTIONS["chain"], "--no-wait", "--", "chain.sbatch", "400")
     log = folder.place / "runs" / "chain" / "events.jsonl"
 
-    def seen(kind: Kind) -> list[Event]:
+    def events(kind: Kind) -> list[Event]:
         return [event for event in event_log.read(log) if event.kind is kind] if log.exists() else []
 
-    wait_until(lambda: seen(Kind.PROGRESSED), 30, "the first link trains")
-    folder.call("scancel", "--signal=USR2", "--batch", seen(Kind.RUN_STARTED)[0].data["job_id"])
-    wait_until(lambda: len(seen(Kind.RUN_ENDED)) == 2, 90, "the second link ends")
-    assert [event.data["code"] for event in seen(Kind.RUN_ENDED)] == [75, 0]
-    assert len({event.data["job_id"] for event in seen(Kind.RUN_STARTED)}) == 2
+    wait_until(lambda: events(Kind.PROGRESSED), 30, "the first link trains")
+    folder.call("scancel", "--signal=USR2", "--batch", events(Kind.RUN_STARTED)[0].data["job_id"])
+    wait_until(lambda: len(events(Kind.RUN_ENDED)) == 2, 90, "the second link ends")
+    assert [event.data["code"] for event in events(Kind.RUN_ENDED)] == [75, 0]
+    assert len({event.data["job_id"] for event in events(Kind.RUN_STARTED)}) == 2
 
 
-def test_the_lines_count_too_when_the_script_is_submitted_with_plain_sbatch(folder: Folder) -> None:
+def test_directives_apply_with_plain_sbatch(folder: Folder) -> None:
     script = text("debug_one_node").replace("# SLURM_FT ", "# SLURM_FT --run-dir=plain --name=lines ")
     (folder.place / "job.sbatch").write_text(script)
     folder.call("sbatch", "--wait", "job.sbatch", "3")
@@ -102,7 +102,7 @@ def test_the_lines_count_too_when_the_script_is_submitted_with_plain_sbatch(fold
     assert '"name": "lines"' in (folder.place / "plain" / "run.json").read_text()
 
 
-def test_the_scripts_own_options_win_over_its_lines_and_the_command_line_over_both(folder: Folder) -> None:
+def test_command_line_overrides_script_options_which_override_directives(folder: Folder) -> None:
     script = text("debug_one_node").replace("slurm-ft run --", "slurm-ft run --restarts-by-step 7 --name own --")
     script = script.replace("# SLURM_FT ", "#SLURM_FT --restarts-by-step=5 --name=lines ")
     (folder.place / "job.sbatch").write_text(script)
@@ -112,8 +112,8 @@ def test_the_scripts_own_options_win_over_its_lines_and_the_command_line_over_bo
     assert '"restarts": 7' in spec
 
 
-def test_in_skypilots_step_of_one_host_the_run_has_all_hosts_of_the_job(folder: Folder) -> None:
-    """The job and the step are made as SkyPilot makes them."""
+def test_run_in_skypilots_single_node_step_uses_all_nodes(folder: Folder) -> None:
+    """Creates the job and the job step as SkyPilot does."""
     lines = text("skypilot.yaml").partition("run: |\n")[2].replace("train.py", "train.py 3")
     (folder.place / "task.sh").write_text(textwrap.dedent(lines))
     job = folder.call("sbatch", "--parsable", "--nodes=4", "--no-kill", "--wrap=sleep infinity").strip()
@@ -126,7 +126,7 @@ def test_in_skypilots_step_of_one_host_the_run_has_all_hosts_of_the_job(folder: 
         folder.call("scancel", job)
 
 
-def test_what_slurm_refuses_is_said_with_its_reason(folder: Folder) -> None:
+def test_rejected_job_shows_slurms_reason(folder: Folder) -> None:
     folder.call(SLURM_FT, "templates", "copy", "any_script")
     out = folder.call(SLURM_FT, "submit", "-p", "nowhere", "--local-run-dir", "any_script.sbatch", code=2)
     assert "Slurm cannot satisfy the request" in out and "partition" in out

@@ -53,9 +53,9 @@ def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp
     first, second = re.findall(rf"validate step: +{steps} +loss: +([\d.]+)", logs)
     script = re.search(r"```python\n(.*?)```", PAGE, re.DOTALL)[1]
     environ = {**os.environ, "HF_HOME": str(tmp_path / "hf"), "HF_HUB_OFFLINE": "1"}
-    done = subprocess.run([sys.executable, "-c", script, model], env=environ, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    assert float(first) == float(second) == pytest.approx(float(done.stdout), abs=0.005)
+    result = subprocess.run([sys.executable, "-c", script, model], env=environ, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert float(first) == float(second) == pytest.approx(float(result.stdout), abs=0.005)
 
 
 def test_a_config_that_does_not_fit_is_refused_before_it_is_queued(submit):  # noqa: F811

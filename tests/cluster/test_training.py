@@ -1,4 +1,4 @@
-"""The main job on a real Slurm: real jobs, real steps, real torch ranks, real SIGKILL."""
+"""Training on a real Slurm, with real job steps, torch ranks and SIGKILL."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PROGRAMS = Path(__file__).with_name("programs")
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 STEPS = "120"
 LOSS_TOLERANCE = 0.1
-"""As a share of the undisturbed loss. Measured here: 0.3 % with 4 replicas and 3.4 % with 2, one kill each."""
+"""Relative to the undisturbed loss. Measured with one kill: 0.3 % with 4 replicas, 3.4 % with 2."""
 
 
 class Job:
@@ -43,8 +43,8 @@ class Job:
             self.process = subprocess.Popen(argv, env=self.environ, stdin=subprocess.DEVNULL, stdout=out, stderr=out)
 
     def events(self, kind: Kind, replica: int | None = None) -> list[Event]:
-        found = (event for event in read_expanded(self.run / "events.jsonl") if event.kind is kind)
-        return [event for event in found if replica is None or event.replica == replica]
+        matching = (event for event in read_expanded(self.run / "events.jsonl") if event.kind is kind)
+        return [event for event in matching if replica is None or event.replica == replica]
 
     def exited(self) -> bool:
         return self.process.poll() is not None and "--no-wait" not in self.process.args
@@ -53,11 +53,13 @@ class Job:
         """Wait for something that the run does. Fails as soon as the run has exited."""
         return wait_until(condition, seconds, what, self.exited)
 
-    def until(self, kind: Kind, replica: int, true: Callable[[Event], object] = bool, seconds: float = 90.0) -> Event:
-        def found() -> list[Event]:
-            return [event for event in self.events(kind, replica) if true(event)]
+    def until(
+        self, kind: Kind, replica: int, predicate: Callable[[Event], object] = bool, seconds: float = 90.0
+    ) -> Event:
+        def matching() -> list[Event]:
+            return [event for event in self.events(kind, replica) if predicate(event)]
 
-        return self.wait_until(found, seconds, f"{kind} of replica {replica}")[-1]
+        return self.wait_until(matching, seconds, f"{kind} of replica {replica}")[-1]
 
     def output(self) -> str:
         """What `slurm-ft submit` printed, once it has exited."""
@@ -65,7 +67,7 @@ class Job:
         return self._output.read_text()
 
     def slurm_ft(self, *arguments: str) -> str:
-        done = subprocess.run(
+        result = subprocess.run(
             [SLURM_FT, *arguments],
             env=self.environ,
             stdin=subprocess.DEVNULL,
@@ -73,8 +75,8 @@ class Job:
             text=True,
             timeout=60,
         )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     def kill_rank(self, replica: int) -> None:
         self.slurm_ft("inject", str(self.run), "--replica", str(replica), "--kind", "kill")
@@ -95,13 +97,13 @@ class Job:
 
 @pytest.fixture
 def submit(devcluster: DevCluster, tmp_path: Path):  # type: ignore[no-untyped-def]
-    """Submits runs; afterwards no job and no process of them is left."""
+    """Submits runs, and checks afterwards that no job or process remains."""
     jobs: list[Job] = []
 
     def start(*arguments: str, folder: str = "") -> Job:
-        place = tmp_path / folder if folder else tmp_path
-        place.mkdir(exist_ok=True)
-        jobs.append(Job(devcluster, place, *arguments))
+        path = tmp_path / folder if folder else tmp_path
+        path.mkdir(exist_ok=True)
+        jobs.append(Job(devcluster, path, *arguments))
         return jobs[-1]
 
     yield start
@@ -117,12 +119,14 @@ def submit(devcluster: DevCluster, tmp_path: Path):  # type: ignore[no-untyped-d
 def _queue(cluster: DevCluster) -> str:
     argv = ["squeue", "--noheader", "--states=all", "--Format=jobid,state"]
     out = subprocess.run(argv, env=cluster.environ, capture_output=True, text=True, timeout=30).stdout
-    return "\n".join(line for line in out.splitlines() if any(word in line for word in ("RUNN", "PEND", "COMPLETING")))
+    return "\n".join(
+        line for line in out.splitlines() if any(state in line for state in ("RUNN", "PEND", "COMPLETING"))
+    )
 
 
-def _processes_with(word: str) -> list[str]:
-    """Processes that have the run's folder in their command line or environment, this one excepted."""
-    found = []
+def _processes_with(folder: str) -> list[str]:
+    """Returns the pids of other processes that have the run folder in their command line or environment."""
+    pids = []
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit() or int(entry.name) in (os.getpid(), os.getppid()):
             continue
@@ -130,23 +134,23 @@ def _processes_with(word: str) -> list[str]:
             text = (entry / "cmdline").read_bytes() + (entry / "environ").read_bytes()
         except OSError:
             continue
-        if f"SLURM_FT_RUN={word}".encode() in text or f"--run-dir={word}".encode() in text:
-            found.append(entry.name)
-    return found
+        if f"SLURM_FT_RUN={folder}".encode() in text or f"--run-dir={folder}".encode() in text:
+            pids.append(entry.name)
+    return pids
 
 
 def _job_ids(job: Job) -> set[str]:
     return {event.data["job_id"] for event in job.events(Kind.RUN_STARTED)}
 
 
-def _commits_of_peers(job: Job, failed: Event, back: Event) -> list[Event]:
-    """What the peers committed from a replica's failure up to the very step in which it is back: a replica
-    that is fast enough is back for the next one."""
-    commits = [e for e in job.events(Kind.COMMIT) if e.data["committed"] and e.replica != back.replica]
-    return [e for e in commits if failed.t < e.t and e.data["step"] <= back.data["step"]]
+def _commits_of_peers(job: Job, failed: Event, rejoined: Event) -> list[Event]:
+    """Returns the peers' commits from a replica's failure up to and including the step at which it rejoined. A fast
+    replica rejoins for the very next step."""
+    commits = [e for e in job.events(Kind.COMMIT) if e.data["committed"] and e.replica != rejoined.replica]
+    return [e for e in commits if failed.t < e.t and e.data["step"] <= rejoined.data["step"]]
 
 
-def test_a_run_whose_replicas_all_end_well_exits_with_0(submit) -> None:
+def test_run_exits_with_0_when_all_replicas_succeed(submit) -> None:
     job = submit("--replicas", "3", "--", "python", str(PROGRAMS / "steps.py"), "20")
     job.finish(0)
     assert len(job.events(Kind.RANK_DONE)) == 3
@@ -154,19 +158,19 @@ def test_a_run_whose_replicas_all_end_well_exits_with_0(submit) -> None:
     assert "incidents: 0" in job.slurm_ft("report", str(job.run))
 
 
-def test_titan_survives_the_kill_of_a_rank_and_of_an_agent_in_one_job_while_its_peers_commit(submit) -> None:
-    """The issue's main claim, and a loss close to that of the undisturbed run with the same seed."""
+def test_titan_survives_rank_and_agent_kills_while_peers_commit(submit) -> None:
+    """The final loss must also be close to that of an undisturbed run with the same seed."""
     titan = ("--replicas", "3", "--min-replicas", "2", "--", "titan", "--seed", "1", "--steps")
     job = submit(*titan, STEPS)
     job.until(Kind.COMMIT, 2)
     job.kill_rank(2)
     killed = job.until(Kind.RANK_FAILED, 2)
     healed = job.until(Kind.COMMIT, 2, lambda e: e.data["attempt"] == 2 and e.data["committed"])
-    # Its own word on that step must be out before its agent is killed.
+    # Replica 1 must report its commit of that step before its agent is killed.
     job.until(Kind.COMMIT, 1, lambda e: e.data["step"] >= healed.data["step"])
     job.kill_agent(1)
     lost = job.until(Kind.STEP_EXITED, 1)
-    again = job.until(Kind.COMMIT, 1, lambda e: e.data["attempt"] == 2 and e.data["committed"])
+    relaunched = job.until(Kind.COMMIT, 1, lambda e: e.data["attempt"] == 2 and e.data["committed"])
     job.finish(0)
 
     assert killed.data["signal"] == "SIGKILL"
@@ -175,7 +179,7 @@ def test_titan_survives_the_kill_of_a_rank_and_of_an_agent_in_one_job_while_its_
     assert len(job.events(Kind.STEP_LAUNCHED, 2)) == 1
     assert len(_job_ids(job)) == 1
     assert {e.replica for e in _commits_of_peers(job, killed, healed)} == {0, 1}
-    assert {e.replica for e in _commits_of_peers(job, lost, again)} == {0, 2}
+    assert {e.replica for e in _commits_of_peers(job, lost, relaunched)} == {0, 2}
     assert all(event.data["attempt"] == 1 for event in job.events(Kind.COMMIT, 0))
     report = job.slurm_ft("report", str(job.run))
     assert "incidents: 2" in report and "survivors lost 0 training steps" in report
@@ -186,13 +190,13 @@ def test_titan_survives_the_kill_of_a_rank_and_of_an_agent_in_one_job_while_its_
 
 
 def _last_loss(job: Job) -> float:
-    """The mean of the losses that the replicas which were never away, or long back, reported last."""
+    """Returns the mean final loss of replica 0, which never failed, and replica 2, which recovered early."""
     losses = [job.events(Kind.PROGRESS, replica)[-1].data["loss"] for replica in (0, 2)]
     return sum(losses) / len(losses)
 
 
-def test_one_of_two_replicas_is_killed_twice_in_a_row_and_the_run_ends_well(submit, tmp_path) -> None:
-    """With a torchft script of a user's own, which knows nothing of slurm-ft."""
+def test_replica_survives_two_kills_in_a_row(submit, tmp_path) -> None:
+    """Uses a plain torchft script."""
     job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))
     job.until(Kind.COMMIT, 0)
     job.until(Kind.COMMIT, 1)
@@ -215,17 +219,17 @@ def test_a_program_that_always_crashes_ends_the_run_and_its_first_traceback_is_s
     assert len(job.events(Kind.RANKS_STARTED)) == 3
 
 
-def test_a_dead_host_is_replaced_by_a_spare_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:
+def test_dead_node_is_replaced_by_a_spare_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:
     job = submit("--replicas", "2", "--spares", "1", "--", "python", str(PROGRAMS / "until.py"), str(tmp_path / "end"))
     job.until(Kind.PROGRESSED, 1)
     job.until(Kind.PROGRESSED, 0)
-    job.wait_until(lambda: list(job.run.glob("spares/*.log")), 30, "an agent stands by on the spare")
+    job.wait_until(lambda: list(job.run.glob("spares/*.log")), 30, "a standby agent runs on the spare")
     dead = job.events(Kind.AGENT_JOINED, 1)[-1].data["host"]
     devcluster.kill_host(dead)
     try:
         replaced = job.until(Kind.HOST_REPLACED, 1)
         job.until(Kind.PROGRESSED, 1, lambda e: e.data["attempt"] == 2)
-        # Whoever looks after the run next knows the step, though it has not the usual name.
+        # The next controller must adopt the job step, although it has a standby's name.
         (before,) = job.events(Kind.CONTROLLER_STARTED)
         os.kill(before.data["pid"], signal.SIGKILL)
         job.wait_until(lambda: job.events(Kind.ADOPTED), 30, "another controller")
@@ -241,7 +245,7 @@ def test_a_dead_host_is_replaced_by_a_spare_in_the_same_job(devcluster: DevClust
 
 
 def test_a_killed_srun_client_does_not_leave_its_ranks_behind(submit) -> None:
-    """RW-19: the step outlives its client; it is cancelled before the next one starts on its host."""
+    """The job step outlives its srun client, and is cancelled before the next one starts on its node."""
     job = submit("--replicas", "1", "--", "python", str(PROGRAMS / "steps.py"), "6000")
     job.until(Kind.PROGRESSED, 0)
     os.kill(int(job.events(Kind.STEP_LAUNCHED, 0)[-1].data["pid"]), signal.SIGKILL)
@@ -255,7 +259,7 @@ def _is_rank(pid: str) -> bool:
     return "steps.py" in Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")[2:3].__str__()
 
 
-def test_scancel_ends_a_run_in_order_and_leaves_nothing(submit) -> None:
+def test_scancel_stops_the_run_gracefully(submit) -> None:
     job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "steps.py"), "2000")
     job.until(Kind.PROGRESSED, 0)
     subprocess.run(["scancel", next(iter(_job_ids(job)))], env=job.environ, check=True, timeout=30)
@@ -264,16 +268,16 @@ def test_scancel_ends_a_run_in_order_and_leaves_nothing(submit) -> None:
 
 
 def test_each_replica_has_all_the_gpus_and_cpus_of_its_host(submit) -> None:
-    """RW-22: CPUs per task are not inherited; and no GPU comes twice."""
+    """srun does not inherit --cpus-per-task, and no GPU may be listed twice."""
     show = "import os; print(os.environ['ROCR_VISIBLE_DEVICES'], os.environ['SLURM_CPUS_PER_TASK'], flush=True)"
     job = submit("--replicas", "2", "--gpus-per-node", "4", "--ranks-per-node", "2", "--cpus-per-node", "4",
                  "--", "python", "-c", show)  # fmt: skip
     job.finish(0)
     logs = sorted(job.run.glob("replicas/*/attempt_1/*.log"))
-    assert [log.read_text().strip() for log in logs] == ["0,1,2,3 2"] * 4  # two ranks a host have two CPUs each
+    assert [log.read_text().strip() for log in logs] == ["0,1,2,3 2"] * 4  # two CPUs for each of a node's two ranks
 
 
-def test_more_replicas_than_nodes_wait_in_the_queue_as_with_sbatch_and_that_is_said(submit) -> None:
+def test_more_replicas_than_nodes_stay_pending_with_a_warning(submit) -> None:
     job = submit("--replicas", "9", "--no-wait", "--", "python", str(PROGRAMS / "steps.py"), "1")
     out = job.finish(0)
     subprocess.run(["scancel", "--state=PENDING", "--partition=dev"], env=job.environ, check=True, timeout=30)
@@ -281,7 +285,7 @@ def test_more_replicas_than_nodes_wait_in_the_queue_as_with_sbatch_and_that_is_s
     assert "Requested node configuration is not available" in out
 
 
-def test_run_in_a_script_of_the_users_own_takes_one_replica_per_node(devcluster: DevCluster, tmp_path: Path) -> None:
+def test_run_in_a_batch_script_defaults_to_one_replica_per_node(devcluster: DevCluster, tmp_path: Path) -> None:
     script = tmp_path / "job.sh"
     script.write_text(
         "#!/bin/bash\n#SBATCH -N 3 --no-kill\n"

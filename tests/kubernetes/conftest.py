@@ -1,4 +1,4 @@
-"""A real Kubernetes for the tests of this folder, where its programs are: `scripts/kubernetes_test` fetches them."""
+"""A real Kubernetes cluster, if its binaries are installed. `scripts/kubernetes_test` downloads them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from slurm_ft.testing.kubecluster import KubeCluster
 
 @pytest.fixture(scope="package")
 def kubernetes() -> Iterator[KubeCluster]:
-    """Two nodes with four pretended GPUs each. A test that kills a node revives it."""
+    """Two nodes with four fake GPUs each. A test that kills a node must revive it."""
     try:
         config.check_machine()
     except SlurmFTError as error:

@@ -1,4 +1,4 @@
-"""The pretended Kubernetes: pods run on its nodes, reach each other, and are lost as on a real one."""
+"""The test cluster itself: pods run on its nodes, reach each other, and fail as in production."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def pod(name: str, node: str, command: str) -> dict[str, Any]:
     return {"metadata": {"name": name}, "spec": {**spec, "restartPolicy": "Never"}}
 
 
-def until(cluster: KubeCluster, name: str, true: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
-    wait_until(lambda: true(cluster.api(f"{PODS}/{name}")["status"]), 60, f"the pod {name} is so")
+def until(cluster: KubeCluster, name: str, predicate: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+    wait_until(lambda: predicate(cluster.api(f"{PODS}/{name}")["status"]), 60, f"the expected status of pod {name}")
     return cluster.api(f"{PODS}/{name}")["status"]
 
 
-def test_pods_of_two_nodes_reach_each_other_and_a_killed_one_and_a_dead_node_are_seen(kubernetes: KubeCluster) -> None:
+def test_pods_communicate_and_pod_and_node_failures_are_detected(kubernetes: KubeCluster) -> None:
     kubernetes.api(PODS, pod("server", "node1", SERVE))
     address = until(kubernetes, "server", lambda status: status["phase"] == "Running")["podIP"]
     kubernetes.api(PODS, pod("client", "node2", FETCH.format(address)))
@@ -41,17 +41,17 @@ def test_pods_of_two_nodes_reach_each_other_and_a_killed_one_and_a_dead_node_are
     assert ended["containerStatuses"][0]["state"]["terminated"]["exitCode"] == 137
     kubernetes.kill_node("node2")
     assert not kubernetes.processes("node2")
-    wait_until(lambda: kubernetes.states()["node2"] != "Ready", 30, "the dead node is missed")
+    wait_until(lambda: kubernetes.states()["node2"] != "Ready", 30, "the dead node is not Ready")
     kubernetes.revive_node("node2")
     assert kubernetes.states() == {"node1": "Ready", "node2": "Ready"}
     for name in ("server", "client"):
         kubernetes.api(f"{PODS}/{name}", method="DELETE")
 
 
-def test_a_service_account_may_what_its_role_says(kubernetes: KubeCluster) -> None:
+def test_service_account_without_a_role_is_forbidden(kubernetes: KubeCluster) -> None:
     try:
         kubernetes.request(PODS, user="system:serviceaccount:default:default").close()
     except HTTPError as error:
         assert error.code == 403
     else:
-        raise AssertionError("somebody without a role reads pods")
+        raise AssertionError("a service account without a role can read pods")

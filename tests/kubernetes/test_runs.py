@@ -1,4 +1,4 @@
-"""A training as pods, on a real Kubernetes: it loses a rank, an agent and a pod, and then the node of its head."""
+"""Training on a real Kubernetes, with the loss of a rank, an agent, a pod and the head's node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "user_steps.py"
 
 
 class Job:
-    """A run that was submitted, and what it says."""
+    """A submitted run and its events."""
 
     def __init__(self, cluster: KubeCluster, *options: str) -> None:
         self._cluster = cluster
@@ -32,11 +32,11 @@ class Job:
         self.name = self.slurm_ft(*argv, "--", "python", f"/runs/{program.name}", "100000", "10,10,10", "/runs").strip()
 
     def slurm_ft(self, *argv: str) -> str:
-        done = subprocess.run(
+        result = subprocess.run(
             [SLURM_FT, *argv], env=self._cluster.environ, capture_output=True, text=True, timeout=60, check=False
         )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        assert result.returncode == 0, result.stderr
+        return result.stdout
 
     @property
     def folder(self) -> Path:
@@ -44,21 +44,21 @@ class Job:
 
     def events(self, kind: Kind, replica: int | None = None) -> list[Event]:
         log = self.folder / "events.jsonl"
-        found = [event for event in read_expanded(log) if event.kind is kind] if log.exists() else []
-        return [event for event in found if replica is None or event.replica == replica]
+        matching = [event for event in read_expanded(log) if event.kind is kind] if log.exists() else []
+        return [event for event in matching if replica is None or event.replica == replica]
 
-    def until(self, kind: Kind, replica: int | None, true: Callable[[Event], object] = bool) -> Event:
-        def found() -> list[Event]:
-            return [event for event in self.events(kind, replica) if true(event)]
+    def until(self, kind: Kind, replica: int | None, predicate: Callable[[Event], object] = bool) -> Event:
+        def matching() -> list[Event]:
+            return [event for event in self.events(kind, replica) if predicate(event)]
 
-        return wait_until(found, 120, f"{kind} of replica {replica}", lambda: bool(self.events(Kind.RUN_ENDED)))[0]
+        return wait_until(matching, 120, f"{kind} of replica {replica}", lambda: bool(self.events(Kind.RUN_ENDED)))[0]
 
     def pods(self, *labels: str) -> list[dict[str, object]]:
         selector = ",".join((f"slurm-ft/run={self.name}", *labels))
-        found: list[dict[str, object]] = self._cluster.api(f"/api/v1/namespaces/default/pods?labelSelector={selector}")[
-            "items"
-        ]
-        return found
+        matching: list[dict[str, object]] = self._cluster.api(
+            f"/api/v1/namespaces/default/pods?labelSelector={selector}"
+        )["items"]
+        return matching
 
     def status(self) -> dict[str, object]:
         status: dict[str, object] = self._cluster.api(f"/apis/batch/v1/namespaces/default/jobs/{self.name}")["status"]
@@ -77,19 +77,19 @@ def submit(kubernetes: KubeCluster, tmp_path: Path) -> Iterator[Callable[..., Jo
     yield start
     for job in jobs:
         print(job.slurm_ft("explain", str(job.folder)))
-        place = f"/apis/batch/v1/namespaces/default/jobs/{job.name}?propagationPolicy=Background"
-        kubernetes.api(place, method="DELETE")
+        path = f"/apis/batch/v1/namespaces/default/jobs/{job.name}?propagationPolicy=Background"
+        kubernetes.api(path, method="DELETE")
         wait_until(lambda job=job: not job.pods(), 60, "its pods are gone")  # type: ignore[misc]
 
 
-def test_a_rank_an_agent_and_a_pod_are_lost_and_repaired_while_the_others_commit(
+def test_rank_agent_and_pod_failures_recover_while_peers_commit(
     kubernetes: KubeCluster, submit: Callable[..., Job]
 ) -> None:
     job = submit("--replicas=3", "--min-replicas=1", "--gpus-per-node=1")
     for replica in range(3):
         job.until(Kind.COMMIT, replica)
     job.slurm_ft("inject", str(job.folder), "--replica=0", "--kind=kill")
-    back = job.until(Kind.PROGRESSED, 0, lambda event: event.data["attempt"] == 2)
+    recovered = job.until(Kind.PROGRESSED, 0, lambda event: event.data["attempt"] == 2)
     assert job.events(Kind.RANKS_STARTED, 0)[-1].data["rung"] == "in place"
     job.slurm_ft("inject", str(job.folder), "--replica=1", "--kind=agent")
     job.until(Kind.PROGRESSED, 1, lambda event: event.data["attempt"] == 2)
@@ -97,15 +97,15 @@ def test_a_rank_an_agent_and_a_pod_are_lost_and_repaired_while_the_others_commit
     job.until(Kind.PROGRESSED, 2, lambda event: event.data["attempt"] == 2)
     for replica in (1, 2):
         assert [event.data["step"] for event in job.events(Kind.STEP_LAUNCHED, replica)] == [1, 2]
-        away = job.events(Kind.STEP_EXITED, replica)[0].t, job.events(Kind.PROGRESSED, replica)[-1].t
-        assert any(away[0] < e.t < away[1] for e in job.events(Kind.COMMIT, 0))
-    assert back.t < job.events(Kind.STEP_EXITED, 1)[0].t
+        outage = job.events(Kind.STEP_EXITED, replica)[0].t, job.events(Kind.PROGRESSED, replica)[-1].t
+        assert any(outage[0] < e.t < outage[1] for e in job.events(Kind.COMMIT, 0))
+    assert recovered.t < job.events(Kind.STEP_EXITED, 1)[0].t
     assert "incidents: 3" in job.slurm_ft("report", str(job.folder))
     job.slurm_ft("stop", str(job.folder))
-    wait_until(lambda: job.status().get("failed"), 60, "its Job has ended as the run did")
+    wait_until(lambda: job.status().get("failed"), 60, "the Job ends with the run")
 
 
-def test_the_node_of_the_head_is_lost_and_the_run_goes_on(kubernetes: KubeCluster, submit: Callable[..., Job]) -> None:
+def test_run_survives_the_loss_of_the_heads_node(kubernetes: KubeCluster, submit: Callable[..., Job]) -> None:
     job = submit("--replicas=2", "--min-replicas=1", "--gpus-per-node=3")  # one on each node
     for replica in range(2):
         job.until(Kind.COMMIT, replica)
@@ -113,10 +113,10 @@ def test_the_node_of_the_head_is_lost_and_the_run_goes_on(kubernetes: KubeCluste
     node = head["spec"]["nodeName"]  # type: ignore[index]
     kubernetes.kill_node(node)
     try:
-        taken = job.until(Kind.HEAD_STARTED, None, lambda event: event.data["before"] == "head")
-        job.until(Kind.COMMIT, None, lambda event: event.t > taken.t)
+        failover = job.until(Kind.HEAD_STARTED, None, lambda event: event.data["before"] == "head")
+        job.until(Kind.COMMIT, None, lambda event: event.t > failover.t)
         job.slurm_ft("stop", str(job.folder))
-        wait_until(lambda: job.status().get("failed"), 120, "its Job has ended, though its head's node is lost")
+        wait_until(lambda: job.status().get("failed"), 120, "the Job ends despite the lost node")
     finally:
         kubernetes.revive_node(node)
 
@@ -124,7 +124,7 @@ def test_the_node_of_the_head_is_lost_and_the_run_goes_on(kubernetes: KubeCluste
 def test_an_image_without_slurm_ft_gets_it_and_keeps_its_own_packages(
     kubernetes: KubeCluster, submit: Callable[..., Job], tmp_path: Path
 ) -> None:
-    """The image's Python is a virtual environment, which has torch. What may lead it to slurm-ft leads to nothing."""
+    """The image has a virtual environment with torch. The pod template hides slurm-ft from it."""
     container = {
         "env": [{"name": "PYTHONPATH", "value": "/nothing"}],
         "volumeMounts": [{"name": "nothing", "mountPath": str(CHECKOUT / "slurm_ft")}],

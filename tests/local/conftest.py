@@ -8,6 +8,6 @@ from tests.local.running import Run, a_run
 
 @pytest.fixture
 def run(tmp_path: Path) -> Iterator[Run]:
-    """A run on this machine that a test starts. No process of it is left after the test."""
-    with a_run(tmp_path) as found:
-        yield found
+    """A local run that the test starts. Checks afterwards that none of its processes remain."""
+    with a_run(tmp_path) as local_run:
+        yield local_run

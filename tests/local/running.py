@@ -1,4 +1,4 @@
-"""Real runs on this machine for the tests of this folder, with a program that trains nothing."""
+"""Starts and inspects real local runs. The default program reports progress without training."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.waiting import T, wait_until
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PYTHON = sys.executable
 SECONDS = 60.0
-"""No single thing of a test may take longer."""
+"""The timeout for any single wait or command."""
 
 TRAINS = """
 import os, signal, sys, time
@@ -53,12 +53,12 @@ load("corpus")
 
 
 def environment() -> dict[str, str]:
-    """Ours without what a surrounding run or job would have set."""
+    """Returns os.environ without the variables of an enclosing run or job."""
     return {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_", "TORCHFT_"))}
 
 
 class Run:
-    """A run whose program trains until `finish` is called. `folder` is the test's, `paths` the run's."""
+    """A run that trains until `finish` is called. `folder` is the test's directory, `paths` the run folder."""
 
     def __init__(self, folder: Path, name: str = "my run (v2)") -> None:
         self.folder = folder
@@ -75,13 +75,13 @@ class Run:
         return [SLURM_FT, "run", "--cluster", "local", f"--run-dir={self.paths.root}", *options, "--", *command]
 
     def start(self, *options: str, command: Sequence[str] = ()) -> Run:
-        """Begin it with `slurm-ft run`."""
+        """Starts the run with `slurm-ft run`."""
         return self._begin(self.argv(*options, command=command))
 
     def start_with(
         self, policy: Policy, replicas: int = 1, ranks: int = 1, command: Sequence[str] = (), keeper: str = "off"
     ) -> Run:
-        """Begin it with a policy that the command line does not offer."""
+        """Starts the run with a policy that the command line cannot express."""
         command = tuple(command) or (PYTHON, str(self.program))
         spec = RunSpec("train", ReplicaSpec(command, 1, ranks, keeper=keeper), replicas, cluster="local", policy=policy)
         open_run(self.paths, spec.validate())
@@ -97,7 +97,7 @@ class Run:
             stderr=subprocess.PIPE,
             text=True,
             start_new_session=True,
-            preexec_fn=die_with_parent(os.getpid(), signal.SIGTERM),  # a test process that is killed leaves no run
+            preexec_fn=die_with_parent(os.getpid(), signal.SIGTERM),  # the run ends if pytest is killed
         )
         self._heads.append(head)
         return self
@@ -107,20 +107,20 @@ class Run:
         return self._heads[-1]
 
     def finish(self) -> None:
-        """Let the program end well."""
+        """Makes the program exit with code 0."""
         (self.folder / "finish").touch()
 
     def ended(self) -> tuple[int, str]:
-        """The head's exit code and words, when it has ended."""
-        _, words = self.head.communicate(timeout=3 * SECONDS)  # may be a whole run, beside other tests
-        return self.head.returncode, words
+        """Waits for the head to exit, and returns its exit code and stderr."""
+        _, stderr = self.head.communicate(timeout=3 * SECONDS)  # may be a whole run, beside other tests
+        return self.head.returncode, stderr
 
     def finished(self) -> int:
         self.finish()
         return self.ended()[0]
 
     def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """A slurm-ft command in another shell."""
+        """Runs a slurm-ft command and captures its output."""
         return subprocess.run(
             [SLURM_FT, *arguments],
             env=self.environment,
@@ -135,11 +135,11 @@ class Run:
         out = self.call("inject", str(self.paths.root), f"--replica={replica}", f"--rank={rank}", f"--kind={kind}")
         assert out.returncode == 0, out.stderr
 
-    # --- what there is -------------------------------------------------------------------------------------
+    # --- inspecting the run ---
 
     def events(self, kind: Kind, replica: int | None = None) -> list[Event]:
-        found = [event for event in read_expanded(self.paths.events) if event.kind is kind]
-        return found if replica is None else [event for event in found if event.replica == replica]
+        events = [event for event in read_expanded(self.paths.events) if event.kind is kind]
+        return events if replica is None else [event for event in events if event.replica == replica]
 
     def exited(self) -> bool:
         """The head alone does not decide this: after a failover the run continues without it."""
@@ -150,30 +150,30 @@ class Run:
         return wait_until(condition, seconds, what, self.exited)
 
     def until(self, kind: Kind, replica: int | None = None, count: int = 1) -> Event:
-        """The `count`-th event of this kind, as soon as there is one."""
+        """Waits for the `count`-th event of this kind and returns it."""
 
-        def there() -> list[Event]:
-            found = self.events(kind, replica)
-            return found if len(found) >= count else []
+        def matching() -> list[Event]:
+            events = self.events(kind, replica)
+            return events if len(events) >= count else []
 
-        return self.wait_until(there, 2 * SECONDS, f"{count} {kind} of replica {replica}")[count - 1]
+        return self.wait_until(matching, 2 * SECONDS, f"{count} {kind} of replica {replica}")[count - 1]
 
-    def noted(self, *words: str) -> str:
-        """A note with all these words, as soon as there is one; others may stand beside it."""
+    def noted(self, *phrases: str) -> str:
+        """Waits for a note that contains all the phrases, and returns its text."""
 
-        def there() -> str:
+        def matching() -> str:
             texts = (event.data["text"] for event in self.events(Kind.NOTE))
-            return next((text for text in texts if all(word in text for word in words)), "")
+            return next((text for text in texts if all(phrase in text for phrase in phrases)), "")
 
-        return self.wait_until(there, SECONDS, f"a note with {words}")
+        return self.wait_until(matching, SECONDS, f"a note with {phrases}")
 
     def attempts(self, replica: int) -> list[tuple[int, str]]:
-        """The starts of a replica's ranks: number and rung."""
+        """Returns the number and restart level of each attempt of a replica."""
         starts = self.events(Kind.RANKS_STARTED, replica)
         return [(event.data["attempt"], event.data["rung"]) for event in starts]
 
     def trains(self, replica: int, attempt: int = 1, rank: int = 0) -> int:
-        """The number of a rank's process, as soon as its replica trains."""
+        """Waits until the attempt makes progress, and returns the pid of the rank."""
         self.wait_until(
             lambda: [e for e in self.events(Kind.PROGRESSED, replica) if e.data["attempt"] == attempt],
             SECONDS,
@@ -190,7 +190,7 @@ class Run:
 
     def lighthouse(self) -> int:
         module = "slurm_ft.controller.lighthouse"
-        return self.wait_until(lambda: [pid for pid, words in self.ours() if module in words])[0]
+        return self.wait_until(lambda: [pid for pid, cmdline in self.ours() if module in cmdline])[0]
 
     def state(self) -> dict[str, Any]:
         """state.json, which lags the event log by up to a second while the run is alive."""
@@ -202,28 +202,28 @@ class Run:
         return self.paths.rank_log(replica, attempt, rank).read_text()
 
     def ours(self) -> list[tuple[int, str]]:
-        """Head, controller and Lighthouse of this run: those with its folder on their command line; and all
-        that bears the mark of one of its steps."""
-        found = [(member.pid, member.marker) for member in local.members(f"{self.paths.root}#")]
+        """Returns (pid, description) of the run's processes: those with the run folder on their command line (head,
+        controller, Lighthouse), and those with the marker of one of its job steps."""
+        processes = [(member.pid, member.marker) for member in local.members(f"{self.paths.root}#")]
         for name in os.listdir("/proc"):
             if not name.isdigit() or int(name) == os.getpid():
                 continue
             try:
-                words = Path("/proc", name, "cmdline").read_bytes().decode(errors="replace").split("\0")
+                argv = Path("/proc", name, "cmdline").read_bytes().decode(errors="replace").split("\0")
             except OSError:
                 continue
-            if lives(int(name)) and any(str(self.paths.root) in word for word in words):
-                found.append((int(name), " ".join(words)))
-        return found
+            if lives(int(name)) and any(str(self.paths.root) in arg for arg in argv):
+                processes.append((int(name), " ".join(argv)))
+        return processes
 
     def all_gone(self, seconds: float = SECONDS) -> bool:
-        """True as soon as no process of the run is left."""
+        """Waits until all processes of the run have exited, and returns True."""
         wait_until(lambda: not self.ours(), seconds, "no process of the run is left")
         return True
 
     def close(self) -> list[tuple[int, str]]:
-        """End what is left; gives what that was."""
-        left = self.ours()
+        """Kills the remaining processes and returns them."""
+        remaining = self.ours()
         for head in self._heads:
             if head.poll() is None:
                 head.kill()
@@ -236,12 +236,12 @@ class Run:
         for head in self._heads:
             _, stderr = head.communicate(timeout=SECONDS)
             print(f"slurm-ft exited with {head.returncode}; stderr:\n{stderr}")  # pytest shows this on failure
-        return left
+        return remaining
 
 
 @contextmanager
 def a_run(folder: Path) -> Iterator[Run]:
-    """A run of which nothing may be left when the test is over."""
+    """Yields a run, and checks afterwards that none of its processes remain."""
     run = Run(folder)
     try:
         yield run

@@ -1,4 +1,4 @@
-"""The Python API on this machine: real runs, held, awaited, re-attached."""
+"""The Python API with real local runs: submitting, waiting and attaching."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ print("trained")
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[slurm_ft.Cluster]:
-    """A cluster whose runs are ended after the test, whatever became of it."""
-    made = slurm_ft.Cluster("local", runs=tmp_path / "runs", partition="passed over here")
-    yield made
+    """A cluster whose runs are stopped after the test, even if it fails."""
+    local_cluster = slurm_ft.Cluster("local", runs=tmp_path / "runs", partition="ignored locally")
+    yield local_cluster
     for folder in (tmp_path / "runs").iterdir() if (tmp_path / "runs").exists() else ():
         run = Run(folder)
         if run.exit_code is None:
@@ -40,12 +40,12 @@ def cluster(tmp_path: Path) -> Iterator[slurm_ft.Cluster]:
             run.wait(30)
 
 
-def trains(steps: int, replicas: int = 1) -> RunSpec:
+def training_spec(steps: int, replicas: int = 1) -> RunSpec:
     return RunSpec("api", ReplicaSpec((sys.executable, "-c", TRAINS, str(steps))), replicas)
 
 
-def test_a_run_is_submitted_awaited_and_read(cluster: slurm_ft.Cluster) -> None:
-    run = cluster.submit(trains(5, replicas=2))
+def test_submit_wait_and_inspect(cluster: slurm_ft.Cluster) -> None:
+    run = cluster.submit(training_spec(5, replicas=2))
     report = run.result(60)
     assert run.exit_code == 0 and report.incidents == ()
     assert run.logs(1).endswith("trained\n")
@@ -56,12 +56,12 @@ def test_a_run_is_submitted_awaited_and_read(cluster: slurm_ft.Cluster) -> None:
         run.logs(7)
 
 
-def test_a_run_that_has_ended_is_not_waited_for(cluster: slurm_ft.Cluster) -> None:
-    run = cluster.submit(trains(1))
+def test_wait_returns_at_once_for_an_ended_run(cluster: slurm_ft.Cluster) -> None:
+    run = cluster.submit(training_spec(1))
     assert run.wait(60) == run.wait(0) == 0
 
 
-def test_a_run_that_fails_raises_what_its_exit_code_means_with_the_first_traceback(cluster: slurm_ft.Cluster) -> None:
+def test_failed_run_raises_by_exit_code_with_the_first_traceback(cluster: slurm_ft.Cluster) -> None:
     spec = RunSpec("bad", ReplicaSpec((sys.executable, "-c", "open('/no/such/corpus')")),
                    policy=Policy(in_place=Budget(0, 60), step=Budget(0, 60)))  # fmt: skip
     with pytest.raises(Permanent, match=r"FileNotFoundError(.|\n)*/no/such/corpus"):
@@ -69,7 +69,7 @@ def test_a_run_that_fails_raises_what_its_exit_code_means_with_the_first_traceba
 
 
 def test_another_process_attaches_to_a_run_and_sees_all_its_events(cluster: slurm_ft.Cluster, tmp_path: Path) -> None:
-    run = cluster.submit(trains(40))
+    run = cluster.submit(training_spec(40))
     script = (
         "import sys, asyncio, slurm_ft\n"
         "async def kinds(run): return [str(event.kind) async for event in run.events()]\n"
@@ -82,8 +82,8 @@ def test_another_process_attaches_to_a_run_and_sees_all_its_events(cluster: slur
     assert out.stdout.split() == ["head_started", "run_ended", "0", "api"], out.stderr
 
 
-def test_events_come_while_the_run_goes_on(cluster: slurm_ft.Cluster) -> None:
-    run = cluster.submit(trains(2000))
+def test_events_stream_while_the_run_is_active(cluster: slurm_ft.Cluster) -> None:
+    run = cluster.submit(training_spec(2000))
 
     async def first_progress() -> None:
         async for event in run.events():
@@ -96,21 +96,21 @@ def test_events_come_while_the_run_goes_on(cluster: slurm_ft.Cluster) -> None:
     assert run.wait(60) == 143
 
 
-def test_a_block_that_is_left_by_an_exception_stops_its_runs_and_one_that_ends_waits_for_them(
+def test_with_block_stops_runs_on_exception_and_otherwise_waits(
     cluster: slurm_ft.Cluster,
 ) -> None:
     with pytest.raises(ZeroDivisionError), cluster:
-        run = cluster.submit(trains(10_000))
+        run = cluster.submit(training_spec(10_000))
         wait_until(lambda: run.status().step, 60)
         raise ZeroDivisionError
     assert run.exit_code == 143
     with cluster:
-        run = cluster.submit(trains(3))
+        run = cluster.submit(training_spec(3))
     assert run.exit_code == 0
 
 
-def test_waiting_can_be_bounded_and_the_run_goes_on(cluster: slurm_ft.Cluster) -> None:
-    run = cluster.submit(trains(10_000))
+def test_wait_timeout_leaves_the_run_active(cluster: slurm_ft.Cluster) -> None:
+    run = cluster.submit(training_spec(10_000))
     with pytest.raises(TimeoutError):
         run.wait(0.3)
     assert run.exit_code is None
@@ -119,7 +119,7 @@ def test_waiting_can_be_bounded_and_the_run_goes_on(cluster: slurm_ft.Cluster) -
     assert "already ended" in run.cancel()
 
 
-def test_what_is_wrong_is_refused_before_anything_starts(cluster: slurm_ft.Cluster, tmp_path: Path) -> None:
+def test_invalid_input_is_rejected_before_the_start(cluster: slurm_ft.Cluster, tmp_path: Path) -> None:
     with pytest.raises(SpecError, match="--min-replicas"):
         cluster.submit(RunSpec("x", ReplicaSpec(("true",)), 1, policy=Policy(min_replicas=2)))
     with pytest.raises(UsageError, match="unknown cluster kind"):
@@ -128,7 +128,7 @@ def test_what_is_wrong_is_refused_before_anything_starts(cluster: slurm_ft.Clust
         Run.attach("last", tmp_path / "none")
 
 
-def test_a_value_of_zero_is_one_and_a_flag_that_is_off_is_none() -> None:
+def test_sbatch_options_keep_zero_and_drop_false() -> None:
     assert _sbatch_options({"mem": 0, "exclusive": False, "nice": None, "requeue": True}) == ({"mem": 0}, ["--requeue"])
 
 

@@ -1,4 +1,4 @@
-"""The page of a run in a real browser: a headless Chromium."""
+"""The dashboard in headless Chromium."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ def browser() -> Iterator[Any]:
     if CHROMIUM is None:
         pytest.skip("there is no chromium on the PATH")
     with api.sync_playwright() as playwright:
-        found = playwright.chromium.launch(executable_path=CHROMIUM)
-        yield found
-        found.close()
+        chromium = playwright.chromium.launch(executable_path=CHROMIUM)
+        yield chromium
+        chromium.close()
 
 
 @contextmanager
 def dashboard(run: Run) -> Iterator[str]:
-    """`slurm-ft dashboard` of this run, until Ctrl-C; gives the address that it prints."""
-    # Under a shell's `&` we ignore Ctrl-C, and it would, too.
+    """Runs `slurm-ft dashboard`, yields its URL, and stops it with SIGINT."""
+    # If pytest runs in the background, the dashboard would inherit an ignored SIGINT.
     argv = ["env", "--default-signal=INT", SLURM_FT, "dashboard", str(run.paths.root)]
     with subprocess.Popen(argv, env=run.environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         assert process.stdout is not None
@@ -49,44 +49,43 @@ def dashboard(run: Run) -> Iterator[str]:
                 process.kill()
 
 
-def sees(tab: Any, words: str) -> None:
-    """Wait until these words are on the page."""
-    tab.get_by_text(words).first.wait_for(timeout=MILLISECONDS)
+def wait_for_text(tab: Any, text: str) -> None:
+    tab.get_by_text(text).first.wait_for(timeout=MILLISECONDS)
 
 
-def test_the_dashboard_opens_and_changes_after_a_kill_without_a_reload(run: Run, browser: Any) -> None:
+def test_dashboard_updates_after_a_kill_without_a_reload(run: Run, browser: Any) -> None:
     run.start("--replicas=2")
     run.trains(0)
     run.trains(1)
     with dashboard(run) as address:
-        tab, wrong = browser.new_page(), list[str]()
-        tab.on("console", lambda message: wrong.append(message.text))
-        tab.on("pageerror", lambda error: wrong.append(str(error)))
+        tab, errors = browser.new_page(), list[str]()
+        tab.on("console", lambda message: errors.append(message.text))
+        tab.on("pageerror", lambda error: errors.append(str(error)))
         tab.goto(address)
         assert "token" not in tab.url and address.startswith(tab.url)
-        sees(tab, "Yes, all 2 replicas are training")
+        wait_for_text(tab, "Yes, all 2 replicas are training")
         tab.evaluate("() => { window.same = true; }")
         run.inject(1, "kill")
-        sees(tab, "Replica 1: rank 0 was killed by SIGKILL")
-        sees(tab, "recovered, in place")
+        wait_for_text(tab, "Replica 1: rank 0 was killed by SIGKILL")
+        wait_for_text(tab, "recovered, in place")
         assert tab.evaluate("() => window.same")
         with tab.expect_popup() as popup:
             tab.click('a[href="log/1/2/0"]')
         assert popup.value.url.endswith("/log/1/2/0")
 
-        stranger = browser.new_context().new_page()
-        assert stranger.goto(tab.url).status == 403
-        assert "replica" not in stranger.content()
+        unauthorized = browser.new_context().new_page()
+        assert unauthorized.goto(tab.url).status == 403
+        assert "replica" not in unauthorized.content()
 
         assert run.finished() == 0
         run.until(Kind.RUN_ENDED)
-        sees(tab, "Yes, it finished successfully")
-        assert wrong == []
-    sees(tab, "no connection")
+        wait_for_text(tab, "Yes, it finished successfully")
+        assert errors == []
+    wait_for_text(tab, "no connection")
 
 
-def test_the_page_of_a_week_is_little_work_for_a_browser(tmp_path: Path, browser: Any) -> None:
-    """So that it is there within a second. Work is measured, and not time that passes: a loaded machine is slow."""
+def test_page_of_a_week_long_run_renders_cheaply(tmp_path: Path, browser: Any) -> None:
+    """The page should load within a second. Measures CPU time, which load on the machine affects less."""
     file = tmp_path / "week.html"
     file.write_text(page.of_run(write_run(tmp_path / "week", long_run(64, 7 * 86400, 170))), encoding="utf-8")
     tab = browser.new_page(viewport={"width": 390, "height": 800})

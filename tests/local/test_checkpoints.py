@@ -37,11 +37,11 @@ def on_disk(run):
     ],
 )
 def test_interval_and_retention(run, mode, options, steps):
-    code, words = run.start(*options, command=(*PROGRAM, mode, "37")).ended()
-    assert code == 0, words
+    code, stderr = run.start(*options, command=(*PROGRAM, mode, "37")).ended()
+    assert code == 0, stderr
     assert [entry["step"] for entry in listed(run)] == [*steps, 37]
     assert on_disk(run) == {f"0-{step}" for step in [*steps, "final"]}
-    assert f"final model (training step 37): {run.folder}/checkpoints/0-final" in words
+    assert f"final model (training step 37): {run.folder}/checkpoints/0-final" in stderr
 
 
 def test_independent_replicas_resume_from_their_own_checkpoints(run):
@@ -129,13 +129,13 @@ def test_final_writer_outlives_its_peers_and_decides_the_exit_code(run, killed):
         assert not listed(run)
     else:
         (run.folder / "hold").unlink()
-        code, words = run.ended()
-        assert code == 0, words
+        code, stderr = run.ended()
+        assert code == 0, stderr
         model = str(run.folder / "exported")
         assert listed(run)[-1]["model"] == model
-        found = report.of_run(run.paths)
-        assert report.to_json(found)["run"]["final_model"] == model
-        assert f"final model (training step 3): {model}" in report.lines(found)
+        summary = report.of_run(run.paths)
+        assert report.to_json(summary)["run"]["final_model"] == model
+        assert f"final model (training step 3): {model}" in report.lines(summary)
         assert model in page.of_run(run.paths)
 
 
@@ -156,8 +156,8 @@ def test_warning_when_the_program_cannot_save(run):
 def test_optimizer_save_never_damages_the_previous_checkpoint(run):
     program = Path(PROGRAM[1]).with_name("optimizer_saves.py")
     run.start("--ranks-per-node=2", "--restarts-in-place=0", "--restarts-by-step=0", command=(PYTHON, str(program)))
-    words = run.head.communicate(timeout=200)[1]
-    assert run.head.returncode == 0, words
+    stderr = run.head.communicate(timeout=200)[1]
+    assert run.head.returncode == 0, stderr
     errors = {e.data["step"]: e.data["error"] for e in run.events(Kind.CHECKPOINT_ENDED) if "error" in e.data}
     assert errors.keys() == {3, 4, 5, 6}
     assert "no space left" in errors[3] and "not finite" in errors[5] and "not finite" in errors[6]

@@ -1,4 +1,4 @@
-"""Runs whose ranks are in real containers: what works outside works inside, and nothing is left."""
+"""Runs with ranks in real containers recover as usual and leave nothing behind."""
 
 from __future__ import annotations
 
@@ -29,31 +29,33 @@ def image(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 
 @pytest.fixture
 def inside(run: Run, image: Image) -> Iterator[Run]:
-    """A run whose ranks are in containers. None is left after it."""
+    """A run with ranks in containers. Checks afterwards that no container remains."""
     run.environment |= image.environ
     yield run
-    wait_until(lambda: not _marked(run), SECONDS, "no process in a container is left")
+    wait_until(lambda: not _processes_with(run), SECONDS, "no process in a container is left")
     if image.runtime == "podman":
         wait_until(lambda: not _podman(run, "ps", "--all", "--quiet"), SECONDS, "no container is left")
 
 
 def _podman(run: Run, *arguments: str) -> str:
-    done = subprocess.run(["podman", *arguments], env=run.environment, capture_output=True, text=True, timeout=SECONDS)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    result = subprocess.run(
+        ["podman", *arguments], env=run.environment, capture_output=True, text=True, timeout=SECONDS
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
-def _marked(run: Run, *marks: str) -> list[int]:
-    """The processes of this run that have these marks in their environment, inside and outside."""
-    found, wanted = [], {f"{env.RUN}={run.paths.root}", *marks}
+def _processes_with(run: Run, *variables: str) -> list[int]:
+    """Returns the run's processes, in containers or not, whose environment has these NAME=VALUE entries."""
+    pids, wanted = [], {f"{env.RUN}={run.paths.root}", *variables}
     for name in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):
             if wanted <= set(Path("/proc", name, "environ").read_bytes().decode(errors="replace").split("\0")):
-                found.append(int(name))
-    return found
+                pids.append(int(name))
+    return pids
 
 
-def test_a_rank_and_an_agent_are_lost_and_come_back_and_no_container_is_left(inside: Run, image: Image) -> None:
+def test_rank_and_agent_recover_and_no_container_remains(inside: Run, image: Image) -> None:
     run = inside.start("--replicas=2", *image.options, command=("python", str(inside.program)))
     run.trains(0)
     run.inject(0, "kill")
@@ -62,7 +64,7 @@ def test_a_rank_and_an_agent_are_lost_and_come_back_and_no_container_is_left(ins
     assert (killed["signal"], killed["what"]) == ("SIGKILL", "rank 0 was killed by SIGKILL")
     assert run.attempts(0) == [(1, ""), (2, "in place")]
     run.trains(1)
-    ranks = _marked(run, f"{env.REPLICA}=1", f"{env.ATTEMPT}=1")
+    ranks = _processes_with(run, f"{env.REPLICA}=1", f"{env.ATTEMPT}=1")
     assert {Path(f"/proc/{pid}/cgroup").read_text() for pid in ranks} == {Path("/proc/self/cgroup").read_text()}
     os.kill(run.agent(1), signal.SIGKILL)
     run.trains(1, 2)

@@ -1,4 +1,4 @@
-"""What a failed test leaves for whoever investigates it."""
+"""The diagnostics in the report of a failed test."""
 
 import subprocess
 import sys

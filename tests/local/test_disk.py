@@ -1,4 +1,4 @@
-"""The run folder on a disk that is really full, and on one that does not answer: the training goes on."""
+"""Training continues while the run folder's file system is full or frozen."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from slurm_ft.core.spec import Policy
 from tests.local.running import PYTHON, SECONDS, Run, a_run
 from tests.processes import stat
 
-TALKS = """
+PROGRAM = """
 import os, time
 from pathlib import Path
 from slurm_ft.train import report
@@ -33,29 +33,29 @@ while not (folder / "finish").exists():
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 1 MB."""
-    place = tmp_path / "disk"
-    place.mkdir()
-    done = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=1m,mode=700", "slurm-ft-test", str(place)], capture_output=True, text=True
+    mount_point = tmp_path / "disk"
+    mount_point.mkdir()
+    result = subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=1m,mode=700", "slurm-ft-test", str(mount_point)],
+        capture_output=True,
+        text=True,
     )
-    if done.returncode:
-        pytest.skip(f"no file system can be mounted here: {done.stderr.strip()}")
+    if result.returncode:
+        pytest.skip(f"no file system can be mounted here: {result.stderr.strip()}")
     try:
-        yield place
+        yield mount_point
     finally:
-        subprocess.run(["umount", "-l", str(place)], check=True)
+        subprocess.run(["umount", "-l", str(mount_point)], check=True)
 
 
 def step_of(run: Run, replica: int) -> int:
     return int((run.folder / f"alive-{replica}").read_text() or 0)
 
 
-def test_on_a_full_disk_the_training_goes_on_is_repaired_and_its_events_come_later(
-    tmp_path: Path, small_disk: Path
-) -> None:
+def test_full_disk_delays_events_but_not_training_or_restarts(tmp_path: Path, small_disk: Path) -> None:
     with a_run(tmp_path) as run:
         run.paths = type(run.paths)(small_disk / "run")
-        run.program.write_text(TALKS)
+        run.program.write_text(PROGRAM)
         run.start("--replicas=2", command=(PYTHON, str(run.program)))
         for replica in (0, 1):
             run.until(Kind.PROGRESSED, replica)
@@ -65,14 +65,14 @@ def test_on_a_full_disk_the_training_goes_on_is_repaired_and_its_events_come_lat
                 file.write(b"x" * 4096)
         agent = run.agent(1)
         size = run.paths.events.stat().st_size
-        with open(run.paths.events, "ab") as events:  # the last block has room; empty lines are nothing to a reader
+        with open(run.paths.events, "ab") as events:  # fill the last block; readers skip empty lines
             events.write(b"\n" * (4096 - size % 4096))
         before = len(run.paths.events.read_bytes())
         rank = _rank_of(run, agent)
         os.kill(rank, signal.SIGKILL)
-        run.wait_until(lambda: _rank_of(run, agent) not in (0, rank), 10.0, "the rank was started again on a full disk")
-        there = step_of(run, 0), step_of(run, 1)
-        run.wait_until(lambda: step_of(run, 0) > there[0] and step_of(run, 1) != there[1], 10.0, "both train")
+        run.wait_until(lambda: _rank_of(run, agent) not in (0, rank), 10.0, "the rank restarts on a full disk")
+        earlier = step_of(run, 0), step_of(run, 1)
+        run.wait_until(lambda: step_of(run, 0) > earlier[0] and step_of(run, 1) != earlier[1], 10.0, "both train")
         assert len(run.paths.events.read_bytes()) == before
         fill.unlink()
         run.noted("No space left on device")
@@ -82,7 +82,7 @@ def test_on_a_full_disk_the_training_goes_on_is_repaired_and_its_events_come_lat
 
 
 def _rank_of(run: Run, agent: int) -> int:
-    """The rank below an agent that writes this test's file."""
+    """Returns the pid of the agent's rank, or 0 if there is none."""
     for pid, _ in run.ours():
         try:
             state, parent = stat(pid)[:2]
@@ -105,43 +105,41 @@ def frozen(tmp_path: Path) -> Iterator[Freezer]:
 
 
 class Freezer:
-    """A real file system on a loop device that can be made to hang: writes to it wait until it is let go on."""
+    """An ext4 file system on a loop device. While it is frozen, writes block."""
 
     def __init__(self, folder: Path) -> None:
-        image, self.place = folder / "image", folder / "disk"
-        self.place.mkdir()
+        image, self.mount_point = folder / "image", folder / "disk"
+        self.mount_point.mkdir()
         image.write_bytes(b"")
         os.truncate(image, 16 << 20)
         self._frozen = False
-        for argv in (["mkfs.ext4", "-q", "-F", str(image)], ["mount", "-o", "loop", str(image), str(self.place)]):
+        for argv in (["mkfs.ext4", "-q", "-F", str(image)], ["mount", "-o", "loop", str(image), str(self.mount_point)]):
             try:
-                done = subprocess.run(argv, capture_output=True, text=True, timeout=30)
+                result = subprocess.run(argv, capture_output=True, text=True, timeout=30)
             except FileNotFoundError:
                 pytest.skip(f"there is no {argv[0]} here")
-            if done.returncode:
-                pytest.skip(f"no file system can be mounted here: {done.stderr.strip()}")
+            if result.returncode:
+                pytest.skip(f"no file system can be mounted here: {result.stderr.strip()}")
 
     def freeze(self) -> None:
-        subprocess.run(["fsfreeze", "-f", str(self.place)], check=True, timeout=30)
+        subprocess.run(["fsfreeze", "-f", str(self.mount_point)], check=True, timeout=30)
         self._frozen = True
 
     def thaw(self) -> None:
         if self._frozen:
-            subprocess.run(["fsfreeze", "-u", str(self.place)], check=True, timeout=30)
+            subprocess.run(["fsfreeze", "-u", str(self.mount_point)], check=True, timeout=30)
             self._frozen = False
 
     def close(self) -> None:
         self.thaw()
-        subprocess.run(["umount", "-l", str(self.place)], check=True, timeout=30)
+        subprocess.run(["umount", "-l", str(self.mount_point)], check=True, timeout=30)
 
 
-def test_while_the_file_system_hangs_the_training_goes_on_and_what_fails_is_repaired_after(
-    tmp_path: Path, frozen: Freezer
-) -> None:
-    """The agents' signs of life and the controller's judgement need no disk: nobody is lost for the stall."""
+def test_frozen_file_system_delays_restarts_but_not_training(tmp_path: Path, frozen: Freezer) -> None:
+    """Heartbeats and failure detection need no disk, so the stall must not mark any agent as lost."""
     with a_run(tmp_path) as run:
-        run.paths = type(run.paths)(frozen.place / "run")
-        run.program.write_text(TALKS)
+        run.paths = type(run.paths)(frozen.mount_point / "run")
+        run.program.write_text(PROGRAM)
         try:
             run.start_with(Policy(agent_timeout=5.0), replicas=2, command=(PYTHON, str(run.program)))
             for replica in (0, 1):
@@ -149,9 +147,9 @@ def test_while_the_file_system_hangs_the_training_goes_on_and_what_fails_is_repa
             agent = run.agent(1)
             frozen.freeze()
             os.kill(_rank_of(run, agent), signal.SIGKILL)
-            there = step_of(run, 0)
-            # At 0.02 s a step, that is longer than an agent may be silent.
-            run.wait_until(lambda: step_of(run, 0) > there + 350, SECONDS, "the other replica trains on")
+            earlier = step_of(run, 0)
+            # At 0.02 s per training step, this exceeds the agent timeout.
+            run.wait_until(lambda: step_of(run, 0) > earlier + 350, SECONDS, "the other replica keeps training")
         finally:
             frozen.thaw()
         run.noted("is not responding")

@@ -1,4 +1,4 @@
-"""What must not cost a run its end, or its time: a cancellation while it stops, and a clock that goes back."""
+"""Runs survive a cancellation while stopping, and a clock that jumps back."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from slurm_ft.event_log import read
 from tests.local.running import PYTHON, a_run
 
 
-def test_a_run_that_is_cancelled_while_it_stops_ends_before_it_is_killed_and_says_so(tmp_path: Path) -> None:
-    """Its ranks ignore TERM, and would have ten minutes."""
+def test_sigterm_while_stopping_cuts_the_grace_period_short(tmp_path: Path) -> None:
+    """The ranks ignore SIGTERM, and the grace period is ten minutes."""
     with a_run(tmp_path) as run:
         run.start_with(Policy(stop_grace=600.0, kill_grace=0.5), command=(PYTHON, str(run.program), "stubborn"))
         run.trains(0)
@@ -26,8 +26,8 @@ def test_a_run_that_is_cancelled_while_it_stops_ends_before_it_is_killed_and_say
         assert run.noted("the run received SIGTERM while it was stopping")
 
 
-def test_a_new_controller_goes_on_from_the_last_time_on_record(tmp_path: Path) -> None:
-    """As if the clock had gone back by an hour since then."""
+def test_new_controller_keeps_event_times_monotonic(tmp_path: Path) -> None:
+    """Simulates a clock that was set back by an hour."""
     with a_run(tmp_path) as run:
         run.start()
         run.trains(0)

@@ -1,5 +1,4 @@
-"""The head is lost with everything beside it, and an agent brings up the next one. Without Slurm a host is a
-name, so what dies here are the processes that would have been on the head host."""
+"""Head failover in local runs. To simulate the loss of the head node, the tests kill the head's processes."""
 
 from __future__ import annotations
 
@@ -16,22 +15,22 @@ QUICK = Policy(kill_grace=0.3, stop_grace=0.5, agent_timeout=5.0, head_timeout=8
 SECONDS = 90.0
 
 
-def office(run: Run) -> list[int]:
-    """The processes of the head: itself, the Lighthouse and the controller."""
-    ours = ("slurm_ft.controller.", "slurm_ft.submit.local_run", "slurm_ft.submit.takeover")
-    return [pid for pid, words in run.ours() if any(word in words for word in ours)]
+def head_processes(run: Run) -> list[int]:
+    """Returns the pids of the head, the Lighthouse and the controller."""
+    modules = ("slurm_ft.controller.", "slurm_ft.submit.local_run", "slurm_ft.submit.takeover")
+    return [pid for pid, cmdline in run.ours() if any(module in cmdline for module in modules)]
 
 
 def lose_the_head(run: Run) -> None:
-    """All at once, as with a host: none of them sees another one die. Children first: a stopped process whose
-    parent dies is woken up by the kernel."""
-    pids = sorted(office(run), reverse=True)
+    """Stops all head processes before killing them, so that none sees another die. Children go first, because the
+    kernel resumes a stopped process whose parent dies."""
+    pids = sorted(head_processes(run), reverse=True)
     for number in (signal.SIGSTOP, signal.SIGKILL):
         for pid in pids:
             os.kill(pid, number)
 
 
-def newest(run: Run) -> lease.Claim:
+def newest_claim(run: Run) -> lease.Claim:
     claim = lease.newest(run.paths.lease)
     assert claim is not None
     return claim
@@ -42,42 +41,42 @@ def started(run: Run, epoch: int) -> bool:
     return any(event.kind is Kind.ADOPTED and event.epoch == epoch for event in events)
 
 
-def test_a_run_whose_head_is_lost_goes_on_under_another_one_and_no_rank_notices(run: Run) -> None:
+def test_head_failover_restarts_no_rank(run: Run) -> None:
     run.start_with(QUICK, replicas=2)
     ranks = [run.trains(0), run.trains(1)]
     lose_the_head(run)
     run.wait_until(lambda: started(run, 2), SECONDS, "a second head has all agents")
-    run.inject(1, "kill")  # the new one does all that the old one did
+    run.inject(1, "kill")  # the new head must handle failures too
     run.trains(1, attempt=2)
     assert run.trains(0) == ranks[0] and os.path.exists(f"/proc/{ranks[0]}")
     lose_the_head(run)
     run.wait_until(lambda: started(run, 3), SECONDS, "a third head has all agents")
-    assert newest(run).epoch == 3
+    assert newest_claim(run).epoch == 3
     run.finish()
     run.wait_until(lambda: run.events(Kind.RUN_ENDED), SECONDS, "the run ends")
     assert run.events(Kind.RUN_ENDED)[0].data["code"] == 0
     assert run.all_gone(SECONDS)
-    assert newest(run).ended == 0
+    assert newest_claim(run).ended == 0
     assert len(run.events(Kind.RUN_STARTED)) == 1
     assert run.attempts(0) == [(1, "")]
     assert run.attempts(1) == [(1, ""), (2, "in place")]
     assert [event.epoch for event in run.events(Kind.HEAD_STARTED)] == [1, 2, 3]
 
 
-def test_a_head_that_was_only_stopped_finds_itself_deposed_harms_nothing_and_knows_the_end(run: Run) -> None:
+def test_paused_head_is_deposed_and_exits_with_the_runs_code(run: Run) -> None:
     run.start_with(QUICK, replicas=2)
     ranks = [run.trains(0), run.trains(1)]
-    old = office(run)
+    old = head_processes(run)
     for pid in old:
         os.kill(pid, signal.SIGSTOP)
     run.wait_until(lambda: started(run, 2), SECONDS, "a second head has all agents")
     for pid in old:
         os.kill(pid, signal.SIGCONT)
     run.wait_until(
-        lambda: [pid for pid in office(run) if pid in old] == [run.head.pid], SECONDS, "its children are gone"
+        lambda: [pid for pid in head_processes(run) if pid in old] == [run.head.pid], SECONDS, "its children are gone"
     )
     assert [run.trains(0), run.trains(1)] == ranks
-    assert len(office(run)) == len(old) + 1
+    assert len(head_processes(run)) == len(old) + 1
     run.finish()
     assert run.ended()[0] == 0
     assert run.all_gone(SECONDS)

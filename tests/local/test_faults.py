@@ -1,4 +1,4 @@
-"""`slurm-ft inject` with every kind of fault that a laptop allows: it strikes, and it is repaired."""
+"""Recovery from each kind of fault that `slurm-ft inject` supports in a local run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.waiting import wait_until
 QUICK = Policy(kill_grace=0.3, stop_grace=0.5, agent_timeout=5.0, orphan_timeout=30.0, backoff=0.1, hang_after=1.0)
 
 
-def test_hangs_that_only_progress_shows_are_found_and_the_cause_is_known_to_be_on_purpose(run: Run) -> None:
+def test_injected_hangs_are_detected_by_missing_progress(run: Run) -> None:
     run.start_with(QUICK, replicas=2)
     run.trains(0)
     run.trains(1)
@@ -25,8 +25,8 @@ def test_hangs_that_only_progress_shows_are_found_and_the_cause_is_known_to_be_o
     assert run.attempts(0) == [(1, "")]
 
 
-def test_a_host_that_falls_silent_is_replaced_and_harms_nothing_when_it_comes_back(run: Run) -> None:
-    """All its processes are frozen and thawed later: no connection is reset, as when a network is cut and heals."""
+def test_partitioned_node_is_restarted_and_its_old_processes_are_killed(run: Run) -> None:
+    """The fault freezes the node's processes. As in a network partition, no connection is reset."""
     run.start_with(QUICK, replicas=2)
     run.trains(0)
     frozen = run.trains(1)
@@ -35,12 +35,12 @@ def test_a_host_that_falls_silent_is_replaced_and_harms_nothing_when_it_comes_ba
     assert out.returncode == 0, out.stderr
     run.trains(1, attempt=2)
     assert "no heartbeat" in run.until(Kind.AGENT_LOST, 1).data["what"]
-    wait_until(lambda: not (lives(frozen) or lives(agent)), what="what was frozen is gone before it can thaw")
+    wait_until(lambda: not (lives(frozen) or lives(agent)), what="the frozen processes are killed")
     assert run.finished() == 0
     assert run.attempts(0) == [(1, "")]
 
 
-def test_the_controller_the_lighthouse_and_an_agent_are_struck_and_the_ranks_of_others_do_not_notice(run: Run) -> None:
+def test_controller_lighthouse_and_agent_faults_do_not_affect_other_ranks(run: Run) -> None:
     run.start_with(QUICK, replicas=2)
     peer = run.trains(0)
     run.trains(1)
@@ -57,7 +57,7 @@ def test_the_controller_the_lighthouse_and_an_agent_are_struck_and_the_ranks_of_
     assert (run.attempts(0), run.attempts(1)) == ([(1, "")], [(1, ""), (2, "")])
 
 
-def test_what_cannot_be_struck_is_refused_with_a_reason(run: Run) -> None:
+def test_impossible_injections_are_rejected_with_a_reason(run: Run) -> None:
     run.start_with(QUICK)
     run.trains(0)
     refused = {
@@ -66,13 +66,13 @@ def test_what_cannot_be_struck_is_refused_with_a_reason(run: Run) -> None:
         ("--kind=kill",): "select one with --replica",
         ("--replica=9", "--kind=hang"): "has no replica 9",
     }
-    for options, words in refused.items():
+    for options, text in refused.items():
         out = run.call("inject", str(run.paths.root), *options)
-        assert out.returncode in (1, 2) and words in out.stderr, out.stderr
+        assert out.returncode in (1, 2) and text in out.stderr, out.stderr
     assert run.finished() == 0
 
 
-def test_a_campaign_strikes_by_its_seed_and_spares_the_last_healthy_replica(run: Run) -> None:
+def test_campaign_follows_its_seed_and_spares_the_last_healthy_replica(run: Run) -> None:
     run.start_with(QUICK, replicas=2)
     run.trains(0)
     run.trains(1)
@@ -80,21 +80,21 @@ def test_a_campaign_strikes_by_its_seed_and_spares_the_last_healthy_replica(run:
     planned = run.call("inject", str(run.paths.root), *campaign, "--dry-run").stdout
     out = run.call("inject", str(run.paths.root), *campaign)
     assert out.returncode == 0, out.stderr
-    struck = re.findall(r"s  (\S+): injected", out.stderr)
-    assert struck and set(struck) <= {"kill", "exit:3", "agent"}
+    injected = re.findall(r"s  (\S+): injected", out.stderr)
+    assert injected and set(injected) <= {"kill", "exit:3", "agent"}
     assert re.findall(r"s  (\S+)", planned) == re.findall(r"s  (\S+): ", out.stderr)
-    assert sum(not event.data["error"] for event in run.events(Kind.INJECTED)) == len(struck)
+    assert sum(not event.data["error"] for event in run.events(Kind.INJECTED)) == len(injected)
     assert run.finished() == 0
 
 
-def test_a_full_and_a_stalled_run_folder_lose_no_event_and_stop_nobody(run: Run) -> None:
+def test_full_or_stalled_run_folder_loses_no_event_and_stops_no_rank(run: Run) -> None:
     run.start_with(QUICK, replicas=2)
     peers = [run.trains(0), run.trains(1)]
-    for kind, words in (("disk-full", "cannot be written"), ("slow-fs", "is not responding")):
+    for kind, text in (("disk-full", "cannot be written"), ("slow-fs", "is not responding")):
         request = run.call("inject", str(run.paths.root), f"--kind={kind}", "--seconds=1.5")
-        # The answer is an event, so it comes when events can be written again.
+        # The response is an event, so it arrives once the log is writable again.
         assert request.returncode == 0, request.stderr
-        run.noted(words, "events waited in memory")
+        run.noted(text, "events waited in memory")
     assert [run.trains(0), run.trains(1)] == peers
     assert run.finished() == 0
     assert run.attempts(0) == run.attempts(1) == [(1, "")]

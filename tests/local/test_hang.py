@@ -1,4 +1,4 @@
-"""A rank that hangs is found by its progress, leaves its stacks in its log, and is restarted in place."""
+"""A hung rank is detected by its missing progress, dumps its stacks to its log, and restarts in place."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ for step in range(1, 4):
 if os.environ["SLURM_FT_REPLICA"] == "1":
     threading.Event().wait()
 """
-"""As torchft tells of itself. Replica 1 has a part in all steps, and never ends."""
+"""Reports like a torchft program. Replica 1 commits every step but never exits."""
 
 
-def test_one_that_hangs_when_the_training_is_finished_does_not_hold_the_run_up_for_ever(tmp_path: Path) -> None:
+def test_replica_that_hangs_after_the_last_step_does_not_block_the_run(tmp_path: Path) -> None:
     with a_run(tmp_path) as run:
         run.program.write_text(FINISHES)
         run.start_with(Policy(hang_after=0.2, kill_grace=0.3, stop_grace=0.3), replicas=2)
@@ -48,7 +48,7 @@ def test_one_that_hangs_when_the_training_is_finished_does_not_hold_the_run_up_f
         assert run.events(Kind.STEP_ENDING, 1)[-1].data["why"] == "other replicas finished the training"
 
 
-def test_a_stopped_rank_is_found_and_restarted_and_its_stacks_are_kept(run: Run) -> None:
+def test_stopped_rank_is_restarted_and_its_stacks_are_logged(run: Run) -> None:
     program = run.folder / "program.py"
     program.write_text(PROGRAM)
     run.start("--replicas=2", "--hang-after=1", command=(sys.executable, str(program), str(run.folder / "finish")))

@@ -1,4 +1,4 @@
-"""What goes into a run: commands, folders, damaged files; and the exit code that comes out of it."""
+"""Unusual commands, run folders and damaged files, and the resulting exit codes."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.local.running import CRASHES, PYTHON, SECONDS, Run
 SHOW = "import os, sys; print(sys.argv[1:]); print(os.environ['NOTE'])"
 
 
-def words_of(run: Run, *arguments: str) -> str:
-    """What a command prints, both kinds."""
+def output_of(run: Run, *arguments: str) -> str:
+    """Returns the stdout and stderr of a command."""
     out = run.call(*arguments)
     return out.stdout + out.stderr
 
@@ -26,14 +26,14 @@ def words_of(run: Run, *arguments: str) -> str:
 # --- commands ----------------------------------------------------------------------------------------------------
 
 
-def test_blanks_quotes_and_dollars_reach_the_program_as_they_were_given(run: Run) -> None:
-    words = ["it's 50% done", "$HOME", "`id`", "a;b", "", "*", 'say "no"', "--dry-run", "-h"]
-    run.start("--env", "NOTE=$HOME's = (v2)", command=(PYTHON, "-c", SHOW, *words))
+def test_special_characters_reach_the_program_unchanged(run: Run) -> None:
+    arguments = ["it's 50% done", "$HOME", "`id`", "a;b", "", "*", 'say "no"', "--dry-run", "-h"]
+    run.start("--env", "NOTE=$HOME's = (v2)", command=(PYTHON, "-c", SHOW, *arguments))
     assert run.ended()[0] == 0
-    assert run.log(0, 1) == f"{words}\n$HOME's = (v2)\n"
+    assert run.log(0, 1) == f"{arguments}\n$HOME's = (v2)\n"
 
 
-def test_each_rank_sees_its_place(run: Run) -> None:
+def test_each_rank_gets_its_distributed_variables(run: Run) -> None:
     names = "RANK LOCAL_RANK WORLD_SIZE LOCAL_WORLD_SIZE REPLICA_GROUP_ID NUM_REPLICA_GROUPS MASTER_ADDR MASTER_PORT"
     script = f"for name in {names} SLURM_FT_ATTEMPT; do eval echo $name=\\$$name; done"
     run.start("--replicas=2", "--nodes-per-replica=2", "--ranks-per-node=2", command=("sh", "-c", script))
@@ -42,16 +42,16 @@ def test_each_rank_sees_its_place(run: Run) -> None:
     for replica in (0, 1):
         for rank in range(4):
             seen[replica, rank] = dict(line.split("=") for line in run.log(replica, 1, rank).splitlines())
-    for (replica, rank), place in seen.items():
+    for (replica, rank), environ in seen.items():
         expected = {"RANK": rank, "LOCAL_RANK": rank % 2, "WORLD_SIZE": 4, "LOCAL_WORLD_SIZE": 2,
                     "REPLICA_GROUP_ID": replica, "NUM_REPLICA_GROUPS": 2, "SLURM_FT_ATTEMPT": 1}  # fmt: skip
-        assert place.items() >= {name: str(value) for name, value in expected.items()}.items()
+        assert environ.items() >= {name: str(value) for name, value in expected.items()}.items()
     ports = [{seen[replica, rank]["MASTER_PORT"] for rank in range(4)} for replica in (0, 1)]
     assert [len(port) for port in ports] == [1, 1]
     assert ports[0] != ports[1]
 
 
-def test_a_program_that_a_shell_script_starts_is_observed_if_that_puts_our_bootstrap_in_front(run: Run) -> None:
+def test_program_started_by_a_shell_through_the_bootstrap_reports_its_traceback(run: Run) -> None:
     script = f'exec {PYTHON} "$SLURM_FT_BOOTSTRAP" -c "1 / 0"'
     run.start("--restarts-in-place=0", "--restarts-by-step=0", command=("sh", "-c", script))
     assert run.ended()[0] == 93
@@ -66,9 +66,9 @@ def test_a_program_that_always_crashes_ends_with_93_and_its_traceback_is_shown(r
     failed = run.until(Kind.RANK_FAILED).data
     assert failed["what"] == "rank 0 exited with code 1: ValueError: no such data: corpus"
     for command in ("explain", "report"):
-        words = words_of(run, command, str(run.paths.root))
-        assert "ValueError: no such data: corpus" in words, command
-        assert "train it's.py" in words, command
+        output = output_of(run, command, str(run.paths.root))
+        assert "ValueError: no such data: corpus" in output, command
+        assert "train it's.py" in output, command
 
 
 @pytest.mark.parametrize(("script", "code"), [("exit 0", 0), ("exit 3", 93), ("kill -SEGV $$", 93)])
@@ -78,37 +78,37 @@ def test_the_exit_code_of_the_run(run: Run, script: str, code: int) -> None:
     assert run.until(Kind.RUN_ENDED).data["code"] == code
 
 
-def test_it_had_trained_when_it_broke_for_good(run: Run) -> None:
+def test_fatal_failure_after_progress_exits_with_1(run: Run) -> None:
     run.start("--restarts-in-place=0", "--restarts-by-step=0")
     run.trains(0)
     run.inject(0, "exit:5")
     assert run.ended()[0] == 1
 
 
-def test_a_program_that_is_not_there(run: Run) -> None:
+def test_missing_program_is_rejected(run: Run) -> None:
     run.start(command=("no-such-trainer", "x"))
-    code, words = run.ended()
+    code, output = run.ended()
     assert code == 2
-    assert words.startswith("error: there is no program `no-such-trainer` here\nhint: ")
+    assert output.startswith("error: there is no program `no-such-trainer` here\nhint: ")
     run.start(command=(PYTHON, "no such script.py"))
-    code, words = run.ended()
-    assert (code, words.splitlines()[0]) == (2, "error: there is no script `no such script.py`")
+    code, output = run.ended()
+    assert (code, output.splitlines()[0]) == (2, "error: there is no script `no such script.py`")
     assert not run.paths.root.exists()
 
 
-def test_a_program_that_is_not_there_for_the_ranks(run: Run) -> None:
+def test_program_missing_from_the_ranks_path(run: Run) -> None:
     run.start("--restarts-in-place=0", "--restarts-by-step=0", "--env", "PATH=/nowhere", command=("sleep", "1"))
     assert run.ended()[0] == 93
     assert "cannot start `sleep`: No such file or directory" in run.log(0, 1)
     assert "exited with code 127" in run.until(Kind.RANK_FAILED).data["what"]
 
 
-def test_all_that_is_wrong_is_said_at_once(run: Run) -> None:
+def test_all_invalid_options_are_reported_together(run: Run) -> None:
     run.start("--replicas=0", "--ranks-per-node=0", "--spares=-1", "--min-replicas=3", "--name=a b")
-    code, words = run.ended()
+    code, output = run.ended()
     assert code == 2
-    for word in ("--replicas is 0", "--ranks-per-node is 0", "--spares is -1", "--min-replicas is 3", "`a b`"):
-        assert word in words
+    for phrase in ("--replicas is 0", "--ranks-per-node is 0", "--spares is -1", "--min-replicas is 3", "`a b`"):
+        assert phrase in output
     assert not run.paths.root.exists()
 
 
@@ -137,16 +137,16 @@ def test_a_dry_run_shows_the_argv_and_touches_nothing(run: Run) -> None:
 # --- the run folder ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("place", ["file/run", "/proc/self/run", "/dev/null/run"])
-def test_a_run_folder_that_cannot_be_made(run: Run, place: str) -> None:
+@pytest.mark.parametrize("path", ["file/run", "/proc/self/run", "/dev/null/run"])
+def test_run_folder_that_cannot_be_created(run: Run, path: str) -> None:
     (run.folder / "file").write_text("mine")
-    out = run.call("run", "--cluster=local", f"--run-dir={place}", "--", "true")
+    out = run.call("run", "--cluster=local", f"--run-dir={path}", "--", "true")
     assert out.returncode == 2
     assert re.match(r"error: the run folder `.*run` cannot be written: .+\nhint: .*--run-dir", out.stderr)
     assert (run.folder / "file").read_text() == "mine"
 
 
-def test_a_second_head_on_the_same_folder_is_refused_and_the_first_goes_on(run: Run) -> None:
+def test_second_head_on_the_same_folder_is_rejected(run: Run) -> None:
     run.start()
     pid = run.trains(0)
     events = run.paths.events.stat().st_ino
@@ -162,14 +162,14 @@ def test_a_second_head_on_the_same_folder_is_refused_and_the_first_goes_on(run: 
     assert len(run.events(Kind.RUN_STARTED)) == 1
 
 
-def test_the_folder_is_taken_as_long_as_the_controller_lives_even_without_its_head(run: Run) -> None:
+def test_folder_stays_locked_while_the_controller_outlives_its_head(run: Run) -> None:
     run.start(command=(PYTHON, str(run.program), "stubborn"))
     run.trains(0)
     run.head.kill()
     run.head.wait()
-    code, words = run.start(command=(PYTHON, str(run.program), "stubborn")).ended()
+    code, output = run.start(command=(PYTHON, str(run.program), "stubborn")).ended()
     assert code == 2
-    assert "is already supervised" in words
+    assert "is already supervised" in output
     os.kill(run.trains(0), 9)
     run.all_gone()
 
@@ -178,24 +178,24 @@ def test_a_folder_that_holds_another_run_is_refused_and_left_alone(run: Run) -> 
     run.start(command=("true",))
     assert run.ended()[0] == 0
     before = {path: path.read_bytes() for path in run.paths.root.rglob("*") if path.is_file()}
-    code, words = run.start(command=("false",)).ended()
+    code, output = run.start(command=("false",)).ended()
     assert code == 2
-    assert "holds another run" in words
+    assert "holds another run" in output
     assert {path: path.read_bytes() for path in run.paths.root.rglob("*") if path.is_file()} == before
 
 
 @pytest.mark.parametrize("damage", ["", "{", "[]", '{"schema": 1, "nmae": "x"}', '{"schema": 99}'])
-def test_a_damaged_run_json_is_one_sentence(run: Run, damage: str) -> None:
+def test_damaged_run_json_gives_an_error_without_a_traceback(run: Run, damage: str) -> None:
     run.paths.create()
     run.paths.spec.write_text(damage)
-    code, words = run.start(command=("true",)).ended()
+    code, output = run.start(command=("true",)).ended()
     assert code == 2
-    assert words.startswith("error: ")
-    assert "Traceback" not in words
+    assert output.startswith("error: ")
+    assert "Traceback" not in output
     assert run.paths.spec.read_text() == damage
 
 
-def test_a_run_goes_on_in_its_folder_whatever_was_damaged_there_and_overwrites_nothing(run: Run) -> None:
+def test_run_resumes_in_a_damaged_folder_without_overwriting(run: Run) -> None:
     script = ("sh", "-c", "echo attempt $SLURM_FT_ATTEMPT")
     run.start(command=script)
     assert run.ended()[0] == 0
@@ -204,10 +204,10 @@ def test_a_run_goes_on_in_its_folder_whatever_was_damaged_there_and_overwrites_n
         file.write('{"t":1795996111.54,"event":"rank_fai')
     before = run.paths.events.read_bytes()
     host, port = run.paths.endpoint.read_text().removeprefix("tcp://").split(":")
-    with socket.socket() as stranger:  # and the channel's port is somebody else's now
-        stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        stranger.bind((host, int(port)))
-        stranger.listen()
+    with socket.socket() as other_socket:  # another process now has the controller's port
+        other_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        other_socket.bind((host, int(port)))
+        other_socket.listen()
         run.start(command=script)
         assert run.ended()[0] == 0
     assert run.paths.events.read_bytes().startswith(before)
@@ -219,7 +219,7 @@ def test_a_run_goes_on_in_its_folder_whatever_was_damaged_there_and_overwrites_n
 
 
 @pytest.mark.parametrize("damage", [b'{"half": ', b"\xff\xfe\0"])
-def test_a_damaged_state_json_is_replaced_and_readers_do_without_it(run: Run, damage: bytes) -> None:
+def test_damaged_state_json_is_ignored_and_replaced(run: Run, damage: bytes) -> None:
     run.start()
     run.trains(0)
     run.wait_until(run.paths.state.exists)
@@ -232,7 +232,7 @@ def test_a_damaged_state_json_is_replaced_and_readers_do_without_it(run: Run, da
     assert run.finished() == 0
 
 
-def test_requests_that_are_nonsense_are_noted_and_taken_away(run: Run) -> None:
+def test_malformed_requests_are_logged_and_removed(run: Run) -> None:
     run.start()
     run.trains(0)
     requests = ("{", "[]", '{"id": "x"}', '{"id":"x","replica":"y","kind":"kill"}')
@@ -240,7 +240,7 @@ def test_requests_that_are_nonsense_are_noted_and_taken_away(run: Run) -> None:
         (run.paths.control / f"{number}.json").write_text(text)
 
     def complaints() -> int:
-        """A disk that was slow for a while is noted too."""
+        """Counts the notes, except those about a slow disk."""
         return sum("waited in memory" not in event.data["text"] for event in run.events(Kind.NOTE))
 
     run.wait_until(lambda: complaints() == len(requests))
@@ -250,7 +250,7 @@ def test_requests_that_are_nonsense_are_noted_and_taken_away(run: Run) -> None:
     assert run.finished() == 0
 
 
-def test_nothing_of_ours_but_the_run_folder_is_written(run: Run, tmp_path: Path) -> None:
+def test_only_the_run_folder_is_written(run: Run, tmp_path: Path) -> None:
     home = tmp_path / "home"
     home.mkdir()
     run.environment |= {"HOME": str(home), "TMPDIR": str(home)}
@@ -260,7 +260,7 @@ def test_nothing_of_ours_but_the_run_folder_is_written(run: Run, tmp_path: Path)
     assert {path.name for path in tmp_path.iterdir()} == {"home", run.paths.root.name, run.program.name}
 
 
-def test_the_head_needs_no_terminal_and_says_where_the_folder_is(run: Run) -> None:
+def test_head_needs_no_terminal_and_prints_the_run_folder(run: Run) -> None:
     out = subprocess.run(
         run.argv(command=("true",)),
         env=run.environment,

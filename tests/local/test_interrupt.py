@@ -1,4 +1,4 @@
-"""Ctrl-C in `slurm-ft submit`: on a terminal it asks, in a script it leaves the run to itself."""
+"""Ctrl-C in `slurm-ft submit` prompts on a terminal, and otherwise detaches from the run."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def argv(tmp_path: Path) -> Iterator[list[str]]:
         f"{tmp_path}/program.py",
     ]
     (run / "stop").touch()
-    wait_until(lambda: ended(tmp_path) is not None, 20, "the run is over")
+    wait_until(lambda: ended(tmp_path) is not None, 20, "the run has ended")
 
 
 def ended(folder: Path) -> int | None:
@@ -52,26 +52,26 @@ def trains(folder: Path) -> bool:
     return any(event.kind is Kind.PROGRESSED for event in event_log.read(folder / "run" / "events.jsonl"))
 
 
-def can_be_interrupted() -> None:
-    """In a child: a shell starts what runs in the background, and these tests with it, without Ctrl-C."""
+def restore_sigint() -> None:
+    """A shell ignores SIGINT in background commands, and children of pytest would inherit that."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-def test_in_a_script_an_interrupt_leaves_the_run_to_itself(argv: list[str], tmp_path: Path) -> None:
+def test_interrupt_without_a_terminal_detaches(argv: list[str], tmp_path: Path) -> None:
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.DEVNULL, "stderr": subprocess.PIPE}
-    submit = subprocess.Popen(argv, preexec_fn=can_be_interrupted, **pipes)
+    submit = subprocess.Popen(argv, preexec_fn=restore_sigint, **pipes)
     wait_until(lambda: trains(tmp_path), 60, exited=lambda: submit.poll() is not None)
     submit.send_signal(signal.SIGINT)
-    _, words = submit.communicate(timeout=20)
+    _, text = submit.communicate(timeout=20)
     assert submit.returncode == 130
-    assert b"detached from the run; reattach with `slurm-ft status" in words
+    assert b"detached from the run; reattach with `slurm-ft status" in text
     assert ended(tmp_path) is None
 
 
-def test_on_a_terminal_an_interrupt_asks_and_can_stop_the_run(argv: list[str], tmp_path: Path) -> None:
+def test_interrupt_on_a_terminal_prompts_and_can_stop_the_run(argv: list[str], tmp_path: Path) -> None:
     child, terminal = pty.fork()
     if child == 0:
-        can_be_interrupted()
+        restore_sigint()
         os.execv(argv[0], argv)
     shown = read_until(terminal, b"TRAINING")
     os.write(terminal, b"\x03")
@@ -84,12 +84,12 @@ def test_on_a_terminal_an_interrupt_asks_and_can_stop_the_run(argv: list[str], t
     assert os.waitstatus_to_exitcode(status) == 143
 
 
-def read_until(terminal: int, words: bytes, seconds: float = 20.0) -> bytes:
-    """What the terminal shows until these words appear."""
-    shown, give_up = b"", time.monotonic() + seconds
-    while words not in shown:
-        if time.monotonic() > give_up:
-            pytest.fail(f"{words!r} not within {seconds:g} s; shown: {shown[-2000:]!r}")
+def read_until(terminal: int, text: bytes, seconds: float = 20.0) -> bytes:
+    """Returns the terminal's output once it contains `text`."""
+    shown, deadline = b"", time.monotonic() + seconds
+    while text not in shown:
+        if time.monotonic() > deadline:
+            pytest.fail(f"{text!r} not within {seconds:g} s; shown: {shown[-2000:]!r}")
         if select.select([terminal], [], [], 0.1)[0]:
             shown += os.read(terminal, 4096)
     return shown

@@ -1,4 +1,4 @@
-"""`slurm-ft run --keeper` with real torchtitan ranks that are killed: what comes back, and what is left at the end."""
+"""`slurm-ft run --keeper`: restoring the state of killed torchtitan ranks, and cleaning up."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ SECONDS = 300.0
 
 
 def train(run: Run, *options: str, kills: Sequence[tuple[int, int, int, str]] = (), steps: int = 24) -> list[str]:
-    """Run titan to the end; gives the digests of both replicas' whole states."""
+    """Runs titan to completion, and returns the state digests of both replicas."""
     run.environment |= {"PYTHONPATH": str(PROGRAMS), "KILLS": json.dumps(list(kills)), "OMP_NUM_THREADS": "1"}
     run.start(*ALL_OR_WAIT, *options, command=(*TITAN, str(steps)))
-    _, words = run.head.communicate(timeout=SECONDS)
-    assert run.head.returncode == 0, words
+    _, text = run.head.communicate(timeout=SECONDS)
+    assert run.head.returncode == 0, text
     return [(run.paths.root / f"digest.{replica}.0").read_text() for replica in (0, 1)]
 
 
 def healed(run: Run, replica: int) -> list[tuple[str, int]]:
-    """Where a replica's state came from at each restart."""
+    """Returns the source and step of the state that a replica restored at each restart."""
     phases = [event.data for event in run.events(Kind.PHASE, replica) if event.data.get("source")]
     return [(data["source"], data["source_step"]) for data in phases]
 
@@ -55,18 +55,16 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
 
 
 @needs_titan
-def test_diloco_with_kills_ends_bit_for_bit_as_without(run: Run, undisturbed: list[str]) -> None:
-    """What theory says. A batch is a function of (seed, step, replica), and an inner step one of weights, moments and
-    batch. The outer step is one of the sum of both replicas' changes, and a sum of two does not depend on their
-    order. With `--min-replicas 2` no synchronisation is committed by one replica alone: the survivor waits, keeps
-    its interval's work, and tries again. So if a killed replica comes back with the state that it had, all
-    synchronisations are those of the undisturbed run, and so is the end: weights, inner and outer moments, the
-    parameters of the last synchronisation, and torchft's counters.
+def test_diloco_with_kills_is_bitwise_equal_to_an_undisturbed_run(run: Run, undisturbed: list[str]) -> None:
+    """A batch depends only on (seed, step, replica), and an inner step only on weights, moments and batch. The outer
+    step depends on the sum of both replicas' updates, which is commutative. With `--min-replicas 2`, no replica commits
+    alone: the survivor waits, keeps its work and retries. So if a killed replica restores its own state, every sync
+    step matches the undisturbed run. So does the final state: weights, inner and outer moments, the parameters of the
+    last sync step, and torchft's counters.
 
-    Killed here: in a forward pass, twice; when its inner step was done and it was about to ask for the quorum; and
-    in the middle of an inner step, whose half is of no use: the snapshot from the start of the interval is taken,
-    and the same steps come out once more. (A kill between the vote and the outer step is another matter: the peer
-    has committed, the replica heals from it, and its inner moments are then the peer's. See the next test.)
+    The kills hit a forward pass (twice), the moment before the quorum request, and the middle of an optimizer step. The
+    last one invalidates live memory, so the replica repeats the interval from its snapshot. The next test covers a kill
+    between the vote and the outer step, after which the replica gets its peer's inner moments.
     """
     kills = [(1, 1, 11, FORWARD), (0, 1, 16, QUORUM), (1, 2, 19, OPTIMIZER), (1, 3, 20, FORWARD)]
     assert train(run, "--keeper=both", kills=kills) == undisturbed
@@ -79,8 +77,8 @@ def test_diloco_with_kills_ends_bit_for_bit_as_without(run: Run, undisturbed: li
 
 
 @needs_titan
-def test_a_replica_that_its_peers_have_passed_takes_their_state(run: Run) -> None:
-    """Killed between the vote and the outer step: the peer has gone on."""
+def test_replica_behind_its_peers_heals_from_them(run: Run) -> None:
+    """The kill comes between the vote and the outer step, so the peer has already committed."""
     train(run, "--keeper=live", kills=[(0, 1, 8, COMMIT)], steps=16)
     assert healed(run, 0)[-1][0] == "peer"
     assert "state from: a peer" in run.call("report", str(run.paths.root)).stdout
@@ -96,7 +94,7 @@ def nothing_is_left(run: Run) -> bool:
     return run.all_gone() and gone
 
 
-def test_a_keeper_outlives_its_agent_and_its_step_and_the_controller_and_leaves_with_the_run(run: Run) -> None:
+def test_keeper_outlives_agent_and_controller_and_exits_with_the_run(run: Run) -> None:
     run.start("--keeper=live")
     run.trains(0)
     (keeper,) = keepers(run)
@@ -111,7 +109,7 @@ def test_a_keeper_outlives_its_agent_and_its_step_and_the_controller_and_leaves_
     assert nothing_is_left(run)
 
 
-def test_a_keeper_that_dies_is_started_again_and_the_ranks_do_not_notice(run: Run) -> None:
+def test_killed_keeper_restarts_without_affecting_ranks(run: Run) -> None:
     run.start("--keeper=live")
     rank = run.trains(0)
     (keeper,) = keepers(run)
@@ -127,7 +125,7 @@ def test_a_keeper_that_dies_is_started_again_and_the_ranks_do_not_notice(run: Ru
     assert nothing_is_left(run)
 
 
-def test_when_head_and_controller_are_killed_the_keeper_leaves_by_itself(run: Run) -> None:
+def test_orphaned_keeper_exits(run: Run) -> None:
     run.start_with(Policy(kill_grace=0.2, orphan_timeout=3.0), keeper="live")
     run.trains(0)
     assert keepers(run)

@@ -1,4 +1,4 @@
-"""RW-14: what ranks leave behind on their host is gone before the next attempt starts there."""
+"""Processes and shared memory that ranks leave on a node are removed before the next attempt."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ os.unlink(name)
 """
 
 
-def test_a_grandchild_that_left_its_session_and_its_files_are_gone_before_the_next_attempt(run: Run) -> None:
+def test_detached_grandchild_and_shared_memory_are_removed_before_the_next_attempt(run: Run) -> None:
     run.program.write_text(LEAVES)
     run.start("--ranks-per-node=2", command=(PYTHON, str(run.program)))
     run.until(Kind.PROGRESSED, 0)
@@ -56,7 +56,7 @@ def test_a_grandchild_that_left_its_session_and_its_files_are_gone_before_the_ne
     run.inject(0, "kill")
     run.until(Kind.RANKS_STARTED, 0, 2)
     assert not any(map(lives, detached))
-    assert not living.exists()  # of the rank that was still there to be looked at
+    assert not living.exists()  # the surviving rank's mappings could still be scanned
     cleared = run.events(Kind.AGENT_CLEARED)[0]
     assert "killed 2 leftover processes" in cleared.data["leftovers"]
     second = int(run.wait_until(lambda: _text(run.folder / "detached-2-0")))
@@ -70,20 +70,20 @@ def _text(path: Path) -> str:
     return path.read_text() if path.exists() else ""
 
 
-def test_shared_memory_that_ranks_mapped_is_removed_once_nobody_maps_it(tmp_path: Path) -> None:
+def test_shared_memory_is_removed_once_it_is_unmapped(tmp_path: Path) -> None:
     name = f"/dev/shm/slurm-ft-test-{os.getpid()}"
     memory = SharedMemory()
     with open(name, "w+b") as file:
         file.truncate(4096)
         mapped = mmap.mmap(file.fileno(), 4096)
     memory.scan([os.getpid()])
-    assert memory.remove() == [] and os.path.exists(name)  # we map it still
+    assert memory.remove() == [] and os.path.exists(name)  # still mapped here
     mapped.close()
     assert memory.remove() == [name]
     assert not os.path.exists(name)
 
 
-def test_a_file_that_was_made_anew_under_the_name_is_left_alone() -> None:
+def test_recreated_file_with_the_same_name_is_kept() -> None:
     name = f"/dev/shm/slurm-ft-test-b-{os.getpid()}"
     memory = SharedMemory()
     with open(name, "w+b") as file:
@@ -99,19 +99,21 @@ def test_a_file_that_was_made_anew_under_the_name_is_left_alone() -> None:
 
 
 def test_only_older_attempts_of_this_run_on_this_host_are_found(tmp_path: Path) -> None:
-    mark = {"SLURM_FT_RUN": str(tmp_path), "SLURM_FT_HOST": "n1", "SLURM_FT_REPLICA": "0", "SLURM_FT_ATTEMPT": "2"}
-    wrong = [{"SLURM_FT_RUN": f"{tmp_path}x"}, {"SLURM_FT_HOST": "n2"}, {"SLURM_FT_ATTEMPT": "3"},
+    marker = {"SLURM_FT_RUN": str(tmp_path), "SLURM_FT_HOST": "n1", "SLURM_FT_REPLICA": "0", "SLURM_FT_ATTEMPT": "2"}
+    unrelated = [{"SLURM_FT_RUN": f"{tmp_path}x"}, {"SLURM_FT_HOST": "n2"}, {"SLURM_FT_ATTEMPT": "3"},
              {"SLURM_FT_ATTEMPT": "0"}, {"SLURM_FT_ATTEMPT": ""}]  # fmt: skip
-    right = [{}, {"SLURM_FT_REPLICA": "1", "SLURM_FT_ATTEMPT": "9"}]
-    started = [subprocess.Popen(["sleep", "60"], env={**os.environ, **mark, **change}) for change in (*right, *wrong)]
+    matching = [{}, {"SLURM_FT_REPLICA": "1", "SLURM_FT_ATTEMPT": "9"}]
+    started = [
+        subprocess.Popen(["sleep", "60"], env={**os.environ, **marker, **change}) for change in (*matching, *unrelated)
+    ]
     try:
-        found = leftovers.find_older(AttemptId(str(tmp_path), "n1", 0, 3))
-        assert {process.pid for process in found} == {child.pid for child in started[: len(right)]}
-        reused = [Leftover(process.pid, process.started + 1) for process in found]
-        assert leftovers.kill_and_wait(reused, 1.0) == []  # numbers that have changed hands
+        older = leftovers.find_older(AttemptId(str(tmp_path), "n1", 0, 3))
+        assert {process.pid for process in older} == {child.pid for child in started[: len(matching)]}
+        reused = [Leftover(process.pid, process.started + 1) for process in older]
+        assert leftovers.kill_and_wait(reused, 1.0) == []  # simulates reused pids
         assert all(child.poll() is None for child in started)
-        assert leftovers.kill_and_wait(found, 5.0) == []
-        assert [child.poll() is None for child in started] == [False] * len(right) + [True] * len(wrong)
+        assert leftovers.kill_and_wait(older, 5.0) == []
+        assert [child.poll() is None for child in started] == [False] * len(matching) + [True] * len(unrelated)
     finally:
         for child in started:
             child.kill()

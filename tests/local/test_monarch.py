@@ -1,4 +1,4 @@
-"""Monarch on a slurm-ft allocation of this machine: the same program, and a worker loop that is lost."""
+"""An unchanged Monarch program on a local allocation, and recovery from a lost worker loop."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ def test_a_monarch_program_runs_unchanged_and_a_lost_worker_loop_is_replaced(tmp
     assert "lost slot 1 on local1 is lost: the job step exited" in out
     assert "replaced on local1" in out
     assert out.count("all placed [") == 2
-    wait_until(lambda: not _left(str(tmp_path)), 20, "no worker loop is left")
+    wait_until(lambda: not _remaining_workers(str(tmp_path)), 20, "no worker loop is left")
 
 
-def _left(word: str) -> list[str]:
-    found = []
+def _remaining_workers(marker: str) -> list[str]:
+    processes = []
     for entry in Path("/proc").glob("[0-9]*"):
         try:
-            words = (entry / "cmdline").read_bytes() + (entry / "environ").read_bytes()
+            text = (entry / "cmdline").read_bytes() + (entry / "environ").read_bytes()
         except OSError:
             continue
-        if word.encode() in words and "pytest" not in words.decode(errors="replace").split("\0")[0]:
-            found.append(words[:200].decode(errors="replace"))
-    return [line for line in found if "slurm_ft.monarch.worker" in line]
+        if marker.encode() in text and "pytest" not in text.decode(errors="replace").split("\0")[0]:
+            processes.append(text[:200].decode(errors="replace"))
+    return [line for line in processes if "slurm_ft.monarch.worker" in line]
 
 
 def test_monarch_that_was_imported_first_is_refused_with_a_hint(tmp_path: Path) -> None:

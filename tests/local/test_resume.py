@@ -14,9 +14,9 @@ PROGRAM = (PYTHON, str(Path(__file__).parents[1] / "cluster/programs/resumes.py"
 
 
 def submit(run, *options, arguments=("--steps", "1"), program=PROGRAM, code=0):
-    done = run.call("submit", "--cluster=local", f"--run-dir={run.paths.root}", *options, "--", *program, *arguments)
-    assert done.returncode == code, done.stderr
-    return done
+    result = run.call("submit", "--cluster=local", f"--run-dir={run.paths.root}", *options, "--", *program, *arguments)
+    assert result.returncode == code, result.stderr
+    return result
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def checkpoint(run):
 
 
 def test_resume_with_more_and_fewer_replicas(run, checkpoint):
-    done = submit(run, "--replicas=2", "--env=HF_TOKEN=hunter2", "--hang-after=7")
+    result = submit(run, "--replicas=2", "--env=HF_TOKEN=hunter2", "--hang-after=7")
     submit(run, "--replicas=1")
     for command in ("status", "explain", "logs", "metrics"):
         assert run.call(command, str(run.paths.root)).returncode == 0
@@ -39,7 +39,7 @@ def test_resume_with_more_and_fewer_replicas(run, checkpoint):
     for attempt in (1, 2):
         assert run.paths.rank_log(1, attempt, 0).read_text() == f"from step {checkpoint.step} of 2 replicas\n"
     report = run.call("report", str(run.paths.root)).stdout
-    for output in (done.stderr, done.stdout, report):
+    for output in (result.stderr, result.stdout, report):
         assert f"resuming from the checkpoint of step {checkpoint.step}" in output
         for change in ("`--steps 0` -> `--steps 1`", "HF_TOKEN added", "replicas 1 -> 2", "300.0 -> 7.0", "skips"):
             assert change in output

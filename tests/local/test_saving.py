@@ -1,4 +1,4 @@
-"""Saves and stops of real runs: who is asked, who answers, and who gets which signal."""
+"""Checkpoint requests, stops and save signals in real runs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ while not (folder / "finish").exists():
     time.sleep(0.02)
 """
 
-KNOWS_NOTHING = """
+SAVES_ON_SIGNAL = """
 import os, signal, sys, time
 from pathlib import Path
 
@@ -61,7 +61,7 @@ def program(run: Run, text: str, *arguments: str) -> tuple[str, ...]:
     return (PYTHON, str(run.program), *arguments)
 
 
-def test_a_save_is_asked_for_written_marked_and_resumed_from(run: Run) -> None:
+def test_requested_checkpoint_is_written_recorded_and_resumed_from(run: Run) -> None:
     run.start_with(Policy(hang_after=0.0), replicas=2, command=program(run, SAVES, "0"))
     for replica in (0, 1):
         run.until(Kind.PROGRESSED, replica)
@@ -70,24 +70,23 @@ def test_a_save_is_asked_for_written_marked_and_resumed_from(run: Run) -> None:
     ended = run.events(Kind.SAVE_ENDED)[-1]
     assert ended.data["complete"] and ended.data["why"] == "written by replicas 0, 1"
     assert len(run.events(Kind.SAVED)) == 2
-    assert len(run.events(Kind.RANKS_STARTED)) == 2  # nobody was disturbed
+    assert len(run.events(Kind.RANKS_STARTED)) == 2  # no replica restarted
     run.wait_until(run.paths.saved.exists)
     saved = json.loads(run.paths.saved.read_text())["saves"]
     assert [item["step"] for item in saved] == [ended.data["step"]]
     run.inject(1, "kill")
     run.until(Kind.PROGRESSED, 1, 2)
-    run.wait_until(lambda: f"starts at {ended.data['parts']['1'][0]}" in run.log(1, 2))  # what it saved itself
+    run.wait_until(lambda: f"starts at {ended.data['parts']['1'][0]}" in run.log(1, 2))  # its own checkpoint
     assert run.finished() == 0
 
 
-def test_a_stop_waits_for_a_save_that_takes_longer_than_any_signal_would_leave(run: Run) -> None:
-    """RW-25: the grace of a stop is not the time for a checkpoint."""
+def test_stop_waits_for_a_checkpoint_beyond_the_grace_period(run: Run) -> None:
     policy = Policy(stop_grace=0.3, save_within=10.0)
     run.start_with(policy, command=program(run, SAVES, "1.0"))
     run.until(Kind.PROGRESSED, 0)
     assert run.call("stop", str(run.paths.root)).returncode == 0
-    code, words = run.ended()
-    assert code == 143, words
+    code, stderr = run.ended()
+    assert code == 143, stderr
     kinds = [e.kind for e in (*run.events(Kind.STOP_REQUESTED), *run.events(Kind.SAVE_ENDED))]
     assert kinds == [Kind.STOP_REQUESTED, Kind.SAVE_ENDED]
     saved = run.events(Kind.SAVE_ENDED)[0]
@@ -96,7 +95,7 @@ def test_a_stop_waits_for_a_save_that_takes_longer_than_any_signal_would_leave(r
     assert not run.events(Kind.RANK_FAILED)
 
 
-def test_a_save_that_does_not_end_in_time_does_not_keep_the_run_from_stopping(run: Run) -> None:
+def test_checkpoint_timeout_does_not_block_a_stop(run: Run) -> None:
     policy = Policy(stop_grace=0.3, save_within=0.5)
     run.start_with(policy, command=program(run, SAVES, "60"))
     run.until(Kind.PROGRESSED, 0)
@@ -106,9 +105,9 @@ def test_a_save_that_does_not_end_in_time_does_not_keep_the_run_from_stopping(ru
     assert not run.paths.saved.exists()
 
 
-def test_before_the_time_limit_a_rank_gets_the_save_signal_and_its_workers_get_none(run: Run) -> None:
-    """RW-25, RW-57: the rank saves and leaves by itself; nothing was sent to its data loader's worker."""
-    run.start("--save-signal=usr1", command=program(run, KNOWS_NOTHING))
+def test_save_signal_reaches_the_rank_but_not_its_workers(run: Run) -> None:
+    """Before the time limit, the rank saves and exits by itself. Its data loader worker gets no signal."""
+    run.start("--save-signal=usr1", command=program(run, SAVES_ON_SIGNAL))
     run.until(Kind.RANKS_STARTED, 0)
     run.wait_until((run.folder / "worker-is-there").exists)
     run.wait_until(lambda: _has_handler(run))
@@ -117,22 +116,22 @@ def test_before_the_time_limit_a_rank_gets_the_save_signal_and_its_workers_get_n
     assert (run.folder / "saved").exists()
     assert not list(run.folder.glob("worker-got-*"))
     assert run.events(Kind.SAVE_ENDED)[0].data["complete"] is False
-    assert run.events(Kind.RANK_DONE)  # it ended well, and yet the run has not finished: code 75
+    assert run.events(Kind.RANK_DONE)  # the rank exited with 0, but the run is unfinished: code 75
 
 
 def _has_handler(run: Run) -> bool:
-    """Does the rank catch SIGUSR1 by now?"""
-    ranks = [pid for pid, words in run.ours() if "RUN_TEST" not in words and _is_rank(pid, run)]
+    """Returns whether the rank has installed its SIGUSR1 handler."""
+    ranks = [pid for pid, cmdline in run.ours() if "RUN_TEST" not in cmdline and _is_rank(pid, run)]
     return bool(ranks) and all(_catches(pid, signal.SIGUSR1) for pid in ranks)
 
 
 def _is_rank(pid: int, run: Run) -> bool:
     try:
-        words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        argv = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
         variables = Path(f"/proc/{pid}/environ").read_bytes()
     except OSError:
         return False
-    return str(run.program).encode() in words and b"SLURM_FT_ATTEMPT=1" in variables and b"bootstrap.py" in words[1]
+    return str(run.program).encode() in argv and b"SLURM_FT_ATTEMPT=1" in variables and b"bootstrap.py" in argv[1]
 
 
 def _catches(pid: int, number: int) -> bool:
@@ -141,7 +140,7 @@ def _catches(pid: int, number: int) -> bool:
     return bool(caught >> (number - 1) & 1)
 
 
-def test_a_save_file_of_a_script_that_cannot_save_says_so_and_changes_nothing(run: Run) -> None:
+def test_save_request_fails_harmlessly_if_the_program_cannot_save(run: Run) -> None:
     run.start()
     run.trains(0)
     os.close(os.open(run.paths.save, os.O_CREAT))
@@ -152,7 +151,7 @@ def test_a_save_file_of_a_script_that_cannot_save_says_so_and_changes_nothing(ru
 
 
 def test_ranks_of_one_replica_on_a_real_store_save_the_same_step(run: Run) -> None:
-    """Through torch's own TCPStore, which the bootstrap serves."""
+    """The ranks agree on the step through the TCPStore that the bootstrap serves."""
     text = (
         SAVES.replace("import os, sys, time", "import os, sys, time, torch.distributed")
         .replace('f"ckpt-{replica}-{step}"', "f\"ckpt-{os.environ['RANK']}-{step}\"")
@@ -167,8 +166,8 @@ def test_ranks_of_one_replica_on_a_real_store_save_the_same_step(run: Run) -> No
     run.wait_until(lambda: run.events(Kind.PROGRESSED, 0), 60)
     out = run.call("save", str(run.paths.root))
     assert out.returncode == 0, out.stderr
-    answers = run.events(Kind.SAVED, 0)
-    assert {e.data["rank"] for e in answers} == {0, 1} and len({e.data["step"] for e in answers}) == 1
+    responses = run.events(Kind.SAVED, 0)
+    assert {e.data["rank"] for e in responses} == {0, 1} and len({e.data["step"] for e in responses}) == 1
     run.call("stop", str(run.paths.root))
     assert run.ended()[0] == 143
     assert len(run.events(Kind.RANKS_STARTED)) == 1

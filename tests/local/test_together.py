@@ -1,4 +1,4 @@
-"""Whether the replicas of a run train one model, seen on real programs."""
+"""Detection of replicas that train separate models."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ for step in range(5):
 """
 
 
-def test_replicas_of_a_program_without_torchft_are_named_separate_trainings(run: Run) -> None:
+def test_replicas_without_torchft_are_reported_as_separate_models(run: Run) -> None:
     run.program.write_text(PLAIN)
     run.start("--replicas=2", command=(sys.executable, str(run.program)))
     assert run.ended()[0] == 0

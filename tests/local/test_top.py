@@ -1,4 +1,4 @@
-"""`slurm-ft top` in a real terminal, beside a real run that loses a rank."""
+"""`slurm-ft top` in a real terminal, watching a run that loses a rank."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from slurm_ft.observe.top import ESCAPES
 from tests.local.running import SLURM_FT, Run
 from tests.waiting import wait_until
 
-COLOUR = re.compile(r"\x1b\[(\d+;)*([34][0-7]|[34]8;[25];[\d;]+|9[0-7]|10[0-7])(;\d+)*m")
+COLOR = re.compile(r"\x1b\[(\d+;)*([34][0-7]|[34]8;[25];[\d;]+|9[0-7]|10[0-7])(;\d+)*m")
 
 
 class Terminal:
-    """80 columns and 24 lines with a command in them. `written` is all that it has drawn."""
+    """Runs a command in an 80x24 terminal. `written` is its output so far."""
 
     def __init__(self, run: Run, *command: str) -> None:
         self._end, other = pty.openpty()
@@ -33,13 +33,13 @@ class Terminal:
         os.close(other)
         self.written = ""
 
-    def shows(self, words: str) -> bool:
+    def shows(self, text: str) -> bool:
         with contextlib.suppress(OSError):  # nothing new, or the command has ended
             self.written += os.read(self._end, 1 << 16).decode(errors="replace")
-        return words in ESCAPES.sub("", self.written)
+        return text in ESCAPES.sub("", self.written)
 
-    def left(self) -> bool:
-        """Has the command ended? It can only when somebody reads what it draws last."""
+    def exited(self) -> bool:
+        """Returns whether the command has exited. Drains its output, on which it could block."""
         return not self.shows("\0") and self.process.poll() is not None
 
     def press(self, key: str) -> None:
@@ -66,12 +66,12 @@ def test_the_screen_shows_the_restart_of_a_rank(run: Run) -> None:
     with terminal(run, SLURM_FT, "top", str(run.paths.root)) as screen:
         run.wait_until(lambda: screen.shows("0 restarts"), 60, "the run is on the screen")
         run.inject(1, "kill")
-        run.wait_until(lambda: screen.shows("1 restart "), 60, "the restart is")
+        run.wait_until(lambda: screen.shows("1 restart "), 60, "the restart is shown")
         run.wait_until(
-            lambda: screen.shows("1-0 SIGKILL on local1 (injected): recovered in place in"), 60, "the repair is"
+            lambda: screen.shows("1-0 SIGKILL on local1 (injected): recovered in place in"), 60, "the recovery is shown"
         )
-        assert COLOUR.search(screen.written) is None, "NO_COLOR is heeded"
+        assert COLOR.search(screen.written) is None, "top must respect NO_COLOR"
         screen.press("q")
-        wait_until(screen.left, 30, "it leaves")
+        wait_until(screen.exited, 30, "top exits")
         assert screen.process.returncode == 0
     assert run.finished() == 0

@@ -1,4 +1,4 @@
-"""W&B and TensorBoard show one run whatever breaks, and no step of it twice. Both work offline here."""
+"""W&B and TensorBoard show one run across restarts, without duplicate steps. Both run offline."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OFFLINE = {
     "WANDB_CONSOLE": "off",
     "WANDB_SILENT": "true",
 }
-"""W&B asks nobody anything, and looks at nothing but what it is given."""
+"""Disables W&B's network access and system monitoring."""
 KEPT, KILLED, LAST = 50, 77, 120
 
 TRACKS = f"""
@@ -58,7 +58,7 @@ def wandb_files(folder: Path) -> list[Path]:
 
 
 def wandb_rows(file: Path) -> list[dict[str, Any]]:
-    """What a file of W&B's has of the program, by W&B's own reader."""
+    """Returns the history rows of a W&B file, parsed by W&B's own reader."""
     out = subprocess.run(
         [WANDB, "leet", "inspect", "--json", str(file)], env=os.environ | OFFLINE, capture_output=True, timeout=60
     )
@@ -67,7 +67,7 @@ def wandb_rows(file: Path) -> list[dict[str, Any]]:
 
 
 def tensorboard_steps(folder: Path, tag: str) -> dict[int, float]:
-    """What TensorBoard shows of a folder. No step may be there twice, and none before the one in front of it."""
+    """Returns the values that TensorBoard shows by step, and checks that the steps increase strictly."""
     from tensorboard.backend.event_processing.event_accumulator import SCALARS, EventAccumulator
 
     shown = EventAccumulator(str(folder), size_guidance={SCALARS: 0}).Reload().Scalars(tag)
@@ -76,18 +76,18 @@ def tensorboard_steps(folder: Path, tag: str) -> dict[int, float]:
     return {item.step: item.value for item in shown}
 
 
-def test_a_killed_rank_goes_on_in_the_same_run_of_wandb_and_tensorboard(run: Run) -> None:
+def test_restarted_rank_continues_the_same_wandb_and_tensorboard_run(run: Run) -> None:
     run.program.write_text(TRACKS)
     run.environment |= OFFLINE
     run.start("--no-zygote")  # it would import more of torch than this program does
     pid = run.wait_until(lambda: (run.folder / "pid").exists() and (run.folder / "pid").read_text(), 120)
-    # W&B writes a step when the next one comes.
-    run.wait_until(lambda: newest_step(wandb_files(run.folder)[0]) == KILLED - 1, 60, "W&B has written what it writes")
+    # W&B writes a step only when the next one is logged.
+    run.wait_until(lambda: newest_step(wandb_files(run.folder)[0]) == KILLED - 1, 60, "W&B has flushed its log")
     os.kill(int(pid), signal.SIGKILL)
     assert run.ended()[0] == 0
 
     shown = tensorboard_steps(run.paths.root / "tensorboard" / "replica_0", "attempt")
-    assert shown == {step: 1 if step <= KEPT else 2 for step in range(1, LAST + 1)}, "what was done again counts"
+    assert shown == {step: 1 if step <= KEPT else 2 for step in range(1, LAST + 1)}, "repeated steps overwrite"
 
     first, second = wandb_files(run.folder)
     assert first.name == second.name, "both are the same run"
@@ -112,13 +112,17 @@ print(json.dumps(ids))
 """
 
 
-def test_runs_that_a_rank_makes_one_after_the_other_stay_runs_of_their_own(tmp_path: Path) -> None:
-    given = {"WANDB_RUN_ID": "r-0-0", "WANDB_RESUME": "allow", "SLURM_FT_REPLICA": "0", "RANK": "0"}
+def test_consecutive_wandb_runs_of_a_rank_get_distinct_ids(tmp_path: Path) -> None:
+    variables = {"WANDB_RUN_ID": "r-0-0", "WANDB_RESUME": "allow", "SLURM_FT_REPLICA": "0", "RANK": "0"}
     out = subprocess.run(
-        [sys.executable, "-c", SEVERAL], env=os.environ | OFFLINE | given, cwd=tmp_path, capture_output=True, timeout=60
+        [sys.executable, "-c", SEVERAL],
+        env=os.environ | OFFLINE | variables,
+        cwd=tmp_path,
+        capture_output=True,
+        timeout=60,
     )
     first, second, chosen, forked = json.loads(out.stdout)
     assert (first, second, chosen) == ("r-0-0", "r-0-0-2", "mine")
-    assert not forked.startswith("r-0-0"), "W&B cannot resume a run that is to begin within another"
+    assert not forked.startswith("r-0-0"), "W&B cannot combine resume with fork_from"
     steps = {file.stem: newest_step(file) for file in wandb_files(tmp_path)}
     assert steps.items() >= {"run-r-0-0": 0, "run-r-0-0-2": 1, "run-mine": 2}.items(), "empty rows do not count"

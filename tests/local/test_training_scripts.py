@@ -1,4 +1,4 @@
-"""The training scripts that `slurm-ft templates copy` gives, with two replicas of two ranks."""
+"""The training scripts of `slurm-ft templates copy`, with two replicas of two ranks."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from tests.local.running import PYTHON, Run
 pytestmark = pytest.mark.skipif(importlib.util.find_spec("torchft") is None, reason="needs slurm-ft[train]")
 PROGRAM = Path(__file__).with_name("programs") / "weights_of.py"
 SECONDS = 200.0
-"""Four ranks that import torch at once keep a small machine busy for long."""
+"""Four ranks that import torch at once take long on a small machine."""
 
 
 def train(run: Run, name: str, steps: int) -> None:
     (run.folder / "steps").write_text(str(steps))
-    # With fewer a replica may be done before the other has imported torch.
+    # Without --min-replicas, one replica could finish before the other has imported torch.
     options = ("--replicas=2", "--ranks-per-node=2", "--min-replicas=2")
     run.start(*options, command=(PYTHON, str(PROGRAM), f"{name}.py"))
 
 
 def ended(run: Run) -> tuple[int, str]:
-    words = run.head.communicate(timeout=SECONDS)[1]
-    return run.head.returncode, words
+    stderr = run.head.communicate(timeout=SECONDS)[1]
+    return run.head.returncode, stderr
 
 
 def healed(run: Run, replica: int, attempt: int) -> list[Event]:
@@ -42,7 +42,7 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
     run.environment["OMP_NUM_THREADS"] = "1"
     train(run, name, 1_000_000)
     for replica in range(2):
-        run.wait_until(lambda replica=replica: run.events(Kind.PROGRESSED, replica), SECONDS, "it trains")
+        run.wait_until(lambda replica=replica: run.events(Kind.PROGRESSED, replica), SECONDS, "the replica trains")
     run.inject(1, "kill", rank=1)
     run.wait_until(lambda: len(healed(run, 1, attempt=2)) == 2, SECONDS, "both ranks have their peers' state")
     run.head.send_signal(signal.SIGUSR2)  # as Slurm does before the time limit
@@ -52,8 +52,8 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
     assert (run.folder / saved["path"] / ".metadata").exists()
 
     train(run, name, saved["step"] + 20)
-    code, words = ended(run)
-    assert code == 0, words
+    code, stderr = ended(run)
+    assert code == 0, stderr
     second = run.events(Kind.RUN_STARTED)[-1].t
     assert min(event.data["step"] for event in run.events(Kind.PROGRESS) if event.t > second) > saved["step"]
     weights = [[(run.folder / f"weights-{replica}-{rank}").read_text() for rank in range(2)] for replica in range(2)]
@@ -61,7 +61,7 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
     assert name == "train_fsdp" or weights[0][0] == weights[0][1]
 
     final = run.paths.root / "checkpoints" / "final"
-    assert f"final model (training step {saved['step'] + 20}): {final}" in words
+    assert f"final model (training step {saved['step'] + 20}): {final}" in stderr
     assert digest_of_rank_0(final, sharded=name == "train_fsdp") == weights[0][0]
 
 

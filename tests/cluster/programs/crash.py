@@ -1,4 +1,4 @@
-"""Fails always, in the same way."""
+"""Always fails with the same exception."""
 
 
 def load(path: str) -> None:

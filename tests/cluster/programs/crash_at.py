@@ -1,4 +1,4 @@
-"""Trains on nothing up to the step that it is given, and fails there each time."""
+"""Reports progress up to the given step, and always fails there."""
 
 import sys
 import time

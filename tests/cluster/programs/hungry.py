@@ -1,4 +1,5 @@
-"""Trains on nothing until FINISH exists; replica 1 takes memory for ever once EAT is there, which it takes away."""
+"""`hungry.py FINISH EAT` reports progress until FINISH exists. If EAT appears, replica 1 deletes it and allocates
+memory without limit."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""DiLoCo with its state kept: `kept_diloco.py STEPS`. Synchronises once, after so many steps, and ends."""
+"""`kept_diloco.py STEPS` runs one DiLoCo interval of STEPS training steps, with its state in the keeper."""
 
 import os
 import sys
@@ -31,15 +31,15 @@ manager = Manager(
 )
 with DiLoCo(manager, [model], inner, outer, sync_every=STEPS) as sync:
     kept = slurm_ft.train.keep(model=model, optimizer=inner, manager=manager, sync=sync)
-    found = kept.restore()
-    print(f"goes on from {found.source} at step {found.step}", flush=True)
+    restored = kept.restore()
+    print(f"resumes from {restored.source} at step {restored.step}", flush=True)
     while not manager.current_step():
         inner.zero_grad()
         model(torch.randn(16, 64)).square().mean().backward()
         with kept.step():
             inner.step()
         report(kept.count)
-        time.sleep(0.05)  # a step of a larger model takes this long
-    print(f"synchronised after step {kept.count} with {manager.num_participants()} replicas", flush=True)
+        time.sleep(0.05)  # simulates a larger model
+    print(f"synchronized after step {kept.count} with {manager.num_participants()} replicas", flush=True)
 kept.close()
 manager.shutdown(wait=False)

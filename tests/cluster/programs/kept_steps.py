@@ -1,4 +1,4 @@
-"""Trains on nothing, with its step in memory that the keeper holds. Ends when FILE exists. Uses no torch."""
+"""`kept_steps.py FILE` counts steps in the keeper's memory until FILE exists. Does not use torch."""
 
 import mmap
 import os
@@ -13,13 +13,13 @@ from slurm_ft.train.progress import report
 
 name = f"{os.environ['SLURM_FT_REPLICA']}-{os.environ['RANK']}"
 keeper = KeeperClient.connect(os.environ["SLURM_FT_KEEPER"], timeout=10)
-found = keeper.get(name, claim=True, wait=10)
-descriptor = found.descriptors[0] if found else keeper.make(4096)
+entry = keeper.get(name, claim=True, wait=10)
+descriptor = entry.descriptors[0] if entry else keeper.make(4096)
 memory = mmap.mmap(descriptor, 4096)
 step = int.from_bytes(memory[:8], "little")
 pid, _, _ = struct.unpack("3i", keeper._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-print(f"keeper {pid}: goes on from step {step}", flush=True)
-if found is None:
+print(f"keeper {pid}: resumes from step {step}", flush=True)
+if entry is None:
     keeper.put(name, {}, [descriptor])
 while not Path(sys.argv[1]).exists():
     step += 1

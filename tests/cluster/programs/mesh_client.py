@@ -1,8 +1,8 @@
-"""A researcher's program in a Slurm job: a mesh with a spare. Writes down what it sees; goes on when told.
+"""A mesh client with a spare node, for use in a Slurm job.
 
     mesh_client.py FOLDER
 
-Each `tell(name, value)` is a file in FOLDER; `wait(name)` waits for one.
+It communicates with the test through files in FOLDER: `publish` writes one, and `wait` waits for one.
 """
 
 import json
@@ -18,7 +18,7 @@ from slurm_ft.mesh import context
 folder = Path(sys.argv[1])
 
 
-def tell(name, value):
+def publish(name, value):
     (folder / f".{name}").write_text(json.dumps(value))
     (folder / f".{name}").rename(folder / name)
 
@@ -29,14 +29,14 @@ def wait(name):
 
 
 class Worker(Actor):
-    def __init__(self, word):
-        self.word = word
+    def __init__(self, greeting):
+        self.greeting = greeting
 
     @endpoint
     def where(self):
-        here = context()
+        ctx = context()
         gpus = os.environ.get("CUDA_VISIBLE_DEVICES")
-        return [here.host, os.environ["SLURMD_NODENAME"], self.word, os.getpid(), os.environ["LOCAL_RANK"], gpus]
+        return [ctx.host, os.environ["SLURMD_NODENAME"], self.greeting, os.getpid(), os.environ["LOCAL_RANK"], gpus]
 
     @endpoint
     def hold(self, file):
@@ -45,27 +45,27 @@ class Worker(Actor):
         return context().rank.index
 
 
-def everywhere(workers):
+def locations(workers):
     return [value for _, value in workers.where.call().get(60).check().ok()]
 
 
 allocation = Allocation.here()
 with allocation.processes(per_host={"gpu": 2}, spares=1, policy=Policy(agent_timeout=4.0)) as mesh:
-    tell("folder", [str(mesh.folder), str(mesh.folder.stat().st_mode), list(allocation.hosts)])
+    publish("folder", [str(mesh.folder), str(mesh.folder.stat().st_mode), list(allocation.hosts)])
     workers = mesh.spawn("workers", Worker, "hello")
-    tell("first", everywhere(workers))
+    publish("first", locations(workers))
 
     held = workers.hold.call(str(folder / "step-killed"))
-    tell("held", True)
+    publish("held", True)
     values = held.get(60)
     failed = [point.rank for point, _ in values.failed()]
-    tell("step", [[value for _, value in values.ok()], failed, str(values.failed()[0][1]), everywhere(workers)])
+    publish("step", [[value for _, value in values.ok()], failed, str(values.failed()[0][1]), locations(workers)])
 
     held = workers.hold.call(str(folder / "host-killed"))
-    tell("held-again", True)
+    publish("held-again", True)
     values = held.get(60)
     failed = [point.rank for point, _ in values.failed()]
-    tell("host", [[value for _, value in values.ok()], failed, str(values.failed()[0][1]), everywhere(workers)])
+    publish("host", [[value for _, value in values.ok()], failed, str(values.failed()[0][1]), locations(workers)])
     wait("end")
     if (folder / "end").read_text() == "hang":
         mesh.broadcast(time.sleep, 600)

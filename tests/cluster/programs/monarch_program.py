@@ -1,7 +1,7 @@
-"""A Monarch program in the form of Monarch's own documentation: it is given hosts and knows nothing of slurm-ft.
+"""A Monarch program in the style of Monarch's documentation. `program` does not depend on slurm-ft.
 
-python monarch_program.py             on this machine, as Monarch itself offers it
-python monarch_program.py N SPARES    on a slurm-ft allocation; a worker loop and a host are lost on the way
+python monarch_program.py             on Monarch's this_host()
+python monarch_program.py N SPARES    on a slurm-ft allocation, losing a worker loop or a node
 """
 
 import os
@@ -50,11 +50,11 @@ def main() -> None:
         slot = job.slots[1]
         alone = slot.host_mesh.spawn_procs(per_host={"gpus": 1}).spawn("alone", Counter, 0)
         assert list(slot.race(alone.add.call(1)).values()) == [1]
-        if sys.argv[3:] == ["wait"]:  # for somebody who kills the host
+        if sys.argv[3:] == ["wait"]:  # the test kills the node
             print("kill the host", slot.host, flush=True)
         else:
             os.kill(slot.pid, signal.SIGKILL)
-        began = time.monotonic()
+        start_time = time.monotonic()
         try:
             while True:
                 slot.race(alone.add.call(1))
@@ -62,7 +62,7 @@ def main() -> None:
         except SlotLost as error:
             print("lost", error, flush=True)
         new = job.replacement(slot)
-        print(f"replaced on {new.host} after {time.monotonic() - began:.1f} s", flush=True)
+        print(f"replaced on {new.host} after {time.monotonic() - start_time:.1f} s", flush=True)
         print("all placed", sorted({host for _, host in program(job.state().trainers)}), flush=True)
 
 

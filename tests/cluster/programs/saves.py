@@ -1,9 +1,8 @@
-"""Counts steps into a file, saves when it is asked to, and goes on from the run's last save. Uses no torch.
+"""Logs steps to a file, saves on request, and resumes from the last checkpoint. Does not use torch.
 
     saves.py LEDGER STEPS
 
-Each line of LEDGER is `replica attempt step`. With a file `go` beside LEDGER it runs to the end; before that it
-stops short of it.
+Each line of LEDGER is `replica attempt step`. The last step waits for a file `go` next to LEDGER.
 """
 
 import os

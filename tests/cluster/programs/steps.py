@@ -1,4 +1,4 @@
-"""Trains on nothing: reports a number of steps and ends well. Uses no torch."""
+"""Reports the given number of steps and exits with code 0. Does not use torch."""
 
 import sys
 import time

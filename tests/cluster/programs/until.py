@@ -1,4 +1,4 @@
-"""Trains on nothing until the file it is given exists: reports steps, uses no torch."""
+"""Reports steps until the given file exists. Does not use torch."""
 
 import sys
 import time

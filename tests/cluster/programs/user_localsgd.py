@@ -1,7 +1,6 @@
-"""A training script as a user of torchft writes it: torchft's own classes, its own store and environment.
+"""A plain torchft LocalSGD script, which would also run under torchrun.
 
-It knows nothing of slurm-ft. Started by torchrun it would run in the same way. Its argument is the number of sync
-steps, or a file in which that number will appear.
+Its argument is the number of sync steps, or a file in which that number will appear.
 """
 
 import os
@@ -54,6 +53,6 @@ with LocalSGD(manager, model, optimizer, sync_every=SYNC_EVERY):
         loss = nn.functional.mse_loss(model(x), x.sum(1, keepdim=True) / 8)
         loss.backward()
         optimizer.step()
-        time.sleep(0.05)  # a step of a larger model takes this long
+        time.sleep(0.05)  # simulates a larger model
 print(f"replica {replica} ends at step {manager.current_step()} with loss {loss.item():.4f}")
 manager.shutdown(wait=False)

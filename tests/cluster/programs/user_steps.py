@@ -1,9 +1,8 @@
-"""A training script as a user of torchft writes it: averages its gradients in each step, with torchft's own classes.
+"""A plain torchft script that averages gradients in every step: `user_steps.py STEPS TIMEOUTS FOLDER [WORK]`.
 
-It knows nothing of slurm-ft and of the hosts it runs on. The second argument is the time-out of each replica's process
-group in seconds: what it waits for a peer that is gone without a word. A replica that finds the file `hold-N` (N its
-number) in the folder of the third argument puts `held` beside it, and keeps its peers waiting in their collective for
-as long as the file is there. With a fourth argument each step takes so many seconds of a processor's time.
+TIMEOUTS lists each replica's process group timeout in seconds, separated by commas. While FOLDER/hold-N exists, replica
+N blocks its peers in their collective, and signals that by creating FOLDER/held. WORK is the CPU time of each step in
+seconds.
 """
 
 import os
@@ -17,7 +16,7 @@ from torch import nn
 from torchft import Manager, Optimizer, ProcessGroupGloo
 
 STEPS, FOLDER = int(sys.argv[1]), Path(sys.argv[3])
-PATIENCE = float(sys.argv[2].split(",")[int(os.environ["REPLICA_GROUP_ID"])])
+TIMEOUT = float(sys.argv[2].split(",")[int(os.environ["REPLICA_GROUP_ID"])])
 
 torch.manual_seed(0)
 torch.set_num_threads(1)
@@ -33,13 +32,13 @@ def load_state_dict(state: dict) -> None:
 
 
 manager = Manager(
-    pg=ProcessGroupGloo(timeout=timedelta(seconds=PATIENCE)),
+    pg=ProcessGroupGloo(timeout=timedelta(seconds=TIMEOUT)),
     min_replica_size=1,
     state_dict=lambda: {"model": model.state_dict(), "optimizer": inner.state_dict()},
     load_state_dict=load_state_dict,
     use_async_quorum=False,
     replica_id=f"user_{replica}",
-    timeout=timedelta(seconds=2 * PATIENCE),
+    timeout=timedelta(seconds=2 * TIMEOUT),
 )
 optimizer = Optimizer(manager, inner)
 data = torch.Generator().manual_seed(replica)
@@ -61,5 +60,5 @@ while manager.current_step() < STEPS:
     optimizer.step()
     if manager.current_step() > before:
         (FOLDER / f"participants-{replica}").write_text(str(manager.num_participants()))
-    time.sleep(0.1)  # a step of a larger model takes this long
+    time.sleep(0.1)  # simulates a larger model
 manager.shutdown(wait=False)

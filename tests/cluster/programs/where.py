@@ -1,4 +1,4 @@
-"""Says which Python it runs on, and trains on nothing until the file it is given exists."""
+"""Prints the path of its Python, then reports steps until the given file exists."""
 
 import runpy
 import sys

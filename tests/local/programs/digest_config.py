@@ -1,8 +1,8 @@
-"""torchtitan's debug model, made small, whose trainer leaves a digest of its whole state at the end of the run.
+"""A reduced torchtitan debug model whose trainer writes a digest of its whole state when it closes.
 
-For `titan --config digest_config:small`. KILLS, a JSON list of [replica, attempt, step, where], has ranks kill
-themselves with SIGKILL: in the `forward` pass, within the `optimizer` step, before they ask for the `quorum`, or
-between the vote on a `commit` and the outer step.
+Use with `titan --config digest_config:small`. KILLS is a JSON list of [replica, attempt, step, where] at which ranks
+SIGKILL themselves: in the `forward` pass, in the `optimizer` step, before the `quorum` request, or between the `commit`
+vote and the outer step.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def _digest(trainer: Any) -> str:
     return total.hexdigest()
 
 
-def _leave_digest(trainer: Any) -> None:
+def _write_digest(trainer: Any) -> None:
     info = trainer.info
     Path(os.environ["SLURM_FT_RUN"], f"digest.{info.replica}.{info.rank}").write_text(
         f"{trainer.step} {_digest(trainer)}\n"
@@ -61,7 +61,7 @@ _close = Trainer.close
 
 
 def _digest_and_close(trainer: Any) -> None:
-    _leave_digest(trainer)
+    _write_digest(trainer)
     _close(trainer)
 
 
@@ -79,18 +79,18 @@ def _loop_with_kills(trainer: Any, *arguments: Any) -> bool:
     return _loop(trainer, *arguments)
 
 
-def _forward_or_die(trainer: Any, **named: Any) -> Any:
+def _forward_or_die(trainer: Any, **kwargs: Any) -> Any:
     _maybe_die("forward")
-    return _forward(trainer, **named)
+    return _forward(trainer, **kwargs)
 
 
-def _start_quorum_or_die(manager: Any, *arguments: Any, **named: Any) -> None:
+def _start_quorum_or_die(manager: Any, *arguments: Any, **kwargs: Any) -> None:
     _maybe_die("quorum")
-    _start_quorum(manager, *arguments, **named)
+    _start_quorum(manager, *arguments, **kwargs)
 
 
-def _should_commit_or_die(manager: Any, *arguments: Any, **named: Any) -> bool:
-    committed = _should_commit(manager, *arguments, **named)
+def _should_commit_or_die(manager: Any, *arguments: Any, **kwargs: Any) -> bool:
+    committed = _should_commit(manager, *arguments, **kwargs)
     _maybe_die("commit")
     return committed
 

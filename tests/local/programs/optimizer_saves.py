@@ -1,4 +1,4 @@
-"""Two FSDP ranks save to one folder again and again: in the background, with a failing rank, and with NaN."""
+"""Two FSDP ranks save to one directory repeatedly: in the background, with a failing rank, and with NaN."""
 
 import contextlib
 import os

@@ -1,8 +1,8 @@
-"""A torchft training of which one rank may change its own weights, as bad memory would.
+"""A torchft script in which one rank can corrupt its own weights, as faulty memory would.
 
-Replicas have data, dropout and BatchNorm's statistics of their own, and equal parameters. With several ranks in a
-replica these share their gradients by torch's DDP or FSDP, and then with the other replicas. Files in RUN_TEST are the
-test's words: "sicken" to the sick rank, "finish" to replicas of one rank, which then end at the same step.
+Replicas have equal parameters but different data, dropout masks and BatchNorm statistics. The ranks of a replica reduce
+gradients with DDP or FSDP, and then across replicas. Files in RUN_TEST control the script: `sicken` triggers the
+corruption, and `finish` ends single-rank replicas at a common step.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ import slurm_ft.train.ft
 import slurm_ft.train.weights
 
 slurm_ft.train.weights.MAX_OVERHEAD = 1.0  # sample every commit, even on a slow machine
-WORDS = Path(os.environ["RUN_TEST"])
+CONTROL_DIR = Path(os.environ["RUN_TEST"])
 REPLICA, RANK = int(os.environ["REPLICA_GROUP_ID"]), int(os.environ["RANK"])
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=float, default=float("inf"))
 parser.add_argument("--way", choices=["per-step", "ddp", "fsdp"], default="per-step")
-parser.add_argument("--stock", action="store_true", help="torchft's own classes, as a script that knows nothing of us")
-parser.add_argument("--sick", default="", help="REPLICA-RANK that changes its weights in its first attempt")
+parser.add_argument("--stock", action="store_true", help="use torchft's classes instead of slurm-ft's")
+parser.add_argument("--sick", default="", help="REPLICA-RANK that corrupts its weights in its first attempt")
 options = parser.parse_args()
 if os.environ["SLURM_FT_ATTEMPT"] != "1":
     options.sick = ""
@@ -66,32 +66,32 @@ manager = ft.Manager(
     load_state_dict=load_state_dict,
     replica_id=f"replica_{REPLICA}",
     timeout=timedelta(seconds=40),
-    # A peer is given the state before the forward pass: in the middle of it, FSDP would shard the model on one rank
-    # and not yet on the other, which then wait for each other.
+    # Send the state to a healing peer before the forward pass. During the pass, FSDP could reshard the model on one
+    # rank but not yet on the other, and they would deadlock.
     use_async_quorum=options.way != "fsdp",
 )
 net = ft.DistributedDataParallel(manager, model) if options.way == "per-step" else model
-chance = torch.Generator().manual_seed(10 * REPLICA + RANK + 1)
+generator = torch.Generator().manual_seed(10 * REPLICA + RANK + 1)
 torch.manual_seed(10 * REPLICA + RANK + 1)  # for dropout
-stepping = torchft.Optimizer(manager, optimizer)
+ft_optimizer = torchft.Optimizer(manager, optimizer)
 finish = torch.zeros(1)
 
 while manager.current_step() < options.steps and not finish:
     step = manager.current_step()
-    stepping.zero_grad()
-    data = torch.randn(8, 16, generator=chance)
+    ft_optimizer.zero_grad()
+    data = torch.randn(8, 16, generator=generator)
     (net(data) - data[:, :2]).square().mean().backward()
     if options.way != "per-step":
         for work in [manager.allreduce(local(parameter.grad)) for parameter in model.parameters()]:
             work.wait()
     else:
-        finish.fill_((WORDS / "finish").exists())
+        finish.fill_((CONTROL_DIR / "finish").exists())
         manager.allreduce(finish).wait()
-    stepping.step()
-    if manager.current_step() == step:  # without a commit nobody knows what the others heard
+    ft_optimizer.step()
+    if manager.current_step() == step:  # without a commit, peers may not have seen the flag
         finish.zero_()
-    together = manager.num_participants() == int(os.environ["NUM_REPLICA_GROUPS"])  # who comes later heals from here
-    if options.sick == f"{REPLICA}-{RANK}" and together and (WORDS / "sicken").exists():
+    all_joined = manager.num_participants() == int(os.environ["NUM_REPLICA_GROUPS"])  # a late joiner could heal from us
+    if options.sick == f"{REPLICA}-{RANK}" and all_joined and (CONTROL_DIR / "sicken").exists():
         options.sick = ""
         with torch.no_grad():
             local(next(iter(model.parameters()))).mul_(1.5)

@@ -1,6 +1,6 @@
-"""torchtitan's own torchft experiment, started as `python -m torchtitan.train` would, with a model for a CPU.
+"""torchtitan's torchft experiment with a CPU-sized model, started like `python -m torchtitan.train`.
 
-Of slurm-ft it has only what stands in for a GPU. At its end it prints its steps and weights.
+Uses only slurm-ft's patches for running without a GPU. Prints its step count and weights at the end.
 """
 
 import os
@@ -18,7 +18,7 @@ from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
 from torchtitan.models.common.attention import ScaledDotProductAttention
 
 FOLDER = Path(os.environ["RUN_TEST"])
-"""The test's. Its `data` has the text."""
+"""The test's directory. Its `data` subdirectory holds the training text."""
 
 
 def small() -> Any:
@@ -46,7 +46,7 @@ def close(trainer: Any) -> None:
 
 if __name__ == "__main__":
     _close, FaultTolerantTrainer.close = FaultTolerantTrainer.close, close
-    place = [f"--fault_tolerance.{name}" for name in ("replica_id", "group_size")]
+    flags = [f"--fault_tolerance.{name}" for name in ("replica_id", "group_size")]
     numbers = os.environ["REPLICA_GROUP_ID"], os.environ["NUM_REPLICA_GROUPS"]
-    sys.argv[1:1] = ["--module", "titan_experiment", "--config", "small", place[0], numbers[0], place[1], numbers[1]]
+    sys.argv[1:1] = ["--module", "titan_experiment", "--config", "small", flags[0], numbers[0], flags[1], numbers[1]]
     torchtitan.train.main()

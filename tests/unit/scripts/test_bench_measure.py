@@ -38,7 +38,7 @@ class Trains:
 def test_a_victim_that_has_no_process_costs_this_figure_only(tmp_path) -> None:
     run = Trains()
     way = Way("a way", lambda world, setting: run)  # type: ignore[arg-type, return-value]
-    with pytest.raises(measure.DidNotWork, match="replica 1 has no process; its last words:\nit said this"):
+    with pytest.raises(measure.DidNotWork, match="replica 1 has no process; its last output:\nit said this"):
         measure.one_failure(way, World(tmp_path), SETTING, NO_PAUSE)
     assert run.ended
 

@@ -1,4 +1,4 @@
-"""Programs that know nothing of slurm-ft, as tutorials and other launchers' users have them."""
+"""Unmodified PyTorch, torchft and torchtitan programs, which do not import slurm-ft."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ while True:
     time.sleep(0.002)
 """
 
-SYNCHRONISES = """
+SEMI_SYNC = """
 import os, signal, sys, time, torch
 from datetime import timedelta
 from pathlib import Path
@@ -102,7 +102,7 @@ def maybe_die(moment):
 
 class Group(ProcessGroupGloo):
     def allreduce(self, tensors, options):
-        if replica == 1 and manager.current_step() == 2 and tensors[0].dim() == 1:  # after that of the matrix
+        if replica == 1 and manager.current_step() == 2 and tensors[0].dim() == 1:  # the bias, after the weight
             maybe_die("reducing")
         return super().allreduce(tensors, options)
 
@@ -173,26 +173,26 @@ while not os.path.exists(os.environ["RUN_TEST"] + "/finish"):
 """
 
 
-def begin(run: Run, program: str, *options: str) -> Run:
+def start_program(run: Run, program: str, *options: str) -> Run:
     run.program.write_text(program)
     return run.start(*options, command=(sys.executable, str(run.program)))
 
 
-def test_a_forked_rank_of_plain_ddp_ends_each_of_twenty_times(run: Run) -> None:
-    begin(run, DDP, "--ranks-per-node=2")
+def test_forked_ddp_rank_can_recreate_its_process_group_twenty_times(run: Run) -> None:
+    start_program(run, DDP, "--ranks-per-node=2")
     assert run.ended()[0] == 0
 
 
 def test_a_program_can_open_stores_on_ports_of_its_own(run: Run) -> None:
     run.environment["PORTS"] = f"{free_port()} {free_port()}"
-    begin(run, STORES, "--ranks-per-node=2")
+    start_program(run, STORES, "--ranks-per-node=2")
     assert run.ended()[0] == 0
     assert run.log(0, 1, rank=0) == run.log(0, 1, rank=1) == "2.0\ninit_method rank world_size 2.0\n2.0\n"
 
 
 @needs_torchft
 def test_an_unmodified_torchft_program_survives_a_kill(run: Run) -> None:
-    begin(run, TORCHFT, "--replicas=2")
+    start_program(run, TORCHFT, "--replicas=2")
     for replica in (0, 1):
         run.until(Kind.PROGRESSED, replica)
     run.inject(1, "kill")
@@ -201,14 +201,14 @@ def test_an_unmodified_torchft_program_survives_a_kill(run: Run) -> None:
     assert run.attempts(1) == [(1, ""), (2, "in place")]
     assert not run.events(Kind.RANK_FAILED, 0)
     healed = [event for event in run.events(Kind.PHASE, 1) if event.data["phase"] == "healed"]
-    assert healed, "it took the weights of its peer"
+    assert healed, "replica 1 must heal from its peer"
     os.kill(run.head.pid, 15)
     run.ended()
 
 
 @needs_torchft
 @pytest.mark.parametrize(
-    ("way", "moments"),
+    ("method", "kill_points"),
     [
         ("diloco", "reducing healing"),
         ("diloco", "committed"),
@@ -217,45 +217,45 @@ def test_an_unmodified_torchft_program_survives_a_kill(run: Run) -> None:
         ("local_sgd", "voting giving"),
     ],
 )
-def test_torchfts_own_diloco_and_local_sgd_end_with_one_model(run: Run, way: str, moments: str) -> None:
-    """Replica 1 is killed in the third synchronisation, and then it, or a peer that gives it its state, again."""
-    run.program.write_text(SYNCHRONISES)
-    run.start("--replicas=3", command=(sys.executable, str(run.program), way, *moments.split()))
+def test_torchfts_own_diloco_and_local_sgd_end_with_one_model(run: Run, method: str, kill_points: str) -> None:
+    """Kills replica 1 in the third sync step, then kills it or its donor during healing."""
+    run.program.write_text(SEMI_SYNC)
+    run.start("--replicas=3", command=(sys.executable, str(run.program), method, *kill_points.split()))
     assert run.ended()[0] == 0
     attempts = [len(run.attempts(replica)) for replica in range(3)]
-    assert sum(attempts) == 3 + len(moments.split())
+    assert sum(attempts) == 3 + len(kill_points.split())
     ends = [run.log(replica, attempts[replica]).splitlines()[-1].split(maxsplit=2) for replica in range(3)]
     assert len({(commits, weights) for _, commits, weights in ends}) == 1
-    assert {again for again, *_ in ends} == {"0"}, "no step was done twice"
+    assert {repeated for repeated, *_ in ends} == {"0"}, "no step was done twice"
 
 
 @needs_torchtitan
-@pytest.mark.parametrize("way", ["diloco", "local_sgd --checkpoint.enable", "None --checkpoint.enable"])
-def test_torchtitans_own_experiment_ends_with_one_model_after_a_kill(run: Run, way: str) -> None:
-    """`None` is its per-step mode. With checkpoints who comes back loads one before it heals."""
+@pytest.mark.parametrize("method", ["diloco", "local_sgd --checkpoint.enable", "None --checkpoint.enable"])
+def test_torchtitans_own_experiment_ends_with_one_model_after_a_kill(run: Run, method: str) -> None:
+    """`None` selects the per-step mode. With checkpoints enabled, a restarted replica loads one before it heals."""
     (run.folder / "data").mkdir()
     shutil.copy(ASSETS / "data.jsonl", run.folder / "data")
-    options = ("--fault_tolerance.num_fragments", "1", "--fault_tolerance.semi_sync_method", *way.split())
+    options = ("--fault_tolerance.num_fragments", "1", "--fault_tolerance.semi_sync_method", *method.split())
     command = (sys.executable, str(EXPERIMENT), *options)
-    run.start("--replicas=2", "--min-replicas=2", command=command)  # so they wait for the one that is killed
+    run.start("--replicas=2", "--min-replicas=2", command=command)  # the survivor waits for the killed replica
     for replica in (0, 1):
         run.until(Kind.PROGRESSED, replica)
     run.inject(1, "kill")
-    code, words = run.ended()
-    assert code == 0, words
+    code, stderr = run.ended()
+    assert code == 0, stderr
     assert [run.attempts(replica) for replica in (0, 1)] == [[(1, "")], [(1, ""), (2, "in place")]]
     ends = [re.findall("^END.*", run.log(replica, attempt), re.MULTILINE) for replica, attempt in ((0, 1), (1, 2))]
     assert ends[0] == ends[1] and ends[0][0].startswith("END 100 ")
     assert not run.events(Kind.WEIGHTS)
 
 
-def test_a_program_that_reports_nothing_and_goes_on_from_its_checkpoint_is_repaired_in_the_report(run: Run) -> None:
-    begin(run, RESUMES)
+def test_report_shows_recovery_of_an_unmodified_program_from_its_checkpoint(run: Run) -> None:
+    start_program(run, RESUMES)
     run.until(Kind.PROGRESSED, 0)
     run.wait_until((run.folder / "state.pt").exists)
     run.inject(0, "kill")
     assert run.until(Kind.PROGRESSED, 0, count=2).data["source"] == "disk"
     assert run.finished() == 0
-    told = run.call("report", str(run.paths.root)).stdout
-    assert "state from: disk" in told
-    assert "recovering" not in told and "unresolved" not in told
+    report = run.call("report", str(run.paths.root)).stdout
+    assert "state from: disk" in report
+    assert "recovering" not in report and "unresolved" not in report

@@ -1,7 +1,7 @@
-"""`slurm-ft run` in a batch script, with pretended commands of Slurm around it: what the head hears of the time limit.
+"""How `slurm-ft run` in a batch script handles the time limit, with fake Slurm commands.
 
-srun is a shell that starts its program here; squeue tells a time that the test sets. The same on a real Slurm:
-tests/cluster/test_scripts.py.
+srun runs its program locally, and squeue prints a time that the test sets. tests/cluster/test_scripts.py covers the
+same on a real Slurm.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ PROGRAM = (
 
 
 class Script:
-    """A batch script that runs, with `left` as the time that Slurm says its job has."""
+    """A running batch script. `left` is the remaining time that squeue reports."""
 
-    def __init__(self, folder: Path, header: str, lines: str, left: str = "9:00", **more: str) -> None:
+    def __init__(self, folder: Path, header: str, lines: str, left: str = "9:00", **variables: str) -> None:
         self.folder = folder
-        self.say_left(left)
+        self.set_time_left(left)
         (folder / "p.py").write_text(PROGRAM)
         (folder / "slurm_script").write_text(f"#!/bin/bash\n#SBATCH {header}\n{lines}\n")
         (folder / "bin").mkdir()
@@ -45,25 +45,25 @@ class Script:
                 f'#!/bin/bash\necho "{name} $*" >> {folder}/calls\n{text.replace("{0}", str(folder))}\n'
             )
             (folder / "bin" / name).chmod(0o755)
-        kept = {name: os.environ[name] for name in ("HOME", "PYTHONPATH") if name in os.environ}
+        inherited = {name: os.environ[name] for name in ("HOME", "PYTHONPATH") if name in os.environ}
         path = f"{folder}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}"
         with open(folder / "out", "wb") as out:
             self.process = subprocess.Popen(
-                ["bash", str(folder / "slurm_script")], cwd=folder, env={**kept, **JOB, **more, "PATH": path},
+                ["bash", str(folder / "slurm_script")], cwd=folder, env={**inherited, **JOB, **variables, "PATH": path},
                 stdout=out, stderr=out, start_new_session=True,
                 preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # tests may run in the background
             )  # fmt: skip
         wait_until(lambda: self.events(Kind.PROGRESSED), 60, exited=lambda: self.process.poll() is not None)
 
-    def say_left(self, text: str) -> None:
+    def set_time_left(self, text: str) -> None:
         (self.folder / "new").write_text(text)
-        os.replace(self.folder / "new", self.folder / "left")  # squeue may look at any moment
+        os.replace(self.folder / "new", self.folder / "left")  # squeue may read it at any time
 
     def events(self, kind: Kind) -> list[Event]:
         return [event for event in event_log.read(self.folder / "runs/job-7/events.jsonl") if event.kind is kind]
 
     def end(self) -> tuple[int, str]:
-        """The exit code of the script, and its log."""
+        """Waits for the script, and returns its exit code and output."""
         try:
             return self.process.wait(60), (self.folder / "out").read_text()
         finally:
@@ -72,7 +72,7 @@ class Script:
 
 
 @pytest.mark.parametrize("name", ["USR1", "SIGUSR2", "ALRM", "TERM"])
-def test_the_signal_that_the_job_names_is_the_warning(tmp_path: Path, name: str) -> None:
+def test_configured_signal_is_the_time_limit_warning(tmp_path: Path, name: str) -> None:
     script = Script(tmp_path, f"--signal=B:{name}@120", "exec slurm-ft run -- python p.py", left="3:00")
     os.kill(script.process.pid, signal.Signals[f"SIG{name.removeprefix('SIG')}"])
     code, out = script.end()
@@ -80,27 +80,27 @@ def test_the_signal_that_the_job_names_is_the_warning(tmp_path: Path, name: str)
     assert "scontrol requeue 7" in (tmp_path / "calls").read_text()
 
 
-def test_a_stop_long_before_the_limit_is_a_stop_also_where_the_warning_is_the_same_signal(tmp_path: Path) -> None:
+def test_early_sigterm_stops_the_run_even_if_it_is_the_warning_signal(tmp_path: Path) -> None:
     script = Script(tmp_path, "--signal=B:TERM@120", "exec slurm-ft run -- python p.py")
     os.kill(script.process.pid, signal.SIGTERM)
     assert script.end()[0] == 143
 
 
-def test_behind_a_shell_the_run_is_warned_by_its_own_clock_and_not_before_a_limit_that_was_put_off(
+def test_without_exec_a_timer_warns_and_follows_an_extended_limit(
     tmp_path: Path,
 ) -> None:
     lines = "trap 'echo heard' USR2\nslurm-ft run -- python p.py\nexit $?"
     script = Script(tmp_path, "--signal=B:USR2@60", lines, left="2:03")
-    script.say_left("2:05")  # at the first alarm there is more time than there was
+    script.set_time_left("2:05")  # the limit is extended before the timer fires
     wait_until(lambda: (tmp_path / "calls").read_text().count("squeue --noheader --states=all") >= 2, 30)
     assert not script.events(Kind.STOP_REQUESTED)
-    script.say_left("2:00")
+    script.set_time_left("2:00")
     code, out = script.end()
     assert code == 75 and "does not handle the time limit warning" in out
     assert "run ended with exit code 75" in out  # the events are in the job's log
 
 
-def test_the_job_log_holds_what_one_rank_prints(tmp_path: Path) -> None:
+def test_tail_copies_rank_output_to_the_job_log(tmp_path: Path) -> None:
     (tmp_path / "say.py").write_text("print('a word of rank 0', flush=True)\n")
     script = Script(tmp_path, "-N 1", "exec slurm-ft run --tail 0/0 -- python -c 'import say, p'", SLURM_STEPMGR="here")
     os.kill(script.process.pid, signal.SIGTERM)

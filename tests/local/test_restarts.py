@@ -1,4 +1,4 @@
-"""Real processes on this machine, killed for real: what is repaired, and what nobody notices."""
+"""Kills each kind of process in a local run, and checks that only the affected part restarts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ QUICK = Policy(kill_grace=0.3, stop_grace=0.5, agent_timeout=5.0, orphan_timeout
 needs_torchft = pytest.mark.skipif(extension_path() is None, reason="torchft is not installed here")
 
 
-def test_a_killed_rank_is_restarted_in_place_and_its_peer_does_not_notice(run: Run) -> None:
+def test_killed_rank_restarts_in_place_without_affecting_its_peer(run: Run) -> None:
     run.start("--replicas=2")
     peer = run.trains(0)
     dead = run.trains(1)
@@ -39,8 +39,8 @@ def test_a_killed_rank_is_restarted_in_place_and_its_peer_does_not_notice(run: R
     assert len(run.events(Kind.STEP_LAUNCHED)) == 2
 
 
-def test_one_dead_rank_ends_the_others_of_its_replica_even_one_that_does_not_listen(run: Run) -> None:
-    run.start_with(QUICK, ranks=2, command=(*_stubborn(run),))
+def test_rank_failure_kills_sibling_ranks_that_ignore_sigterm(run: Run) -> None:
+    run.start_with(QUICK, ranks=2, command=(*_command_ignoring_sigterm(run),))
     old = [run.trains(0, rank=rank) for rank in (0, 1)]
     os.kill(old[1], signal.SIGSEGV)
     new = [run.trains(0, 2, rank) for rank in (0, 1)]
@@ -50,11 +50,11 @@ def test_one_dead_rank_ends_the_others_of_its_replica_even_one_that_does_not_lis
     assert run.attempts(0) == [(1, ""), (2, "in place")]
 
 
-def _stubborn(run: Run) -> list[str]:
+def _command_ignoring_sigterm(run: Run) -> list[str]:
     return [*run.argv()[-2:], "stubborn"]
 
 
-def test_a_killed_agent_takes_its_ranks_along_and_its_step_is_started_again(run: Run) -> None:
+def test_killed_agent_ends_its_ranks_and_gets_a_new_job_step(run: Run) -> None:
     run.start("--replicas=2")
     peer, dead = run.trains(0), run.trains(1)
     os.kill(run.agent(1), signal.SIGKILL)
@@ -67,15 +67,15 @@ def test_a_killed_agent_takes_its_ranks_along_and_its_step_is_started_again(run:
     assert run.attempts(0) == [(1, "")]
 
 
-def test_nobody_notices_that_the_controller_was_killed(run: Run) -> None:
+def test_controller_restart_does_not_affect_ranks(run: Run) -> None:
     run.start("--replicas=2")
     before = [run.trains(0), run.trains(1)]
     endpoint = run.paths.endpoint.read_text()
     os.kill(run.controller(), signal.SIGKILL)
-    again = run.until(Kind.CONTROLLER_STARTED, count=2).data
-    assert again["adopted"]
-    assert (again["endpoint"], run.paths.endpoint.read_text()) == (endpoint, endpoint)
-    run.inject(1, "kill")  # the new one does all that the old one did
+    restarted = run.until(Kind.CONTROLLER_STARTED, count=2).data
+    assert restarted["adopted"]
+    assert (restarted["endpoint"], run.paths.endpoint.read_text()) == (endpoint, endpoint)
+    run.inject(1, "kill")  # the new controller must handle failures too
     run.trains(1, attempt=2)
     assert run.trains(0) == before[0]
     assert os.path.exists(f"/proc/{before[0]}")
@@ -86,17 +86,17 @@ def test_nobody_notices_that_the_controller_was_killed(run: Run) -> None:
     assert len(run.events(Kind.STEP_LAUNCHED)) == 2
 
 
-def test_a_controller_whose_port_was_taken_meanwhile_is_found_by_its_agents(run: Run) -> None:
+def test_agents_find_a_controller_that_restarted_on_another_port(run: Run) -> None:
     run.start_with(Policy(kill_grace=0.5, orphan_timeout=60.0))
     before = run.trains(0)
     endpoint = run.paths.endpoint.read_text()
-    os.kill(run.head.pid, signal.SIGSTOP)  # it must not start the next one before the port is taken
+    os.kill(run.head.pid, signal.SIGSTOP)  # delay the restart until the port is taken
     os.kill(run.controller(), signal.SIGKILL)
-    with socket.socket() as stranger:
+    with socket.socket() as other_socket:
         address, port = endpoint.removeprefix("tcp://").split(":")
-        stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        wait_until(lambda: _binds(stranger, address, int(port)))
-        stranger.listen()
+        other_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        wait_until(lambda: _binds(other_socket, address, int(port)))
+        other_socket.listen()
         os.kill(run.head.pid, signal.SIGCONT)
         assert run.until(Kind.CONTROLLER_STARTED, count=2).data["endpoint"] != endpoint
         run.inject(0, "kill")
@@ -105,15 +105,15 @@ def test_a_controller_whose_port_was_taken_meanwhile_is_found_by_its_agents(run:
     assert run.attempts(0) == [(1, ""), (2, "in place")]
 
 
-def _binds(stranger: socket.socket, address: str, port: int) -> bool:
+def _binds(other_socket: socket.socket, address: str, port: int) -> bool:
     try:
-        stranger.bind((address, port))
+        other_socket.bind((address, port))
     except OSError:
         return False
     return True
 
 
-def test_what_happens_while_there_is_no_controller_is_told_to_the_next_one(run: Run) -> None:
+def test_failure_without_a_controller_is_reported_to_the_next_one(run: Run) -> None:
     run.start_with(Policy(kill_grace=0.5, orphan_timeout=60.0), replicas=2)
     run.trains(0)
     victim = run.trains(1)
@@ -127,10 +127,10 @@ def test_what_happens_while_there_is_no_controller_is_told_to_the_next_one(run: 
     assert run.attempts(1) == [(1, ""), (2, "in place")]
 
 
-def test_a_controller_that_dies_while_the_run_is_stopped_still_stops_it(run: Run) -> None:
-    # Longer than the test may take: only the next controller can end this run in time.
+def test_stop_completes_across_a_controller_restart(run: Run) -> None:
+    # The timeouts exceed the test's, so only the restarted controller can end the run in time.
     policy = Policy(kill_grace=0.5, stop_grace=1.5, agent_timeout=600.0, orphan_timeout=3600.0)
-    run.start_with(policy, command=_stubborn(run))
+    run.start_with(policy, command=_command_ignoring_sigterm(run))
     run.trains(0)
     run.head.terminate()
     run.until(Kind.STEP_ENDING)
@@ -138,32 +138,32 @@ def test_a_controller_that_dies_while_the_run_is_stopped_still_stops_it(run: Run
     assert run.ended()[0] == 143
 
 
-def test_the_head_gives_up_on_a_controller_that_crashes_again_and_again(run: Run) -> None:
-    # Killed before it has spoken to its agent, again and again, it is silent: the agent must not give it up first.
+def test_head_exits_on_a_controller_crash_loop(run: Run) -> None:
+    # The controller may die before each heartbeat. Long timeouts keep the agent from starting a failover.
     run.start_with(replace(QUICK, head_timeout=600.0, orphan_timeout=3600.0))
     run.trains(0)
     for count in range(1, 7):
         os.kill(int(run.until(Kind.CONTROLLER_STARTED, count=count).data["pid"]), signal.SIGKILL)
-    code, words = run.ended()
+    code, stderr = run.ended()
     assert code == 1
-    assert "the controller is in a crash loop" in words
-    assert "controller.log" in words
+    assert "the controller is in a crash loop" in stderr
+    assert "controller.log" in stderr
 
 
 @needs_torchft
-def test_a_killed_lighthouse_is_there_again_under_the_same_address(run: Run) -> None:
+def test_killed_lighthouse_restarts_at_the_same_address(run: Run) -> None:
     run.start()
     run.trains(0)
     dead, address = run.lighthouse(), run.paths.lighthouse.read_text()
     os.kill(dead, signal.SIGKILL)
     run.wait_until(lambda: run.lighthouse() != dead)
     host, port = address.strip().removeprefix("http://").split(":")
-    run.wait_until(lambda: _answers(host, int(port)))
+    run.wait_until(lambda: _accepts_connections(host, int(port)))
     run.wait_until(lambda: run.paths.lighthouse.read_text() == address)
     assert run.finished() == 0
 
 
-def _answers(host: str, port: int) -> bool:
+def _accepts_connections(host: str, port: int) -> bool:
     try:
         socket.create_connection((host, port), 1).close()
     except OSError:
@@ -171,10 +171,10 @@ def _answers(host: str, port: int) -> bool:
     return True
 
 
-# --- ends --------------------------------------------------------------------------------------------------------
+# --- stopping a run ---
 
 
-def test_a_killed_head_ends_its_run_in_order(run: Run) -> None:
+def test_killed_head_stops_the_run_gracefully(run: Run) -> None:
     run.start("--replicas=2")
     run.trains(0)
     run.trains(1)
@@ -183,7 +183,7 @@ def test_a_killed_head_ends_its_run_in_order(run: Run) -> None:
     assert run.until(Kind.RUN_ENDED).data["code"] == 143
 
 
-def test_with_head_and_controller_killed_the_agents_leave_after_a_while(run: Run) -> None:
+def test_orphaned_agents_exit_after_their_timeout(run: Run) -> None:
     run.start_with(replace(QUICK, orphan_timeout=3.0), replicas=2)
     run.trains(0)
     run.trains(1)
@@ -197,7 +197,7 @@ def test_with_head_and_controller_killed_the_agents_leave_after_a_while(run: Run
     ("number", "code"),
     [(signal.SIGTERM, 143), (signal.SIGINT, 130), (signal.SIGHUP, 129), (signal.SIGUSR2, 75)],
 )
-def test_a_signal_to_the_head_stops_the_run_in_order(run: Run, number: int, code: int) -> None:
+def test_signal_to_the_head_stops_the_run_gracefully(run: Run, number: int, code: int) -> None:
     run.start("--replicas=2")
     run.trains(0)
     run.trains(1)
@@ -207,24 +207,24 @@ def test_a_signal_to_the_head_stops_the_run_in_order(run: Run, number: int, code
     assert [row["state"] for row in run.state()["replicas"]] == ["STOPPED", "STOPPED"]
 
 
-@pytest.mark.parametrize("moment", ["secret", "controller.log", "events.jsonl"])
-def test_a_stop_is_not_lost_however_early_it_comes(run: Run, moment: str) -> None:
+@pytest.mark.parametrize("filename", ["secret", "controller.log", "events.jsonl"])
+def test_stop_during_startup_is_not_lost(run: Run, filename: str) -> None:
     run.start()
-    run.wait_until((run.paths.root / moment).exists)
+    run.wait_until((run.paths.root / filename).exists)
     run.head.terminate()
     code, _ = run.ended()
     assert code in (143, -15)
     assert code == 143 or not run.events(Kind.RUN_STARTED)
 
 
-def test_a_rank_that_does_not_listen_is_killed_when_the_run_is_stopped(run: Run) -> None:
-    run.start_with(QUICK, command=_stubborn(run))
+def test_stop_kills_a_rank_that_ignores_sigterm(run: Run) -> None:
+    run.start_with(QUICK, command=_command_ignoring_sigterm(run))
     run.trains(0)
     assert run.call("stop", str(run.paths.root)).returncode == 0
     assert run.ended()[0] == 143
 
 
-def test_nothing_that_a_rank_leaves_behind_outlives_its_step(run: Run) -> None:
+def test_children_of_a_rank_do_not_outlive_its_job_step(run: Run) -> None:
     script = "setsid sleep 600 & exit 0"
     run.start(command=("sh", "-c", script))
     assert run.ended()[0] == 0

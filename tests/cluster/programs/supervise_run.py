@@ -1,4 +1,4 @@
-"""The head of the run in a folder whose run.json a test has written, with a policy that no option offers."""
+"""Supervises a run whose run.json a test has written, for policies that the command line cannot express."""
 
 import os
 import sys

@@ -12,7 +12,8 @@ from types import ModuleType
 import click
 import pytest
 
-from slurm_ft import errors
+import slurm_ft
+from slurm_ft import errors, mesh
 from slurm_ft.cli import COMMANDS, cli
 from slurm_ft.core.events import Kind
 from slurm_ft.train import titan
@@ -143,10 +144,19 @@ def test_a_page_that_is_not_current_is_noticed(tmp_path: Path) -> None:
     assert {path.name for path in module.stale(tmp_path)} == {"commands.md", "environment.md"}
 
 
-def test_the_error_tree_in_the_docs_is_that_of_the_classes() -> None:
-    drawn = dict(re.findall(r"(\w+) {2,}(\d+) {2,}", errors.__doc__ or ""))
-    classes = [item for item in vars(errors).values() if isinstance(item, type) and item.__module__ == errors.__name__]
-    assert drawn == {item.__name__: str(item.exit_code) for item in classes if issubclass(item, errors.SlurmFTError)}
+def test_the_api_reference_covers_the_public_names_and_exceptions() -> None:
+    text = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("docs/api-*.md"))
+    documented = set(re.findall(r"^::: \S*\.(\w+)$", text, re.MULTILINE))
+    exceptions = {name for name, item in vars(errors).items() if hasattr(item, "exit_code")} - {"ClickException"}
+    assert {"mesh", "monarch", "native", "train"} <= documented
+    assert {*slurm_ft.__all__, *exceptions} - set(mesh.__all__) <= documented
+
+
+@page
+def test_source_files_named_in_the_docs_exist(path: Path) -> None:
+    for name in prose_and_code(path)[1]:
+        if re.fullmatch(r"(\w+/)+\w+\.py|scripts/[\w/.]+", name):
+            assert (ROOT / name).exists() or (ROOT / "slurm_ft" / name).exists(), name
 
 
 def test_the_readme_names_the_two_commands_and_they_are_there() -> None:

@@ -30,7 +30,7 @@ plugins:
           options:
             allow_inspection: false # read the source, so that the build needs no torch
             docstring_style: google
-            filters: ["!^_"]
+            filters: ["!^_", "!^show$"] # show() is click's hook for printing an exception
             heading_level: 3
             inherited_members: true
             members_order: source

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import builtins
 import concurrent.futures
 import itertools
 import random
@@ -86,7 +87,7 @@ class MeshBase:
     def __len__(self) -> int:
         return self._region.size
 
-    def slice(self, **selection: int | slice) -> Self:
+    def slice(self, **selection: int | builtins.slice) -> Self:
         """Returns a mesh of the selected processes, as in `mesh.slice(replica=0, gpu=slice(0, 4))`.
 
         Args:

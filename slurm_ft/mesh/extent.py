@@ -6,6 +6,7 @@ missing coordinate raises KeyError, and a coordinate out of range raises IndexEr
 
 from __future__ import annotations
 
+import builtins
 import dataclasses
 import itertools
 import math
@@ -67,7 +68,7 @@ class Extent:
         """The region that covers the whole extent."""
         return Region(self.labels, self.sizes, self.strides)
 
-    def slice(self, **selection: int | slice) -> Region:
+    def slice(self, **selection: int | builtins.slice) -> Region:
         """Returns the selected region. See `Region.slice`."""
         return self.region.slice(**selection)
 
@@ -182,7 +183,7 @@ class Region:
         steps = (_check_coordinate(label, coordinates[label], size) * stride for label, size, stride in self._axes())
         return sum(steps, self.offset)
 
-    def slice(self, **selection: int | slice) -> Region:
+    def slice(self, **selection: int | builtins.slice) -> Region:
         """Returns the selected part of the region.
 
         Args:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import html
 import logging
 from collections.abc import Iterable, Iterator, Mapping
@@ -73,7 +74,7 @@ class ValueMesh(Generic[R]):
             raise KeyError(f"{self.extent.point(rank)} was removed from the mesh")
         return self._values[rank]
 
-    def slice(self, **selection: int | slice) -> ValueMesh[R]:
+    def slice(self, **selection: int | builtins.slice) -> ValueMesh[R]:
         """Returns the results of the selected processes, renumbered from 0. See `Region.slice`."""
         self._inspected = True
         region = self.extent.slice(**selection)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import contextvars
 import datetime
 import json
@@ -38,7 +39,7 @@ class MeshView:
         """The number of processes."""
         return self.region.size
 
-    def slice(self, **selection: int | slice) -> MeshView:
+    def slice(self, **selection: int | builtins.slice) -> MeshView:
         """Returns a view of the selected processes. See `Region.slice`."""
         return MeshView(self.name, self.region.slice(**selection))
 

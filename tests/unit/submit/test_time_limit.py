@@ -58,7 +58,7 @@ def test_documented_trap_forwards_the_warning_and_keeps_the_exit_code(tmp_path: 
         wait_until((tmp_path / "begun").exists)
         os.kill(shell.pid, signal.SIGUSR2)
         out, _ = shell.communicate(timeout=10)
-        assert (out, shell.returncode) == (b"slurm-ft has ended with 75\n", 75)
+        assert (out, shell.returncode) == (b"slurm-ft exited with 75\n", 75)
     finally:
         if shell.poll() is None:
             os.killpg(shell.pid, signal.SIGKILL)

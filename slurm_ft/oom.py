@@ -71,6 +71,17 @@ def memory_limit(root: Path = Path("/")) -> int:
     return min(filter(None, map(_read_limit, _memory_cgroups(root))), default=0)
 
 
+def available_memory(root: Path = Path("/")) -> int:
+    """Returns the bytes that this process can still allocate, within the node's memory and its cgroups' limits."""
+    available = 1024 * _read_number(root / "proc/meminfo", r"^MemAvailable:\s*(\d+) kB")
+    for group in _memory_cgroups(root):
+        if limit := _read_limit(group):  # the page cache does not count, because the kernel can reclaim it
+            names = ("(?:anon|total_rss)", "total_shmem" if (group / "memory.limit_in_bytes").exists() else "shmem")
+            used = sum(_read_number(group / "memory.stat", rf"^{name} (\d+)$") for name in names)
+            available = min(available, limit - used)
+    return available
+
+
 def _read_limit(group: Path) -> int:
     """Returns a cgroup's memory limit in bytes, or 0 if there is none."""
     for name in ("memory.max", "memory.limit_in_bytes"):

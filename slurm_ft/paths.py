@@ -9,6 +9,7 @@ controller.log, head.log, keeper.log, staging.log    output of slurm-ft's own pr
 secret/                     mode 0700: CURVE keys, the controller's address, caches of the parsed event log
 control/                    requests from `inject` and `stop`, one file each
 keepers/<host>.json         the address of each node's keeper (--copies)
+peers/<replica>.<rank>      the address at which each rank serves its state to restarted replicas
 copies/<name>.json          which node's keeper holds the copy of a named state
 stop                        create this file to make the run save a checkpoint and stop
 save                        create this file to request a checkpoint
@@ -43,6 +44,7 @@ class RunPaths:
         self.state = self.root / "state.json"
         self.lease = self.root / "lease"
         self.session = self.root / "session.json"
+        self.peers = self.root / "peers"
         self.stop = self.root / "stop"
         self.save = self.root / "save"
         self.chain = self.root / "chain.json"

@@ -96,6 +96,8 @@ class Connection:
 
     def __init__(self, stream: socket.socket, deadline: float, stall: float) -> None:
         self.stream, self.deadline, self.stall = stream, deadline, stall
+        self.active_at = time.monotonic()
+        """When data last moved in either direction."""
         stream.settimeout(None)
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
@@ -124,7 +126,7 @@ class Connection:
                 sent = self.stream.sendmsg(remaining[:MAX_BUFFERS], [], socket.MSG_NOSIGNAL)
             except OSError as error:
                 raise self._translate_error(error) from None
-            remaining = _skip_bytes(remaining, sent)
+            remaining, self.active_at = _skip_bytes(remaining, sent), time.monotonic()
 
     def receive_into(self, buffers: Sequence[memoryview]) -> None:
         """Fills all buffers in order, without an intermediate copy."""
@@ -137,7 +139,7 @@ class Connection:
                 raise self._translate_error(error) from None
             if not received:
                 raise PeerGone("the peer closed the connection")
-            remaining = _skip_bytes(remaining, received)
+            remaining, self.active_at = _skip_bytes(remaining, received), time.monotonic()
 
     def receive(self, count: int) -> bytes:
         buffer = bytearray(count)

@@ -4,7 +4,8 @@ A replica moves when it reports a new training step or a commit. It hangs if it 
 `hang_after` and FACTOR times its median step time, and one of these holds:
 
 - A peer kept moving throughout the second half of that time. If all replicas stall together, they may be waiting for
-  data or a checkpoint, and a restart would lose their state. A peer that has only just resumed proves nothing.
+  data or a checkpoint, and a restart would lose their state. A peer that has only just resumed proves nothing. A
+  replica that waits for a quorum is exempt, since its peers may be in a long sync interval.
 - A peer is waiting for a quorum that this replica has not asked to join.
 - It is the only replica still training, and GRACE_FACTOR times `hang_after` has passed.
 - All replicas have stalled for that long. They are deadlocked, and the one that stalled first is restarted.
@@ -103,7 +104,7 @@ def hanging(
     return {
         r: seconds
         for r, seconds in hung.items()
-        if r in waited_for or any(peer.moves(now, seconds / 2) for peer in peers)
+        if r in waited_for or (r not in waiting and any(peer.moves(now, seconds / 2) for peer in peers))
     }
 
 

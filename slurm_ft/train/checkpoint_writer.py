@@ -73,7 +73,7 @@ class DeferredWriter(ReplacingWriter):
         super().__init__(path, per_thread_copy_ahead=0)  # copying ahead would touch a GPU from the thread
         ranks = dist.get_world_size() if dist.is_initialized() else 1
         self._rank: int = dist.get_rank() if ranks > 1 else 0
-        self._store: Any = default_store() if ranks > 1 else None
+        self._results: Any = default_store() if ranks > 1 else None
         self._keys = [f"slurm_ft/written/{key}/{rank}" for rank in range(ranks)]
 
     def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> torch.futures.Future[list[Any]]:
@@ -97,7 +97,7 @@ class DeferredWriter(ReplacingWriter):
         self._staged.data.clear()
         results = [result]
         if self._rank:
-            self._store.set(self._keys[self._rank], pickle.dumps(result))
+            self._results.set(self._keys[self._rank], pickle.dumps(result))
         else:
             results += map(self._receive, self._keys[1:])
         if errors := [result for result in results if isinstance(result, str)]:
@@ -106,8 +106,8 @@ class DeferredWriter(ReplacingWriter):
             super().finish(self._metadata, results)
 
     def _receive(self, key: str) -> Any:
-        while not self._store.check([key]):  # a blocking get() would lock the store for the training thread
+        while not self._results.check([key]):  # a blocking get() would lock the store for the training thread
             time.sleep(POLL_INTERVAL)
-        result = pickle.loads(self._store.get(key))
-        self._store.delete_key(key)
+        result = pickle.loads(self._results.get(key))
+        self._results.delete_key(key)
         return result

@@ -1,11 +1,15 @@
-"""Finds and shuts down this process's TCP connections, including those that C++ code has opened."""
+"""Finds, measures and shuts down this process's TCP connections, including those that C++ code has opened."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import socket
-from collections.abc import Iterable
+import struct
+from collections.abc import Callable, Iterable
+
+TCP_BYTES = struct.Struct("=120xQQ")
+"""tcpi_bytes_acked and tcpi_bytes_received in Linux's struct tcp_info."""
 
 
 def open_connections() -> dict[str, int]:
@@ -24,6 +28,21 @@ def shut_down(inodes: Iterable[str]) -> int:
 
     Listening sockets are skipped: they block no rank, and shutting down gloo's would abort the process.
     """
+    return _sum_over(inodes, _shut_down_tcp)
+
+
+def bytes_moved(inodes: Iterable[str]) -> int:
+    """Returns the bytes that the TCP connections with these inodes have sent and received."""
+    return _sum_over(inodes, _tcp_bytes)
+
+
+def _tcp_bytes(descriptor: int) -> int:
+    with socket.socket(fileno=os.dup(descriptor)) as connection:
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_BYTES.size)
+    return int(sum(TCP_BYTES.unpack(info.ljust(TCP_BYTES.size, b"\0"))))
+
+
+def _sum_over(inodes: Iterable[str], function: Callable[[int], int]) -> int:
     wanted, count = set(inodes), 0
     for inode, descriptor in open_connections().items():
         if inode not in wanted:
@@ -32,7 +51,7 @@ def shut_down(inodes: Iterable[str]) -> int:
             copy = os.dup(descriptor)
             try:
                 if os.readlink(f"/proc/self/fd/{copy}") == inode:  # the descriptor may have been reused
-                    count += _shut_down_tcp(copy)
+                    count += function(copy)
             finally:
                 os.close(copy)
     return count

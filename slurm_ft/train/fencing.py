@@ -19,7 +19,7 @@ from datetime import timedelta
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.train import progress
+from slurm_ft.train import progress, survivors
 from slurm_ft.train.patches.torchft_internals import ClientProxy
 
 BASE = 10**9
@@ -89,7 +89,8 @@ class FencedClient(ClientProxy):
     def should_commit(self, rank: int, step: int, vote: bool, timeout: timedelta) -> bool:
         # Any rank can veto, so one asks for the whole replica. It must vote before the others time out.
         if vote and rank == 0 and self._needs_confirmation:
-            vote = confirm(self.quorum.received, timeout.total_seconds() / 2)
+            limit = survivors.default_timeouts().get("timeout", 60.0)
+            vote = confirm(self.quorum.received, min(timeout.total_seconds(), limit) / 2)
             if vote:
                 self._confirmed = self.quorum.quorum_id
             else:

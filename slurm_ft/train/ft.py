@@ -8,10 +8,12 @@ Both take torchft's arguments. A program that slurm-ft starts also gets them whe
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
 from datetime import timedelta
 from math import inf
 from typing import Any
@@ -24,20 +26,51 @@ from torch.distributed.tensor import DTensor
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train import fencing, lighthouse, survivors, utilization
-from slurm_ft.train.address import own_address, url_host
+from slurm_ft.train.address import own_address, state_address, url_host
+from slurm_ft.train.catch_up.directory import Directory
+from slurm_ft.train.catch_up.interval import Interval
+from slurm_ft.train.catch_up.joiner import Joiner, peers_are_training
+from slurm_ft.train.catch_up.provider import Provider
 from slurm_ft.train.patches import torchft as torchft_patches
+from slurm_ft.train.patches.deferred_server import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
 from slurm_ft.train.progress import report_phase
 from slurm_ft.train.reductions import Reductions
 from slurm_ft.train.saver import STEPS_AHEAD, local_saver
 from slurm_ft.train.transport import PeerTransport
+from slurm_ft.train.transport.skeleton import deserialize
+from slurm_ft.train.watchdog import NO_TIMEOUT, Watchdog
 
 __all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]
 
 DISCOVERY_TIMEOUT = 3.0
 """Seconds within which a restarted Lighthouse receives a heartbeat from every live replica."""
 POLL_INTERVAL = 0.1
+QUORUM_INTERVALS = 4
+"""A rank waits for a quorum for at least this many sync intervals."""
+
+_has_directory = False
+"""A rank has one entry in the directory, which belongs to its first Manager."""
+
+
+class TornStateError(RuntimeError):
+    """A transfer has partly overwritten this rank's state, and no peer is left to complete it."""
+
+
+def _open_directory(transport: Any) -> Directory | None:
+    """Returns the directory of this rank's peers, or None outside a run. `transport` is the program's choice."""
+    global _has_directory
+    if _has_directory or env.SOCKET not in os.environ or not os.environ.get(env.RUN):
+        return None
+    _has_directory = True
+    if not isinstance(transport, PeerTransport):
+        try:
+            transport = PeerTransport(NO_TIMEOUT, host=state_address(os.environ))
+        except UsageError:  # the run's secret is not visible here
+            return None
+        transport.trusted = True  # it may stand in for torchft's default transport, which loads any pickle
+    return Directory(transport, os.environ)
 
 
 def _replica_id_seed(environ: Mapping[str, str]) -> str:
@@ -49,9 +82,13 @@ class _RecordingClient(ClientProxy):
     """Remembers the last quorum, which torchft's Manager discards."""
 
     quorum: Any = None
+    listeners: tuple[Callable[[bool], None], ...] = ()
+    """Functions that learn of each quorum whether it heals this rank."""
 
     def request_quorum(self, *args: Any, **kwargs: Any) -> Any:
         self.quorum = super().request_quorum(*args, **kwargs)
+        for listener in self.listeners:
+            listener(self.quorum.heal)
         return self.quorum
 
 
@@ -81,6 +118,10 @@ class Manager(ManagerBase):
     torchft also gives each start of a replica a new ID, so the Lighthouse delays the next quorum until the old
     heartbeat expires. An agent starts ranks only after their predecessors have exited, so they can safely reuse the ID.
 
+    A replica that starts while its peers train stays unknown to the Lighthouse until it has completed a training step,
+    so nobody waits for its compilation. If the loop requests the quorum first, that step is a warm-up that does not
+    commit. The process group's timeout counts only the time without progress.
+
     Args:
         *args: Passed to `torchft.Manager`.
         **kwargs: Passed to `torchft.Manager`.
@@ -91,11 +132,26 @@ class Manager(ManagerBase):
         committed: The result of the last vote.
         required_members: IDs of replicas that may have committed a sync step that failed here. While one of them is
             alive, a quorum without it does not commit.
+        computes_before_quorum: Set it if the loop calls `start_quorum` after the backward pass. It needs no warm-up.
+        warming_up: Whether the current training step is a warm-up.
+        catching_up: Whether this replica started while its peers trained, and does not have their state yet.
+        interval: The DiLoCo or LocalSGD that uses this Manager, if any.
+        contributes: False while this replica has no work of its own for the average of DiLoCo or LocalSGD.
     """
 
     _fence: fencing.FencedClient | None = None
 
+    _directory: Directory | None = None
+    _provider: Provider | None = None
+    _joiner: Joiner | None = None
+    _watchdog: Watchdog | None = None
+    _server = DeferredServer()
+    _weight: float | None = None
+
     required_members: frozenset[str] = frozenset()
+    computes_before_quorum = warming_up = catching_up = False
+    interval: Interval | None = None
+    contributes = True
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.heals = 0
@@ -109,7 +165,13 @@ class Manager(ManagerBase):
         if seed:
             # torchft defaults to the hostname, which peers may be unable to resolve.
             kwargs.setdefault("hostname", url_host(own_address(os.environ)))
-        with torchft_patches.stable_replica_id(seed):
+        given = inspect.signature(super(ManagerBase, self).__init__).bind(*args, **kwargs).arguments
+        self._default_transport = given.get("checkpoint_transport") is None
+        directory = self._directory = _open_directory(given.get("checkpoint_transport"))
+        self._server = DeferredServer()
+        with torchft_patches.stable_replica_id(seed), contextlib.ExitStack() as stack:
+            if directory is not None:
+                stack.enter_context(self._server.intercept(lambda: peers_are_training(directory)))
             super().__init__(*args, **kwargs)
         view = self._view
         # With a reused ID, the Lighthouse sees no change in membership, and peers would keep the process group that
@@ -120,7 +182,15 @@ class Manager(ManagerBase):
         view.client = _RecordingClient(view.client)
         if (watched := survivors.watched(self)) is not None and survivors.is_gloo(view.process_group):
             watched.reductions = Reductions(view.process_group)
+        groups = torchft.ProcessGroupGloo, torchft.ProcessGroupNCCL
+        if watched is not None and isinstance(view.process_group, groups):
+            self._watchdog = Watchdog(self, watched)
         torchft_patches.log_first_error_only(self)
+        if directory is not None:
+            self.catching_up = self.joining
+            self._provider = Provider(self, directory)
+            self._joiner = Joiner(self, directory) if self.joining else None
+            view.client.listeners = tuple(part.on_quorum for part in (self._provider, self._joiner) if part)
 
     @property
     def _view(self) -> ManagerView:
@@ -142,6 +212,10 @@ class Manager(ManagerBase):
 
     def on_healed(self) -> None:
         self.heals += 1
+        self.catching_up = False
+        if self.interval is not None:
+            self.contributes = False
+            self.interval.reset_weights()
         report_phase("healed", source="peer", step=self.current_step(), donor=self._donor)
 
     @property
@@ -162,6 +236,91 @@ class Manager(ManagerBase):
         Call it once, before the first training step.
         """
         self._view.transport.into = self._view.full_state_dict
+
+    @property
+    def joining(self) -> bool:
+        """Whether this replica started while its peers trained, and has not contacted the Lighthouse yet."""
+        return self._server.pending
+
+    @property
+    def step_seconds(self) -> float:
+        """The usual time of a training step, or 0 if it is unknown."""
+        return self._provider.step_seconds if self._provider else 0.0
+
+    def offer_state(self, summary: Any = None) -> None:
+        """Lets joining peers fetch this rank's state until the next vote. Call it after each optimizer step.
+
+        Args:
+            summary: A small value for their `peer_summary`. It must not change afterward.
+        """
+        if self._provider is not None:
+            self._provider.summary = summary
+            self._provider.offer()
+
+    def peer_summary(self) -> Any:
+        """Returns the summary that a training peer has last offered, or None."""
+        peers = self._directory.training_peers(summary=True) if self._directory else ()
+        return next((deserialize(peer.summary, "summary") for peer in peers if peer.summary), None)
+
+    def peer_step(self) -> int | None:
+        """Returns the sync step of the training that this replica is joining, or None. Call it in all ranks."""
+        peer = self._joiner.leading_peer() if self._joiner and self.joining else None
+        return peer.step if peer else None
+
+    def before_prefetch(self) -> None:
+        """Called before a transfer outside the quorum may overwrite this rank's state."""
+
+    def transfer_is_moving(self) -> bool:
+        """Returns whether the current quorum waits for a state transfer that makes progress."""
+        quorum = self.last_quorum
+        if self._directory is None or quorum is None:
+            return False
+        heals = quorum.max_world_size < quorum.replica_world_size or not quorum.max_step
+        return heals and self._directory.transfer_is_moving(self._view.ranks_per_replica)
+
+    def train_in_intervals(self, interval: Interval) -> None:
+        """Called by the DiLoCo or LocalSGD that uses this Manager."""
+        self.interval, self.computes_before_quorum = interval, True
+        if self._directory is not None:
+            transport = self._directory.transport
+            transport.local_tensors = interval.local_tensors
+            if self._default_transport and self._view.transport is not transport:  # HTTP cannot prefetch
+                self._view.transport.shutdown(wait=False)
+                self._view.transport = transport
+
+    @contextlib.contextmanager
+    def local_step(self) -> Iterator[None]:
+        """Encloses the optimizer hook of DiLoCo or LocalSGD, which ends a training step and may synchronize."""
+        self.allow_state_dict_read()
+        if self._provider is not None:
+            self._provider.count_step()
+        if self._joiner and self.interval and self.joining:
+            self._joiner.after_first_step(self.interval)
+            self._server.start(self, NO_TIMEOUT)
+        yield
+        if self._directory is not None:
+            self._directory.transport.has_local_state = False  # a later heal needs a newer one
+        self.offer_state()
+
+    def _join(self) -> None:
+        """Contacts the Lighthouse, or first starts a warm-up step in which all-reduces do nothing."""
+        assert self._joiner is not None
+        first = self._view.quorum_future is None
+        if self._may_heal and first and not self.computes_before_quorum and self._joiner.needs_warm_up():
+            self.warming_up, self._view.participants = True, 1
+            self._view.quorum_future = Future[None]()
+            self._view.quorum_future.set_result(None)
+            super().report_error(RuntimeError("this training step is a warm-up"))
+            return
+        if self._may_heal and self.interval is None:
+            self._joiner.before_first_quorum()
+        self._server.start(self, NO_TIMEOUT)
+
+    def shutdown(self, wait: bool = True) -> None:
+        """Leaves the training. Takes the arguments of `torchft.Manager.shutdown`."""
+        super().shutdown(wait)
+        if self._directory is not None:
+            self._directory.transport.shutdown(wait)
 
     def report_error(self, e: Exception) -> None:
         """Records the error `e`, so that the current sync step does not commit, and aborts the process group."""
@@ -199,8 +358,21 @@ class Manager(ManagerBase):
     def start_quorum(self, allow_heal: bool = True, *args: Any, **kwargs: Any) -> None:
         """Requests the quorum for the next sync step. Takes the arguments of `torchft.Manager.start_quorum`."""
         self._aborted_groups.clear()
-        self._may_heal = allow_heal
+        self._may_heal, self.warming_up, self._weight = allow_heal, False, None
         with self._timer.waiting():
+            if self.joining:
+                self._join()
+            if self.warming_up:
+                return
+            if self._watchdog is not None:
+                self._watchdog.reset()
+            if self._provider is not None:
+                self._provider.started = True
+                if not self.computes_before_quorum:
+                    self._provider.offer()
+                interval = max(self._provider.interval_seconds, self._joiner.peer_interval if self._joiner else 0.0)
+                if len(args) < 2 and QUORUM_INTERVALS * interval > self._view.timeouts["quorum_timeout"]:
+                    kwargs.setdefault("timeout", timedelta(seconds=QUORUM_INTERVALS * interval))
             super().start_quorum(allow_heal, *args, **kwargs)
         if not self._view.use_async_quorum and (absent := self._missing_members()):
             # Fail before the first all-reduce, so that no member of this quorum can commit.
@@ -217,13 +389,28 @@ class Manager(ManagerBase):
         """Starts an all-reduce across replicas and returns its Work. Takes the arguments of
         `torchft.Manager.allreduce`."""
         self._timer.pause()  # from here on, this rank waits for slower peers
+        if self.interval is not None and len(args) == 1 and "reduce_op" not in kwargs:
+            self._weigh(args[0].detach())
         return super().allreduce(*args, **kwargs)
+
+    def _weigh(self, tensor: torch.Tensor) -> None:
+        """Scales this replica's term of an average, so that only replicas with work of their own count."""
+        if self._weight is None:
+            count = torch.tensor([float(self.contributes)], device=tensor.device)
+            super().allreduce(count, reduce_op=torch.distributed.ReduceOp.SUM).wait()
+            contributors = count.item()
+            self._weight = self.contributes * self.num_participants() / contributors if contributors >= 1 else 1.0
+        if not self._weight:
+            tensor.zero_()
+        elif self._weight != 1:
+            tensor.mul_(self._weight)
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """Votes on the current sync step with the other ranks of this replica.
 
         Args:
-            timeout: How long to wait for the other ranks. Defaults to the Manager's timeout.
+            timeout: How long to wait for the other ranks. In a run, the default leaves a hung rank to the hang
+                detector, because the others cannot tell it from one that waits for a long transfer.
 
         Returns:
             Whether the sync step is committed, so that the optimizer may step.
@@ -232,20 +419,37 @@ class Manager(ManagerBase):
             RuntimeError: This rank must restart. Either a failed transfer has partly overwritten its state and no peer
                 can heal it, or the other ranks of its replica were healed without it.
         """
+        if self.warming_up:
+            self.warming_up = False
+            self.syncs += 1
+            return False
+        if self._view.quorum_future is not None:
+            self.wait_quorum()
         transport = self._view.transport
         requested = getattr(transport, "asked_while_torn", False)
         if getattr(transport, "torn", False) and (requested or self.errored() is None):
-            raise RuntimeError("a failed transfer has partly overwritten this rank's state, and no peer can heal it")
+            raise TornStateError("a transfer has partly overwritten this rank's state, and no peer can heal it")
         self._check_step()
         # The failure that __init__ reported does not count against max_retries.
         self._view.commit_failures -= self._synthetic_failures
         self._synthetic_failures = 0
         heals = self.heals
         with self._committing_for_save():
-            self.committed = bool(super().should_commit(timeout=timeout))
+            self.committed = bool(super().should_commit(timeout=timeout or (self._watchdog and NO_TIMEOUT)))
         self.syncs += 1
+        self._after_vote()
         self._report_utilization(typical=self.committed and self.heals == heals)
         return self.committed
+
+    def _after_vote(self) -> None:
+        if self.committed:
+            self.contributes, self.catching_up = True, False
+        if self._watchdog is not None:
+            self._watchdog.on_vote(self.committed)
+        if self._provider is not None:
+            self._provider.on_vote()
+            if self.interval is None:
+                self._provider.count_step()
 
     @contextlib.contextmanager
     def _committing_for_save(self) -> Iterator[None]:
@@ -276,8 +480,6 @@ class Manager(ManagerBase):
         torchft requests the quorum with the step of whichever rank calls last. If that rank is up to date, a rank that
         is behind never heals.
         """
-        if self._view.quorum_future is not None:
-            self.wait_quorum()
         quorum, may_heal = self.last_quorum, self._may_heal
         self._may_heal = False  # check once per quorum, because a commit advances the step
         if quorum is None or not may_heal or self.errored() is not None:

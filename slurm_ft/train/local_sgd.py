@@ -11,7 +11,8 @@ member of the failed ones, and replicas that are behind then heal. LocalSGD with
 check: it averages whole weights, so differences do not last.
 
 A restarted replica without state synchronizes, and thereby heals, after one training step. With torchft's classes, its
-peers would wait while it trains an interval that the heal discards.
+peers would wait while it trains an interval that the heal discards. It fetches its state between two sync steps of its
+peers (catch_up/), and is left out of the average that heals it.
 
 A program that slurm-ft starts also gets these classes when it imports from torchft.local_sgd.
 """
@@ -28,9 +29,10 @@ from torchft import local_sgd as upstream  # this form works while torchft.local
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.train.catch_up.interval import Interval
 from slurm_ft.train.ft import Manager
 from slurm_ft.train.patches import torchft as torchft_patches
-from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, SyncView
+from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, SyncView, fragments
 from slurm_ft.train.progress import report_retry
 from slurm_ft.train.shards import local
 
@@ -49,6 +51,7 @@ def retry_failed_syncs(sync: Any) -> None:
     manager = SyncView(sync).manager
     if not isinstance(manager, Manager):
         raise TypeError(f"{type(sync).__name__} needs a slurm_ft.train.ft.Manager, not {type(manager)!r}")
+    manager.train_in_intervals(Interval(sync))
     torchft_patches.set_sync_hook(sync, _RetryingHook(sync).after_step)
 
 
@@ -133,6 +136,10 @@ class _RetryingHook:
         torchft_patches.on_local_weights_discarded(sync, self._keep_uncommitted)
 
     def after_step(self, *hook_args: Any) -> None:
+        with self._sync.manager.local_step():
+            self._step_with_retries(*hook_args)
+
+    def _step_with_retries(self, *hook_args: Any) -> None:
         manager = self._sync.manager
         view, syncs_before = ManagerView(manager), manager.syncs
         self._hook(*hook_args)
@@ -153,6 +160,8 @@ class _RetryingHook:
         elif manager.syncs > syncs_before:
             manager.required_members |= manager.members
             view.commit_failures = failures
+            if fragments(self._sync.target):  # DiLoCo has rolled back, and all replicas train the interval again
+                manager.contributes = True
 
     def _keep_uncommitted(self, fragment: FragmentView, weights: dict[str, torch.Tensor]) -> None:
         self._uncommitted = None if self._sync.manager.committed else (fragment, weights)

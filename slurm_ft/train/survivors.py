@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any
 
-from slurm_ft.train.connections import open_connections, shut_down
+from slurm_ft.train.connections import bytes_moved, open_connections, shut_down
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
 
@@ -105,6 +105,10 @@ class WatchedManager:
                 shut_down(frozenset(open_connections()) - self._preexisting)
             threading.Event().wait(POLL_INTERVAL)
 
+    def traffic(self) -> int:
+        """Returns the bytes that have moved over the process group's TCP connections."""
+        return bytes_moved(self._connections)
+
     def abort(self) -> None:
         """Aborts the current process group unconditionally."""
         with self._lock:
@@ -180,6 +184,11 @@ def abort_all() -> int:
     for item in watched:
         item.abort()
     return len(watched)
+
+
+def waiting_since() -> float | None:
+    """Returns when this rank made its pending quorum request (time.monotonic()), or None if there is none."""
+    return min(filter(None, (watched.requested_at for watched in list(_managers.values()))), default=None)
 
 
 def _report_slow_quorums(report: Report) -> None:

@@ -66,7 +66,7 @@ def donor_survives_a_killed_receiver() -> None:
         time.sleep(0.01)
     began = time.monotonic()
     donor.disallow_checkpoint()
-    assert time.monotonic() - began < donor._stall * 2
+    assert time.monotonic() - began < donor.stall * 2
     fabric.Target.put = put  # type: ignore[method-assign]
     arrives(donor, make(backend=BACKEND))
 

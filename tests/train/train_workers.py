@@ -757,7 +757,7 @@ def starts() -> None:
         lighthouse.fetch_status = lambda url: lighthouse.Status(
             {"replica_1:old": 3}, {**beats, "replica_1:old": now - last_heartbeat()}
         )
-        return titan_trainer.Trainer._probe_peers(SimpleNamespace(info=info, config=config)), now
+        return titan_trainer.Trainer._probe_peers(SimpleNamespace(info=info, config=config), None), now
 
     dead = start(lambda: -0.01)
     assert dead[0] == "together" and dead[1] < lighthouse.MAX_HEARTBEAT_AGE + titan_trainer.POLL_SECONDS

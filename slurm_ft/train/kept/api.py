@@ -134,7 +134,7 @@ class Kept:
         self._live: LiveStore | None = None
         self._snapshots: SnapshotStore | None = None
         self._reasons: list[str] = []
-        self._transport: Any = None
+        self._watched: ManagerView | None = None
         self.count = 0
         """The number of completed training steps, including those of a checkpoint that the script has loaded."""
         if modes:
@@ -171,7 +171,7 @@ class Kept:
 
     def watch(self, manager: Any) -> None:
         """Marks the state as inconsistent whenever the torchft Manager `manager` starts to heal this rank."""
-        self._transport = ManagerView(manager).transport
+        self._watched = ManagerView(manager)
         before_heal(manager, self.begin)
 
     def restore(self, newer_than: int = -1) -> Restored:
@@ -260,7 +260,8 @@ class Kept:
             snapshot: Take a snapshot even if none is due.
         """
         self.count = step
-        if not self.active or getattr(self._transport, "torn", False) or self.in_flight():
+        torn = self._watched is not None and getattr(self._watched.transport, "torn", False)
+        if not self.active or torn or self.in_flight():
             return
         try:
             tensors = self._sources.tensors()

@@ -157,6 +157,18 @@ PATCHES = {
         reason="Stops waiting for a collective once its process group is aborted.",
         without="a partly sent collective blocks until the process group timeout",
     ),
+    "deferred_server": Patch(
+        package="torchft",
+        target="manager.ManagerServer and manager.ManagerClient",
+        reason="Holds back the heartbeats of a restarted replica until it is ready to join a quorum.",
+        without="healthy replicas wait while a restarted one loads, compiles and fetches its state",
+    ),
+    "progress_timeout": Patch(
+        package="torchft",
+        target="the process group's _wrap_work, _opts_hook and _run_context",
+        reason="Replaces the fixed timeout of a collective with a limit on the time without progress.",
+        without="a slow replica or a long state transfer can fail every sync step",
+    ),
     "ddp_hook": Patch(
         package="torchft",
         target="DistributedDataParallel._comm_hook",

@@ -9,6 +9,7 @@ import sys
 import urllib.parse
 import uuid
 from collections.abc import Callable, Iterator, Mapping
+from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
@@ -95,6 +96,29 @@ def wrap_work(group: Any, wrapper: Callable[[Any], Any]) -> None:
     replace(group, "_wrap_work", lambda work, _: wrapper(work))
 
 
+@applying("progress_timeout")
+def replace_timeouts(
+    group: Any, gloo: bool, timeout: timedelta, launch: Callable[[], Any], track: Callable[[Any], None]
+) -> None:
+    """Removes the timers from a process group's collectives, and gives those of gloo this `timeout`.
+
+    Each collective starts inside the context `launch()`, and `track` receives its Work.
+    """
+
+    @wrap(group, "_wrap_work")
+    def wrap_work(original: Any, work: Any, options: Any) -> Any:
+        track(work)
+        return original(work, options) if gloo else work
+
+    @wrap(group, "_opts_hook")
+    def with_timeout(original: Any, options: Any) -> Any:
+        if gloo and getattr(options, "timeout", timeout) < timedelta(0):  # negative means the group's timeout
+            options.timeout = timeout
+        return original(options)
+
+    replace(group, "_run_context", launch)
+
+
 @applying("http_address")
 def patch_http_address(module: Any, host: Callable[[], str]) -> None:
     """Makes HTTPTransport advertise `host()`. `module` is torchft.checkpointing.http_transport."""
@@ -132,6 +156,8 @@ def before_heal(manager: Any, callback: Callable[[], None]) -> None:
     """Calls `callback()` before a Manager receives a peer's state, which may be in place, and before it applies it."""
     call_before(manager._checkpoint_transport, "recv_checkpoint", callback)
     call_before(manager, "_apply_pending_state_dict", callback)
+    if hasattr(manager, "before_prefetch"):
+        call_before(manager, "before_prefetch", callback)
 
 
 @applying("state_writes")

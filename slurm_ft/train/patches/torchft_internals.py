@@ -43,6 +43,9 @@ class ManagerView(_View):
     process_group = _Attribute[Any]("_pg")
     quorum_future = _Attribute[Any]("_quorum_future")
     quorum_id = _Attribute[int]("_quorum_id")
+    participants = _Attribute[int]("_participating_replica_world_size")
+    rank = _Attribute[int]("_group_rank")
+    store = _Attribute[Any]("_store")
     ranks_per_replica = _Attribute[int]("_group_world_size")
     transport = _Attribute[Any]("_checkpoint_transport")
     use_async_quorum = _Attribute[bool]("_use_async_quorum")
@@ -77,6 +80,9 @@ class SyncView(_View):
     """The private attributes of a DiLoCo or LocalSGD."""
 
     manager = _Attribute[Any]("_manager")
+    inner_optimizer = _Attribute[Any]("_local_optimizer")
+    model = _Attribute[Any]("_model")
+    """LocalSGD only."""
     interval = _Attribute[int]("_sync_every")
     """Training steps between two sync steps."""
     local_step = _Attribute[int]("_local_step")

@@ -4,19 +4,11 @@ from __future__ import annotations
 
 import json
 import logging
-from pathlib import Path
 
+from slurm_ft.train.session import session_id
 from slurm_ft.train.titan.rank_info import RankInfo
 
 logger = logging.getLogger(__name__)
-
-
-def _session(run: Path) -> str:
-    """Returns the ID of the run's current session, or "" if the run folder has none."""
-    try:
-        return str(json.loads((run / "session.json").read_text(encoding="utf-8"))["id"])
-    except (OSError, ValueError, KeyError, TypeError):
-        return ""
 
 
 def mark_finished(info: RankInfo, steps: int) -> None:
@@ -28,7 +20,7 @@ def mark_finished(info: RankInfo, steps: int) -> None:
         return
     file = info.folder / "finished.json"
     temporary = file.with_name(f"finished.{info.replica}.tmp")
-    marker = {"steps": steps, "replica": info.replica, "session": _session(info.run)}
+    marker = {"steps": steps, "replica": info.replica, "session": session_id(info.run)}
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         temporary.write_text(json.dumps(marker) + "\n", encoding="utf-8")
@@ -46,6 +38,6 @@ def is_finished(info: RankInfo, steps: int) -> bool:
         return False
     try:
         marker = json.loads((info.folder / "finished.json").read_text(encoding="utf-8"))
-        return bool(marker["steps"] >= steps and marker["session"] == _session(info.run))
+        return bool(marker["steps"] >= steps and marker["session"] == session_id(info.run))
     except (OSError, ValueError, KeyError, TypeError):
         return False

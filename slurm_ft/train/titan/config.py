@@ -150,6 +150,9 @@ def _tolerance(config: Any, info: RankInfo) -> FTManager.Config:
     )
     if tolerance.min_replica_size == 1:
         tolerance.min_replica_size = info.min_replicas
+    if not isinstance(given, FTManager.Config):  # torchtitan's configs have 10 s, which suits no real model
+        timeout = FTManager.Config().process_group_timeout_ms
+        tolerance.process_group_timeout_ms = max(timeout, tolerance.process_group_timeout_ms)
     return tolerance
 
 

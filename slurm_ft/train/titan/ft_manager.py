@@ -15,6 +15,7 @@ from torchtitan.experiments.torchft.config.job_config import FaultTolerance
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train import ft, survivors
+from slurm_ft.train.address import state_address
 from slurm_ft.train.patches.torchtitan_bases import FTManagerBase
 from slurm_ft.train.titan.sync import SyncManager
 
@@ -33,8 +34,12 @@ class FTManager(FTManagerBase):
         )
         """Seconds to wait for a quorum. Must exceed one sync interval, because a joining replica waits that long for
         its peers. Defaults to the run's value, or 120."""
-        timeout_s: float = 60.0
-        """Seconds to wait for a peer's state or for a commit vote. Must exceed the process group timeout."""
+        timeout_s: float = field(default_factory=lambda: survivors.default_timeouts().get("timeout", 90.0))
+        """Seconds to wait for a donor to serve its state."""
+        process_group_timeout_ms: int = field(
+            default_factory=lambda: round(1000 * survivors.default_timeouts().get("process_group", 60.0))
+        )
+        """Milliseconds for which a collective between replicas may make no progress."""
         heartbeat_interval_ms: int = 100
         gather_s: float = 20.0
         """Seconds to wait for all replicas when the run starts, so that none trains its first interval alone. A replica
@@ -71,7 +76,7 @@ class FTManager(FTManagerBase):
             connect_timeout=timedelta(seconds=connect),
             heartbeat_interval=timedelta(milliseconds=config.heartbeat_interval_ms),
             hostname=address,
-            checkpoint_transport=ft.PeerTransport(timeout, host=address),
+            checkpoint_transport=ft.PeerTransport(timeout, host=state_address(os.environ)),
             replica_id=f"replica_{config.replica_id}",
         )
         manager.receive_in_place()

@@ -22,6 +22,7 @@ from slurm_ft.train.local_sgd import retry_failed_syncs
 from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.patches.torchtitan import after_backward, hook_optimizers
+from slurm_ft.train.progress import report
 from slurm_ft.train.shards import local, module_buffers, parameters_of
 from slurm_ft.train.transport.wire import transport_key
 
@@ -41,13 +42,9 @@ class SyncManager(ft.Manager):
         self._trainer, self._key = trainer, transport_key()
         self.register_state_dict_fn("data", trainer.dataloader.load_state_dict, trainer.dataloader.state_dict)
 
-    def allreduce(self, tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
-        """As torchft's, but the average of an interval leaves out the replicas that were just healed. They hold a copy
-        of their donor's work, which would count twice."""
-        quorum = self.last_quorum
-        if self._trainer.config.fault_tolerance.semi_sync_method and quorum.max_world_size < quorum.replica_world_size:
-            tensor.detach().mul_(0 if quorum.heal else quorum.replica_world_size / quorum.max_world_size)
-        return super().allreduce(tensor, *args, **kwargs)
+    def on_healed(self) -> None:
+        super().on_healed()
+        report(self._trainer.step)  # attributes the next commit to the donor's training step
 
     def sum_across_replicas(self, tensor: torch.Tensor) -> torch.Tensor:
         """Sums `tensor` over the replicas, in place. A failure makes the next vote fail."""

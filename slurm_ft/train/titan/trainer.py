@@ -32,6 +32,7 @@ from torchtitan.trainer import Trainer as StockTrainer
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train import lighthouse
+from slurm_ft.train.ft import TornStateError
 from slurm_ft.train.patches.datasets import patch_streaming_state
 from slurm_ft.train.patches.torch import accept_microbatches
 from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
@@ -221,15 +222,18 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         is `over`. Rank 0 decides for all ranks."""
         if self.manager is None:
             return "together"
-        start, _, step = self.from_rank_0(self._probe_peers).partition(" ")
+        peer_step = self.manager.peer_step()
+        start, _, step = self.from_rank_0(lambda: self._probe_peers(peer_step)).partition(" ")
         self._peer_sync_step = int(step or 0)
         return start
 
-    def _probe_peers(self) -> str:
+    def _probe_peers(self, peer_step: int | None) -> str:
         began = time.monotonic()
         while True:
             if is_finished(self.info, self.config.training.steps):
                 return "over"
+            if peer_step is not None:
+                return f"late {peer_step}"
             elapsed = time.monotonic() - began
             status = lighthouse.fetch_status(lighthouse.configured_url())
             if status is None:
@@ -361,6 +365,11 @@ class Trainer(StockTrainer):  # type: ignore[misc]
             except DataloaderExhaustedError:
                 hint = "give it more data, or set dataloader.infinite"
                 raise UsageError(f"the dataset has no batch for step {self.step}", hint) from None
+            except TornStateError:
+                if not is_finished(self.info, self.config.training.steps):
+                    raise
+                logger.info("another replica has finished the run during this one's state transfer")
+                return False
             if self._finish_step():
                 if self._peers_finished():
                     logger.info("another replica has finished the run; this one stops at step %d", self.step)

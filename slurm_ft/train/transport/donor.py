@@ -7,7 +7,9 @@ import logging
 import socket
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
 from slurm_ft.native.errors import NativeError
@@ -30,6 +32,8 @@ class ServedState:
     step: int
     skeleton: Skeleton
     data: ChunkedTensors
+    shared: ServedState | None = None
+    """The same state without its local tensors."""
     digests: dict[int, bytes] = field(default_factory=dict)
     senders: dict[str, Sender] = field(default_factory=dict)
     opening: threading.Lock = field(default_factory=threading.Lock)
@@ -44,6 +48,8 @@ class ServedState:
     def close(self) -> None:
         for sender in self.senders.values():
             sender.close()
+        if self.shared is not None:
+            self.shared.close()
 
     def digest(self, chunk: int, buffers: list[memoryview]) -> bytes:
         cached = self.digests.get(chunk)
@@ -52,18 +58,27 @@ class ServedState:
         return cached
 
 
+def _disconnect(connection: wire.Connection) -> None:
+    with contextlib.suppress(OSError):
+        connection.stream.shutdown(socket.SHUT_RDWR)
+
+
 class Donor:
     """Listens on an ephemeral port on all interfaces until `close`, with one thread per connection.
 
     Between `allow` and `disallow` it reads the tensors in place. `disallow` disconnects receivers that make no progress
-    for `stall` seconds, so a hung receiver delays its donor by at most that long.
+    for `stall` seconds, so a hung receiver delays its donor by at most that long. An offer is served
+    beside that state, and never delays the donor.
     """
 
     def __init__(self, key: bytes, timeout: float, stall: float, host: str) -> None:
         self._key, self._timeout, self._stall, self._host = key, timeout, stall, host
         self._changed = threading.Condition()
         self._served: ServedState | None = None
-        self._readers: dict[wire.Connection, float] = {}
+        self._offers: dict[str, ServedState] = {}
+        self._readers: dict[wire.Connection, str] = {}  # the offer that each one reads, or "" for `_served`
+        self._offer_read_at = -inf
+        self.on_query: Callable[[dict[str, Any]], dict[str, Any]] = lambda _: {}
         self._unauthenticated = 0
         self._closed = False
         family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
@@ -82,19 +97,38 @@ class Donor:
         """Stops serving. Returns when all receivers have finished or were disconnected."""
         with self._changed:
             served, self._served = self._served, None
-            while self._readers:
-                oldest = min(self._readers.values())
-                if not self._changed.wait(max(oldest + self._stall - time.monotonic(), 0.01)):
-                    self._disconnect_stalled(time.monotonic() - self._stall)
+            while readers := self._readers_of(""):
+                oldest = min(readers, key=lambda connection: connection.active_at)
+                if time.monotonic() - oldest.active_at > self._stall:
+                    logger.warning("disconnecting a peer that has fetched no data for %g s", self._stall)
+                    _disconnect(oldest)
+                self._changed.wait(max(oldest.active_at + self._stall - time.monotonic(), 0.1))
         if served is not None:
             served.close()
 
-    def _disconnect_stalled(self, before: float) -> None:
-        for connection, last_progress in list(self._readers.items()):
-            if last_progress <= before:
-                logger.warning("disconnecting a peer that has fetched no data for %g s", self._stall)
-                with contextlib.suppress(OSError):
-                    connection.stream.shutdown(socket.SHUT_RDWR)
+    def _readers_of(self, offer: str) -> list[wire.Connection]:
+        return [connection for connection, name in self._readers.items() if name == offer]
+
+    def offer(self, name: str, served: ServedState) -> None:
+        with self._changed:
+            self._offers[name] = served
+            self._changed.notify_all()
+
+    def withdraw(self, name: str) -> None:
+        """Stops serving an offer, and disconnects its receivers."""
+        with self._changed:
+            served = self._offers.pop(name, None)
+            for connection in self._readers_of(name):
+                _disconnect(connection)
+            self._changed.wait_for(lambda: not self._readers_of(name))
+        if served is not None:
+            served.close()
+
+    @property
+    def offer_read_at(self) -> float:
+        """When a peer last read an offer (time.monotonic())."""
+        with self._changed:
+            return time.monotonic() if any(self._readers.values()) else self._offer_read_at
 
     def close(self) -> None:
         self._closed = True
@@ -102,6 +136,8 @@ class Donor:
         with contextlib.suppress(OSError):
             self._server.shutdown(socket.SHUT_RDWR)
         self._server.close()
+        for name in list(self._offers):
+            self.withdraw(name)
         with self._changed:
             served, self._served = self._served, None
             self._changed.notify_all()
@@ -131,7 +167,7 @@ class Donor:
             try:
                 try:
                     wire.server_handshake(connection, self._key)
-                    connection.deadline = time.monotonic() + self._timeout
+                    connection.deadline = inf
                     request = connection.receive_message()
                 finally:
                     with self._changed:
@@ -143,36 +179,42 @@ class Donor:
                 logger.debug("a peer's connection ended: %s", error)
 
     def _handle_request(self, connection: wire.Connection, request: dict[str, Any]) -> None:
+        if "query" in request:
+            connection.send_message(self.on_query(request["query"]))
+            return
         try:
             step, seconds = int(request["step"]), float(request["seconds"])
         except (KeyError, TypeError, ValueError):
             raise Refused(f"malformed request: {str(request)[:100]}") from None
-        served = self._wait_for_state(connection, step, min(seconds, self._timeout))
+        served = self._wait_for_state(connection, str(request.get("offer", "")), step, min(seconds, self._timeout))
         if not isinstance(served, ServedState):
             connection.send_message({"ok": False, "why": served})
             return
+        if request.get("shared") and served.shared is not None:
+            served = served.shared
         try:
             response = {"ok": True, "skeleton": served.skeleton, "chunk_bytes": served.data.chunk_bytes}
             connection.send_message(response if request.get("skeleton") else {"ok": True})
             self._send_chunks(connection, served)
         finally:
             with self._changed:
-                self._readers.pop(connection, None)
+                if self._readers.pop(connection):
+                    self._offer_read_at = time.monotonic()
                 self._changed.notify_all()
 
-    def _wait_for_state(self, connection: wire.Connection, step: int, seconds: float) -> ServedState | str:
+    def _wait_for_state(self, connection: wire.Connection, offer: str, step: int, seconds: float) -> ServedState | str:
         """Waits up to `seconds` for the state of `step`. Returns the state, or an error message."""
         deadline = time.monotonic() + seconds
         with self._changed:
-            while self._served is None:
+            while (served := self._offers.get(offer) if offer else self._served) is None:
                 remaining = deadline - time.monotonic()
                 if self._closed or remaining <= 0:
                     return f"the donor did not reach sync step {step} in time"
                 self._changed.wait(remaining)
-            if self._served.step != step:
-                return f"the donor is at sync step {self._served.step}, not {step}"
-            self._readers[connection] = time.monotonic()
-            return self._served
+            if served.step != step:
+                return f"the donor is at sync step {served.step}, not {step}"
+            self._readers[connection], connection.active_at = offer, time.monotonic()
+            return served
 
     def _send_chunks(self, connection: wire.Connection, served: ServedState) -> None:
         target: Target | None = None
@@ -185,7 +227,8 @@ class Donor:
                 target = self._connect_fabric(connection.receive_message(), served)
                 continue
             buffers = served.data.buffers(chunk)
-            checksum = served.digest(chunk, buffers)
+            # The tensors of an offer may change, such as buffers in a forward pass.
+            checksum = digest(buffers) if self._readers[connection] else served.digest(chunk, buffers)
             if receiver_checksum == checksum:
                 connection.send([wire.CHUNK.pack(wire.SAME, 0, checksum)])
             elif target is not None and self._put(target, chunk):
@@ -194,7 +237,6 @@ class Donor:
                 target = None
                 size = sum(map(len, buffers))
                 connection.send([wire.CHUNK.pack(wire.SENT, size, checksum), *buffers])
-            self._readers[connection] = time.monotonic()
 
     def _connect_fabric(self, invitation: dict[str, Any], served: ServedState) -> Target | None:
         try:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, TypeVar
 
@@ -14,11 +16,12 @@ from torchft.checkpointing.transport import CheckpointTransport
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.train import progress, survivors
 from slurm_ft.train.address import url_host
 from slurm_ft.train.transport.chunks import CHUNK_BYTES, ChunkedTensors
 from slurm_ft.train.transport.donor import Donor, ServedState
 from slurm_ft.train.transport.fabric import expose_memory
-from slurm_ft.train.transport.receiver import Fetch, PartialState
+from slurm_ft.train.transport.receiver import Address, Fetch, PartialState, connect
 from slurm_ft.train.transport.skeleton import flatten
 from slurm_ft.train.transport.wire import TransportError, transport_key
 
@@ -28,6 +31,7 @@ CONNECTIONS = max(2, min(4, len(os.sched_getaffinity(0))))
 """Two connections were fastest over loopback on 2 cores. A real network needs several streams to reach its
 bandwidth."""
 STALL_SECONDS = 10.0
+QUERY_SECONDS = 3.0
 
 
 def parse_address(metadata: str) -> tuple[str, int]:
@@ -39,15 +43,25 @@ def parse_address(metadata: str) -> tuple[str, int]:
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
+@dataclass
+class _Totals:
+    """The transfers that make up one heal, including prefetches."""
+
+    bytes: int = 0
+    put: int = 0
+    seconds: float = 0.0
+    donors: set[Address] = field(default_factory=set)
+
+
 class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
     """Sends this rank's state to healing peers, and receives theirs. Pass it as a Manager's `checkpoint_transport`.
 
     Args:
-        timeout: How long the donor serves one connection.
+        timeout: How long a receiver may wait for this rank to reach the requested step.
         host: The name or address at which peers reach this node. Defaults to the hostname.
         key: The shared secret. Defaults to a key derived from the run's secret.
         connections: The number of parallel connections for receiving.
-        stall: Seconds without data after which a connection counts as broken.
+        stall: Seconds without data after which a connection counts as broken. Defaults to the run's setting.
         into: A function that returns this rank's state. Tensors with matching path, shape and dtype are received in
             place.
         chunk_bytes: The size of the chunks that this rank sends.
@@ -61,6 +75,10 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         asked_while_torn: Whether a peer has requested this rank's state while it was torn.
         bytes_received: The tensor bytes received in the last transfer.
         bytes_put: The part of `bytes_received` that arrived over libfabric.
+        local_tensors: A function that returns the tensors which differ between replicas (catch_up/interval.py).
+        has_local_state: Whether this rank already has those, so that a heal leaves them out.
+        trusted: Whether to load any pickled value from an authenticated donor, rather than safe types only.
+        before_receive: A function that the next `recv_checkpoint` calls first.
 
     Raises:
         UsageError: There is no secret, or the backend is unknown.
@@ -85,7 +103,14 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self._key = transport_key(os.environ) if key is None else key
         host = host or socket.gethostname()
         self._node, self._host = host, url_host(host)
-        self._connections, self._stall, self._chunk_bytes = connections, stall, chunk_bytes
+        if stall is STALL_SECONDS:
+            stall = survivors.default_timeouts().get("transfer", stall)
+        self._connections, self.stall, self._chunk_bytes = connections, stall, chunk_bytes
+        self.local_tensors: Callable[[], list[Any]] = list
+        self.has_local_state = self.trusted = False
+        self.before_receive: Callable[[], None] | None = None
+        self._running: Fetch | None = None
+        self._totals = _Totals()
         self.into = into
         self.torn = False
         self.asked_while_torn = False
@@ -112,8 +137,14 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         if self.torn:
             self.asked_while_torn = True
             raise TransportError("cannot send this rank's state: a failed transfer has partly overwritten it")
-        skeleton, tensors = flatten(state_dict)
-        self._donor.allow(ServedState(step, skeleton, ChunkedTensors(tensors, self._chunk_bytes)))
+        served = self._serve(step, state_dict, [])
+        if local := self.local_tensors():
+            served.shared = self._serve(step, state_dict, local)
+        self._donor.allow(served)
+
+    def _serve(self, step: int, state: Any, omit: list[Any]) -> ServedState:
+        skeleton, tensors = flatten(state, omit)
+        return ServedState(step, skeleton, ChunkedTensors(tensors, self._chunk_bytes))
 
     def disallow_checkpoint(self) -> None:
         """Stops serving the state, and waits until no peer is reading it."""
@@ -126,30 +157,90 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
             src_rank: Unused.
             metadata: The donor's `metadata()`.
             step: The sync step to fetch.
-            timeout: The time limit for the whole transfer.
+            timeout: How long to wait for the donor to reach `step`. The transfer itself ends only if it stalls.
 
         Returns:
             The donor's state.
 
         Raises:
-            TimeoutError: The transfer took longer than `timeout`.
+            TimeoutError: The donor did not respond within `timeout`.
             TransportError: The donor is unreachable, has another step or secret, or sent a state that cannot be
                 decoded.
         """
-        deadline = time.monotonic() + timeout.total_seconds()
-        expose = functools.partial(expose_memory, self._backend, self._node)
-        fetch = Fetch(parse_address(metadata), self._key, step, deadline, self._stall, self._partial, expose)
+        began = time.monotonic()
+        first, self.before_receive = self.before_receive, None
+        if first is not None:
+            first()
         own = self.into() if self.into is not None else None
-        try:
-            state: T = fetch.run(own, self._connections)
-        except BaseException:
-            self.torn = self.torn or (own is not None and fetch.wrote)
-            raise
-        finally:
-            self._partial = fetch.partial
-            self.bytes_received, self.bytes_put = fetch.bytes_received, fetch.bytes_put
-        self.torn = False
+        request = {"step": step, "shared": self.has_local_state}
+        state: T = self._fetch([metadata], request, timeout.total_seconds(), own)
+        self.torn, self._partial = False, None
+        self._report(time.monotonic() - began)
         return state
+
+    def _fetch(self, donors: Sequence[str], request: dict[str, Any], wait: float, own: Any) -> Any:
+        began, addresses = time.monotonic(), [parse_address(donor) for donor in donors]
+        expose = functools.partial(expose_memory, self._backend, self._node)
+        fetch = self._running = Fetch(addresses, self._key, request, began + wait, self.stall, self._partial, expose)
+        try:
+            return fetch.run(own, self._connections, self.trusted)
+        finally:
+            self.torn = self.torn or (own is not None and fetch.wrote)
+            self._partial, self._running = fetch.partial, None
+            self.bytes_received, self.bytes_put = fetch.bytes_received, fetch.bytes_put
+            self._totals.bytes += fetch.bytes_received
+            self._totals.put += fetch.bytes_put
+            self._totals.seconds += time.monotonic() - began
+            self._totals.donors |= fetch.sources
+
+    def _report(self, paused: float) -> None:
+        totals, self._totals = self._totals, _Totals()
+        if channel := progress.channel():
+            channel.send(
+                "transfer",
+                bytes=totals.bytes,
+                seconds=totals.seconds,
+                paused=min(paused, totals.seconds),
+                transport="fabric" if totals.put else "tcp",
+                donors=len(totals.donors),
+                address=self._node,
+            )
+
+    @property
+    def receiving(self) -> bool:
+        """Whether a transfer to this rank is under way. One that stalls ends by itself."""
+        fetch = self._running
+        return fetch is not None and fetch.started
+
+    # -- outside the quorum (slurm_ft/train/catch_up)
+
+    def offer(self, name: str, step: int, state: Any) -> None:
+        """Serves a state in place, without its local tensors, until `withdraw(name)`."""
+        self._donor.offer(name, self._serve(step, state, self.local_tensors()))
+
+    def withdraw(self, name: str) -> None:
+        """Stops serving the offer `name`, and disconnects the peers that read it."""
+        self._donor.withdraw(name)
+
+    @property
+    def offer_read_at(self) -> float:
+        """When a peer last read one of this rank's offers (time.monotonic())."""
+        return self._donor.offer_read_at
+
+    def prefetch(self, donors: Sequence[str], name: str, step: int, own: Any) -> Any:
+        """Fetches and returns an offer, into the tensors of `own`. The next transfer keeps the chunks that match."""
+        return self._fetch(donors, {"step": step, "offer": name}, QUERY_SECONDS, own)
+
+    def answer_queries(self, handler: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+        """Sets the function that responds to a peer's `query`. It runs in another thread."""
+        self._donor.on_query = handler
+
+    def query(self, peer: str, request: dict[str, Any]) -> dict[str, Any]:
+        """Sends a request to the peer with this `metadata()`, and returns its response."""
+        address, deadline = parse_address(peer), time.monotonic() + self.stall
+        with contextlib.closing(connect(address, self._key, deadline, QUERY_SECONDS)) as connection:
+            connection.send_message({"query": request})
+            return connection.receive_message()
 
     def shutdown(self, wait: bool = True) -> None:
         """Closes the listening port. Open connections end when their receivers disconnect. `wait` is ignored."""

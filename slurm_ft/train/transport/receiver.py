@@ -1,4 +1,4 @@
-"""Fetches a state from a donor over several connections.
+"""Fetches a state from one or more donors over several connections.
 
 Each connection has a thread that takes missing chunks from a shared queue and pipelines its requests. A chunk counts
 once its checksum matches. If a connection breaks, the thread returns its chunks to the queue and reconnects.
@@ -11,8 +11,9 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
 from slurm_ft.train.transport import wire
@@ -26,13 +27,33 @@ PIPELINE_DEPTH = 16
 MAX_TRIES = 3
 """Consecutive connections without a received chunk after which the donor counts as lost."""
 RETRY_DELAY = 0.1
+Address = tuple[str, int]
 
 
-def layout(node: Any) -> Any:
-    """Returns a skeleton without its plain values. It is equal for states with the same tensor structure."""
-    if isinstance(node, dict):
-        return {key: layout(item) for key, item in node.items() if key not in ("v", "b", "p", "spec")}
-    return [layout(item) for item in node] if isinstance(node, list) else node
+def layout(tensors: list[Any]) -> list[tuple[Any, ...]]:
+    """Returns a value that is equal for states whose chunks correspond."""
+    return [(tensor.dtype, tensor.shape, tensor.device) for tensor in tensors]
+
+
+def connect(donor: Address, key: bytes, deadline: float, stall: float) -> wire.Connection:
+    """Returns an authenticated connection. Raises PeerGone, Refused, or TimeoutError at `deadline`."""
+    remaining = deadline - time.monotonic()
+    if remaining <= 0:
+        raise TimeoutError("connecting to the donor timed out")
+    try:
+        stream = socket.create_connection(donor, timeout=min(remaining, stall))
+    except OSError as error:
+        raise PeerGone(f"the donor cannot be reached: {error}") from None
+    connection = wire.Connection(stream, min(deadline, time.monotonic() + wire.HANDSHAKE_SECONDS), stall)
+    try:
+        wire.client_handshake(connection, key)
+    except BaseException as error:
+        connection.close()
+        if isinstance(error, TimeoutError) and time.monotonic() < deadline:
+            raise PeerGone("the handshake with the donor timed out") from None
+        raise
+    connection.deadline = inf
+    return connection
 
 
 @dataclass
@@ -43,26 +64,35 @@ class PartialState:
     data: ChunkedTensors
     tensors: list[Any]
     chunks: set[int] = field(default_factory=set)
+    unverified: set[int] = field(default_factory=set)
+    """Chunks from earlier transfers. They are kept if their checksums match the donor's."""
 
 
 class Fetch:
-    """Receives one state from one donor.
+    """Receives one state, striped over `donors`. The first one describes the state; the others are optional.
 
-    `partial` is what an earlier, failed transfer has received. `expose` optionally opens the target tensors to
+    `request` selects the state (see wire.py). The donor must have it by `deadline`; after that, only `stall` seconds
+    without data end the transfer.
+
+    `partial` is what an earlier transfer has received. `expose` optionally opens the target tensors to
     libfabric writes.
     """
 
     def __init__(
         self,
-        address: tuple[str, int],
+        donors: Sequence[Address],
         key: bytes,
-        step: int,
+        request: Mapping[str, Any],
         deadline: float,
         stall: float,
         partial: PartialState | None,
         expose: Callable[[ChunkedTensors], ExposedMemory | None] | None = None,
     ) -> None:
-        self._address, self._key, self._step = address, key, step
+        self._donors, self._key, self._request = donors, key, request
+        self.sources: set[Address] = set()
+        """The donors that have delivered chunks."""
+        self.started = self._ending = False
+        self._depth = PIPELINE_DEPTH
         self._deadline, self._stall = deadline, stall
         self._expose = expose
         self._exposed: ExposedMemory | None = None
@@ -76,29 +106,14 @@ class Fetch:
         self._failure: Exception | None = None
         self._refusal: Refused | None = None
 
-    def _connect(self, with_skeleton: bool) -> tuple[wire.Connection, dict[str, Any]]:
-        remaining = self._deadline - time.monotonic()
-        if remaining <= 0:
-            raise TimeoutError("the state transfer timed out")
+    def _connect(self, donor: Address, first: bool) -> tuple[wire.Connection, dict[str, Any]]:
+        """Only the `first` connection gets the skeleton, and waits for the donor to reach the step."""
+        deadline = self._deadline if first else inf
+        connection = connect(donor, self._key, deadline, self._stall)
         try:
-            stream = socket.create_connection(self._address, timeout=min(remaining, self._stall))
-        except OSError as error:
-            raise PeerGone(f"the donor cannot be reached: {error}") from None
-        connection = wire.Connection(
-            stream, min(self._deadline, time.monotonic() + wire.HANDSHAKE_SECONDS), self._stall
-        )
-        try:
-            try:
-                wire.client_handshake(connection, self._key)
-            except TimeoutError:
-                if time.monotonic() >= self._deadline:
-                    raise
-                raise PeerGone("the handshake with the donor timed out") from None
-            connection.deadline = self._deadline
-            # Only the first connection waits for the donor to reach this step. Later ones succeed at once or never.
-            remaining = max(self._deadline - time.monotonic(), 0.0) if with_skeleton else 0.0
-            connection.send_message({"step": self._step, "seconds": remaining, "skeleton": with_skeleton})
-            connection.stall = max(remaining, self._stall)
+            seconds = max(deadline - time.monotonic(), 0.0) if first else 0.0
+            connection.send_message({**self._request, "seconds": seconds, "skeleton": first})
+            connection.stall = seconds + self._stall
             response = connection.receive_message()
             connection.stall = self._stall
         except BaseException:
@@ -109,63 +124,68 @@ class Fetch:
             raise Refused(str(response.get("why", "the donor refused")))
         return connection, response
 
-    def run(self, own: Any, connections: int) -> Any:
-        """Returns the state. On TransportError or TimeoutError, `partial` holds the chunks that have arrived."""
+    def run(self, own: Any, connections: int, trusted: bool = False) -> Any:
+        """Returns the state. Afterward `partial` holds the chunks that have arrived, even after an error."""
         connection, response = self._connect_first()
+        self.started = True
         with contextlib.ExitStack() as stack:
             stack.callback(connection.close)
-            state, arrived = self._allocate(response["skeleton"], int(response["chunk_bytes"]), own)
+            state, arrived = self._allocate(response["skeleton"], int(response["chunk_bytes"]), own, trusted)
             stack.callback(self._close_exposed)
-            count = min(connections, max(len(self._missing), 1))
-            workers = [
-                threading.Thread(target=self._run_connection, args=(None,), daemon=True) for _ in range(count - 1)
-            ]
+            count = min(max(connections, len(self._donors)), max(len(self._missing), 1))
+            self._depth = max(1, min(PIPELINE_DEPTH, len(self._missing) // (2 * count)))
+            donors = [self._donors[number % len(self._donors)] for number in range(1, count)]
+            workers = [threading.Thread(target=self._run_connection, args=(donor,), daemon=True) for donor in donors]
             for worker in workers:
                 worker.start()
-            self._run_connection(connection)
+            self._run_connection(self._donors[0], connection)
+            self._ending = True
             for worker in workers:
                 worker.join()
+            self._run_connection(self._donors[0])  # chunks that a lost donor has left
         if len(arrived.chunks) < arrived.data.chunks:
             raise self._failure or self._refusal or PeerGone("lost the connection to the donor")
-        self.partial = None
         return state
 
     def _connect_first(self) -> tuple[wire.Connection, dict[str, Any]]:
         for attempt in range(MAX_TRIES):
             try:
-                return self._connect(with_skeleton=True)
+                return self._connect(self._donors[0], first=True)
             except PeerGone:
                 if attempt == MAX_TRIES - 1:
                     raise
                 time.sleep(RETRY_DELAY)
         raise AssertionError
 
-    def _allocate(self, skeleton: Skeleton, chunk_bytes: int, own: Any) -> tuple[Any, PartialState]:
+    def _allocate(self, skeleton: Skeleton, chunk_bytes: int, own: Any, trusted: bool) -> tuple[Any, PartialState]:
         if chunk_bytes < 1:
             raise TransportError(f"the donor sent an invalid chunk size: {chunk_bytes}")
-        state, tensors = unflatten(skeleton, own)
-        shape, partial = layout(skeleton), self.partial
+        state, tensors = unflatten(skeleton, own, trusted)
+        shape, partial, unverified = layout(tensors), self.partial, set[int]()
         if partial is not None and partial.layout == shape and partial.data.chunk_bytes == chunk_bytes:
             for old, new in zip(partial.tensors, tensors, strict=True):
                 if old.data_ptr() != new.data_ptr():
                     new.set_(old)  # reuse the storage with the received chunks
-            self._checksums = {chunk: digest(partial.data.buffers(chunk)) for chunk in partial.chunks}
-        self.partial = PartialState(shape, ChunkedTensors(tensors, chunk_bytes), tensors)
+            unverified = partial.chunks | partial.unverified
+        self.partial = PartialState(shape, ChunkedTensors(tensors, chunk_bytes), tensors, unverified=unverified)
         self._missing = deque(range(self.partial.data.chunks))
         return state, self.partial
 
-    def _run_connection(self, connection: wire.Connection | None) -> None:
-        failures = 0
+    def _run_connection(self, donor: Address, connection: wire.Connection | None = None) -> None:
+        failures, optional = 0, donor != self._donors[0]
         try:
             while self._missing and self._failure is None:
                 try:
                     if connection is None:
-                        connection, _ = self._connect(with_skeleton=False)
+                        connection, _ = self._connect(donor, first=False)
                     self._offer_fabric(connection)
-                    failures = 0 if self._receive_chunks(connection) else failures
-                except PeerGone:
+                    if self._receive_chunks(connection):
+                        failures = 0
+                        self.sources.add(donor)
+                except TransportError as error:
                     failures += 1
-                    if failures >= MAX_TRIES:
+                    # An optional donor may not have made its offer yet.
+                    if self._ending if optional else failures >= MAX_TRIES or not isinstance(error, PeerGone):
                         raise
                     time.sleep(RETRY_DELAY)
                 finally:
@@ -175,7 +195,7 @@ class Fetch:
         except Refused as error:  # the donor accepts no new connections, but the open ones may finish
             self._refusal = error
         except Exception as error:
-            self._failure = self._failure or error
+            self._failure = self._failure or (None if optional else error)
 
     def _offer_fabric(self, connection: wire.Connection) -> None:
         with self._opening:
@@ -197,12 +217,12 @@ class Fetch:
         data, requested, received = self.partial.data, deque[int](), 0
         try:
             while self._failure is None:
-                while len(requested) < PIPELINE_DEPTH and self._missing:
+                while len(requested) < self._depth and self._missing:
                     with contextlib.suppress(IndexError):  # another thread was faster
-                        requested.append(self._missing.popleft())
-                        connection.send(
-                            [wire.GET.pack(requested[-1], self._checksums.get(requested[-1], wire.NO_CHECKSUM))]
-                        )
+                        requested.append(chunk := self._missing.popleft())
+                        if chunk in self.partial.unverified:
+                            self._checksums[chunk] = digest(data.buffers(chunk))
+                        connection.send([wire.GET.pack(chunk, self._checksums.get(chunk, wire.NO_CHECKSUM))])
                 if not requested:
                     break
                 self._take_chunk(connection, data, requested[0])

@@ -10,6 +10,7 @@ import base64
 import io
 import re
 from collections import OrderedDict
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -23,15 +24,15 @@ _DTYPES = {str(value).removeprefix("torch."): value for value in vars(torch).val
 Skeleton = dict[str, Any]
 
 
-def _serialize(value: Any) -> str:
+def serialize(value: Any) -> str:
     buffer = io.BytesIO()
     torch.save(value, buffer)
     return base64.b64encode(buffer.getvalue()).decode()
 
 
-def _deserialize(text: str, path: str) -> Any:
+def deserialize(text: str, path: str, trusted: bool = False) -> Any:
     try:
-        return torch.load(io.BytesIO(base64.b64decode(text)), weights_only=True)
+        return torch.load(io.BytesIO(base64.b64decode(text)), weights_only=not trusted)
     except Exception as error:
         [line] = re.findall(r"WeightsUnpickler error: (.*?)(?:\. Please|$)", str(error), re.MULTILINE)[:1] or [error]
         raise TransportError(
@@ -56,8 +57,12 @@ def _is_writable(tensor: torch.Tensor) -> bool:
     return plain and tensor.is_contiguous() and (tensor.device.type == "cpu" or on_gpu(tensor))
 
 
-def flatten(state: Any) -> tuple[Skeleton, list[torch.Tensor]]:
-    """Returns a state's skeleton and its tensors. Only tensors that cannot be read in place are copied."""
+def flatten(state: Any, omit: Iterable[torch.Tensor] = ()) -> tuple[Skeleton, list[torch.Tensor]]:
+    """Returns a state's skeleton and its tensors. Only tensors that cannot be read in place are copied.
+
+    For the tensors in `omit`, the receiver keeps its own.
+    """
+    omitted = {(tensor.data_ptr(), tensor.nbytes) for tensor in omit if _is_plain(tensor) and tensor.nbytes}
     tensors: list[torch.Tensor] = []
 
     def reference(tensor: torch.Tensor) -> int:
@@ -74,12 +79,14 @@ def flatten(state: Any) -> tuple[Skeleton, list[torch.Tensor]]:
             return {"d" if type(value) is dict else "od": [[walk(key), walk(item)] for key, item in value.items()]}
         if type(value) in (list, tuple):
             return {"l" if type(value) is list else "t": [walk(item) for item in value]}
+        local = value.to_local() if isinstance(value, DTensor) else value
+        if omitted and _is_plain(local) and (local.data_ptr(), local.nbytes) in omitted:
+            return {"own": None}
         if isinstance(value, DTensor):
-            local = value.to_local()
-            return {"dt": {**describe(local), "spec": _serialize(dtensor_spec(value))}}
+            return {"dt": {**describe(local), "spec": serialize(dtensor_spec(value))}}
         if isinstance(value, torch.Tensor) and _is_plain(value):
             return {"x": describe(value)}
-        return {"p": _serialize(value)}
+        return {"p": serialize(value)}
 
     def describe(tensor: torch.Tensor) -> dict[str, Any]:
         dtype = str(tensor.dtype).removeprefix("torch.")
@@ -99,11 +106,11 @@ def _reuse_or_allocate(payload: dict[str, Any], own: Any) -> torch.Tensor:
     return torch.empty(shape, dtype=dtype)
 
 
-def unflatten(skeleton: Skeleton, own: Any = None) -> tuple[Any, list[torch.Tensor]]:
+def unflatten(skeleton: Skeleton, own: Any = None, trusted: bool = False) -> tuple[Any, list[torch.Tensor]]:
     """Returns the state for a skeleton, and its tensors, which the caller must still fill.
 
     Tensors of the receiver's state `own` are reused where path, shape and dtype match. Raises TransportError if the
-    skeleton is malformed or has a value that is unsafe to load.
+    skeleton is malformed or has a value that is unsafe to load. With `trusted`, any pickled value is loaded.
     """
     tensors: dict[int, torch.Tensor] = {}
 
@@ -128,6 +135,8 @@ def unflatten(skeleton: Skeleton, own: Any = None) -> tuple[Any, list[torch.Tens
             )
             values = [walk(item, targets[i], f"{path}.{i}") for i, item in enumerate(payload)]
             return values if kind == "l" else tuple(values)
+        if kind == "own" and isinstance(existing, torch.Tensor):
+            return existing
         if kind == "b":
             return base64.b64decode(payload)
         if kind == "x":
@@ -135,10 +144,10 @@ def unflatten(skeleton: Skeleton, own: Any = None) -> tuple[Any, list[torch.Tens
         if kind == "dt":
             local = allocate(payload, existing.to_local() if isinstance(existing, DTensor) else None)
             # Prefer the receiver's device mesh: the donor's refers to the donor's process groups.
-            spec = dtensor_spec(existing) if isinstance(existing, DTensor) else _deserialize(payload["spec"], path)
+            spec = dtensor_spec(existing) if isinstance(existing, DTensor) else deserialize(payload["spec"], path)
             return DTensor(local, spec, requires_grad=False)
         if kind == "p":
-            return _deserialize(payload, path)
+            return deserialize(payload, path, trusted)
         raise TransportError(f"the peer's state has an unknown node type at {path}")
 
     try:

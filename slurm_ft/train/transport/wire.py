@@ -6,6 +6,9 @@
     receiver   any number of pipelined GETs: chunk number, checksum of the receiver's copy or zeros
     donor      one CHUNK per GET, in order: SAME, SENT or PUT, size, checksum; after SENT, the bytes
 
+The request may name an "offer" (a state that is served outside the quorum), or ask only for the "shared" part of the
+state. A request {"query": ...} gets one JSON response instead (slurm_ft/train/catch_up).
+
 To use libfabric (fabric.py), the receiver first sends a GET for the chunk INVITE and {"provider": ..., "address": ...,
 "places": ...}, where `places` lists its memory regions. The donor then writes chunks remotely and responds with PUT.
 

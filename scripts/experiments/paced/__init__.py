@@ -1,0 +1,1 @@
+"""The programs and the analysis of scripts/experiments/rehearsal."""

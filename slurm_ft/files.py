@@ -50,3 +50,11 @@ def read_json(path: Path) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise RunFolderError(f"`{path}` does not contain a JSON object", "the file is damaged")
     return value
+
+
+def read_number(path: Path) -> float | None:
+    """Returns the number in a file, or None if the file is missing, unreadable or has no number."""
+    try:
+        return float(path.read_text())
+    except (OSError, ValueError):
+        return None

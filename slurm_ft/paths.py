@@ -58,6 +58,8 @@ class RunPaths:
         self.lighthouse = self.secret / "lighthouse"
         self.transport_secret = self.secret / "agent.key_secret"
         self.previous_spec = self.secret / "previous_run.json"
+        self.save_seconds = self.secret / "save_seconds"
+        self.save_deadline = self.secret / "save_deadline"
         self.history = self.secret / "history"
         self.ledger = self.secret / "ledger"
         self.control = self.root / "control"

@@ -115,6 +115,18 @@ class TorchftError(_RankReport):
     error: str | None
 
 
+class Transfer(_RankReport):
+    """A rank has received its state from peers."""
+
+    type: Literal["transfer"]
+    bytes: int | None
+    seconds: float | None  # spent transferring
+    paused: float | None  # the part of `seconds` inside the quorum, for which the peers waited
+    transport: str | None  # "tcp" or "fabric"
+    donors: int | None
+    address: str | None  # the rank's own
+
+
 class Stepped(_RankReport):
     """A rank's optimizer has started to step."""
 
@@ -219,7 +231,7 @@ class CheckpointReport(_Report):
 
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
-    | Cleared | Injected | SaveAsked | Saved | CheckpointReport
+    | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 
@@ -366,6 +378,7 @@ class Start(_Message):
     port: int
     every: NotRequired[float]  # heartbeat interval in seconds; also implies that the controller accepts batches
     checkpoints: NotRequired[bool]  # the controller accepts `CheckpointReport`
+    transfers: NotRequired[bool]  # the controller accepts `Transfer`
     fencing: NotRequired[bool]  # ranks must have minority quorums confirmed
     kept: NotRequired[bool]  # ranks may restore their state from the keeper
 

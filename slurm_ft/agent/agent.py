@@ -453,6 +453,7 @@ class Agent:
         self._aggregator = ReportAggregator(
             attempt, self._report, batch, self._heartbeat_interval, self._index * self._spec.replica.ranks_per_host
         )
+        self._aggregator.transfers = bool(message.get("transfers"))
         count = self._spec.replica.ranks_per_host
         ranks = range(self._index * count, (self._index + 1) * count)
         # A controller of an earlier release would never acknowledge these messages.

@@ -13,9 +13,21 @@ from statistics import median
 from typing import Any, cast
 
 from slurm_ft.core.commits import UNBATCHED_COMMITS, Commits
+from slurm_ft.core.failed_votes import specificity
 from slurm_ft.core.hangs import STEPLESS_PHASES, StepTimes
 from slurm_ft.core.state import CHECKPOINT, TRAIN
-from slurm_ft.protocol import Commit, Packet, Phase, Progress, RankActivity, RankOrigin, Report, TorchftError, Weights
+from slurm_ft.protocol import (
+    Commit,
+    Packet,
+    Phase,
+    Progress,
+    RankActivity,
+    RankOrigin,
+    Report,
+    TorchftError,
+    Transfer,
+    Weights,
+)
 
 Send = Callable[[Report | Progress], None]
 HEARTBEATS_PER_WEIGHT_REPORT = 3
@@ -58,6 +70,7 @@ class ReportAggregator:
             None if the controller does not support batching.
         heartbeat_interval: Seconds between heartbeats.
         first_rank: The lowest rank on this node.
+        transfers: Whether the controller accepts reports of state transfers.
     """
 
     attempt: int
@@ -65,6 +78,7 @@ class ReportAggregator:
     batch: Callable[[Commits, int, int], None] | None = None
     heartbeat_interval: float = 1.0
     first_rank: int = 0
+    transfers: bool = True
     waiting: set[int] = field(default_factory=set)
     """Ranks that have reported a long wait for a quorum."""
     timings: dict[int, Packet] = field(default_factory=dict)
@@ -112,6 +126,9 @@ class ReportAggregator:
         elif kind == "stepped":
             world, loaded, saved = packet.get("world"), packet.get("loaded"), packet.get("saved")
             self.send({"type": "stepped", **origin, "world": world, "loaded": loaded, "saved": saved})
+        elif kind == "transfer" and self.transfers:
+            fields = _select(packet, "type", "bytes", "seconds", "paused", "transport", "donors", "address")
+            self.send(cast(Transfer, {**fields, **origin}))
         elif kind == "weights":
             self._on_weights(packet, origin)
         elif kind == "optimizer_steps":
@@ -122,10 +139,10 @@ class ReportAggregator:
             self.timings[rank] = packet
 
     def _on_torchft_error(self, error: TorchftError) -> None:
-        if self.batching:
-            self._error = self._error or error
-        else:
+        if not self.batching:
             self.send(error)
+        elif self._error is None or specificity(str(error["error"])) > specificity(str(self._error["error"])):
+            self._error = error
 
     def heartbeat_fields(self) -> RankActivity:
         """Returns the summary of rank activity for the next heartbeat."""

@@ -29,10 +29,13 @@ class SaveRequests:
         """The ranks that accept checkpoint requests, with the program's defaults for periodic checkpoints."""
         self._id = ""
         self._replies: list[Report] = []
+        self._unmatched: dict[int, Packet] = {}
+        """Each rank's last reply to an unknown request. It may have learned of the request from a peer first."""
 
     def begin_attempt(self) -> None:
         """Forgets the previous attempt's ranks and request."""
         self.savers.clear()
+        self._unmatched.clear()
         self._id, self._replies = "", []
 
     def handle_packet(self, rank: int, packet: Packet, attempt: int) -> bool:
@@ -55,6 +58,8 @@ class SaveRequests:
                     "error": packet.get("error"),
                 }
             )
+        else:
+            self._unmatched[rank] = packet
         return True
 
     def request(self, id: str, attempt: int, ranks: Iterable[int]) -> None:
@@ -69,6 +74,8 @@ class SaveRequests:
         signaled = [rank for rank in others if self._signal_rank(self._signum, rank)]
         self._reply({"type": "save_asked", "id": id, "attempt": attempt, "index": self._index, "able": asked,
                    "signalled": signaled})  # fmt: skip
+        for rank, packet in list(self._unmatched.items()):
+            self.handle_packet(rank, packet, attempt)
 
     def request_periodic(self, id: str, ranks: Iterable[int], by_signal: bool) -> None:
         """Requests a periodic checkpoint, without tracking the replies."""

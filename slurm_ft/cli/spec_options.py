@@ -75,7 +75,8 @@ _OPTIONS = (
                  help="Delete all but the newest N checkpoints and the final one; 0 keeps all.  "
                       "[default: 2 for titan and the templates, else all]"),
     click.option("--save-within", type=POSITIVE_DURATION, default=_DEFAULTS.save_within, show_default=True,
-                 help="Time allowed for the final checkpoint before a stop or the time limit."),
+                 help="Fixed time for the checkpoint before a stop or the time limit. The default is extended while "
+                      "the ranks make progress."),
     click.option("--save-signal", default="", metavar="SIGNAL",
                  help="Signal that makes your program save a checkpoint, such as SIGUSR1. Not needed with "
                       "slurm_ft.train.  [default: none]"),
@@ -163,6 +164,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
         replace_slow=options["replace_slow"],
         on_divergence=options["on_divergence"],
         save_within=options["save_within"],
+        save_within_given=is_explicit("save_within") and options["save_within"] == _DEFAULTS.save_within,
         save_every=options["save_every"],
         keep_saves=_DEFAULTS.keep_saves if options["keep_saves"] is None else options["keep_saves"],
         requeue=options["requeue"],

@@ -9,7 +9,7 @@ import click
 from slurm_ft import control
 from slurm_ft.cli import common
 from slurm_ft.errors import RunFailed
-from slurm_ft.observe import liveness, runs
+from slurm_ft.observe import ledger, liveness, results, runs
 from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.text import exit_meaning
 
@@ -20,6 +20,9 @@ from slurm_ft.observe.text import exit_meaning
 @common.dry_run_option
 def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool) -> None:
     """Stop a run gracefully: ranks save a checkpoint if they support it, then receive SIGTERM.
+
+    Waits while the ranks make progress toward the checkpoint, and says whether it was saved. `slurm-ft cancel` ends the
+    wait.
 
     Anyone with write access to the run folder can do the same with `touch stop` there.
     """
@@ -52,3 +55,5 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     if code is None:
         raise RunFailed(f"run {paths.root.name} lost its controller before it could stop", "see `slurm-ft status`")
     common.print_message(f"run {paths.root.name} has ended with exit code {code}: {exit_meaning(code)}")
+    for line in results.stop_lines(ledger.ledger_of(paths)):
+        common.print_message(line)

@@ -36,6 +36,7 @@ class _Write:
     shared: bool
     since: float
     hosts: dict[int, list[Packet]] = field(default_factory=dict)
+    seconds: float = 0.0
 
 
 class Collector:
@@ -74,6 +75,7 @@ class Collector:
         write.since = min(write.since, since)
         if "results" in message:
             write.hosts[host] = message["results"]
+            write.seconds = max(write.seconds, message["age"] if message["timed"] else 0.0)
             self._end_finished(replica)
         elif (Kind.CHECKPOINT_STARTED, replica, *key) not in self._recorded:
             self._record_write(Kind.CHECKPOINT_STARTED, replica, write, {"files": message["files"]})
@@ -103,7 +105,7 @@ class Collector:
         expected = data["final"] and not state.writes.final_writer and not state.writes.final_error
         if data["complete"] or data["error"] or announced or expected:
             requested = state.save is not None and state.save.id == first["id"]
-            extra = {"since": round(write.since, 3), "requested": requested}
+            extra = {"since": round(write.since, 3), "requested": requested, "seconds": round(write.seconds, 1)}
             self._record_write(Kind.CHECKPOINT_ENDED, replica, write, data | extra)
 
     def _record_write(self, kind: Kind, replica: int, write: _Write, data: Mapping[str, Any]) -> None:

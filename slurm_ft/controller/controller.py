@@ -28,12 +28,14 @@ from slurm_ft.controller.failure_detector import FailureDetector
 from slurm_ft.controller.host_probe import HostProber
 from slurm_ft.controller.injector import Injector
 from slurm_ft.controller.job_comment import JobComment
+from slurm_ft.controller.join_timeout import trains_between
 from slurm_ft.controller.keepers import Keepers
 from slurm_ft.controller.liveness import LivenessMonitor
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.notify import Notifier
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.requests import poll_requests
+from slurm_ft.controller.save_deadline import SaveDeadline
 from slurm_ft.controller.save_requests import SaveRequests
 from slurm_ft.controller.spares import ReturnWatch, SpareWatch
 from slurm_ft.controller.staging import Staging
@@ -47,6 +49,7 @@ from slurm_ft.controller.tasks import Tasks
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.decide import is_steady
 from slurm_ft.core.hangs import HangDetector
+from slurm_ft.core.save_time import SaveTime
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import heartbeat_interval
 from slurm_ft.event_log import Clock, EventLog
@@ -102,6 +105,8 @@ class Controller:
         effects = ClusterEffects(policy, lease, recorder, peers, steps, staging, training, failures, liveness)
         supervisor.effects = effects
         self.stopper = stopper = Stopper(policy, supervisor, effects, SaveRequests(peers))
+        save_time = SaveTime(policy, checkpoints.catalog.index, trains_between(spec.replica.command))
+        self.save_deadline = SaveDeadline(spec, save_time, stopper, training, clock)
         self.survivors = SurvivorNotifier(supervisor, peers, training, tasks.spawn)
 
         # Input
@@ -125,6 +130,7 @@ class Controller:
         recorder.observers += [
             checkpoints.observe,
             training.observe,
+            failures.votes.observe,
             lambda event: notifier.observe(event, state(), recorder.job_id),
         ]
 
@@ -140,6 +146,7 @@ class Controller:
             partial(comment.run, state, self.state_writer.summary),
             checkpoints.catalog.publish,
             checkpoints.catalog.prune,
+            partial(self.save_deadline.exchange, paths, files),
         ]
         self._steady = False  # cached, to avoid scanning a thousand replicas on every tick
 
@@ -198,6 +205,7 @@ class Controller:
         """Runs the checks whose cost grows with the number of replicas."""
         self.failures.check(now)
         self.checkpoints.request_if_due()
+        self.save_deadline.check()
 
     async def _detach(self) -> None:
         """Leaves the job steps and the run folder to the controller that has taken over."""

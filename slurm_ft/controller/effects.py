@@ -60,6 +60,7 @@ class ClusterEffects:
             "attempt": replica.attempt,
             "every": self.peers.heartbeat_interval,
             "checkpoints": True,
+            "transfers": True,
             "fencing": self.recorder.session_info.get("fencing", False),  # off in a job that an older release started
             "first_host": replica.addresses[0],
             "port": replica.agents[0],

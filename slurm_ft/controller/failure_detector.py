@@ -14,6 +14,7 @@ from slurm_ft.controller.missing_ranks import MissingRanks
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.divergence import DivergenceDetector
 from slurm_ft.core.events import Kind
+from slurm_ft.core.failed_votes import FailedVotes
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, State
@@ -42,6 +43,7 @@ class FailureDetector:
         self.divergence = DivergenceDetector(paths.rank_log, spec, interval, state, record)
         self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
         self._stragglers = StragglerDetector(spec.policy.slow_after, state, record)
+        self.votes = FailedVotes()
         self._alerts = Alerts(spec.policy.hang_after, partial(record, Kind.NOTE))
 
     def on_ranks_started(self, replica: Replica) -> None:
@@ -88,6 +90,8 @@ class FailureDetector:
         self.divergence.check(now)
         self._stragglers.check(self._clock())
         self._alerts.check(self._supervisor.state, self._training.progress, now)
+        if note := self.votes.check(self._supervisor.state, bool(self._training.progress.failed_votes), self._clock()):
+            self._supervisor.note(**note)
 
     def _check_hangs(self, now: float) -> None:
         progress = self._training.progress

@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from urllib.parse import urlsplit
 
 from slurm_ft import lease as leases
@@ -28,7 +29,8 @@ from slurm_ft.errors import (
     RunFailed,
     TryAgain,
 )
-from slurm_ft.files import write_atomic
+from slurm_ft.files import read_number, write_atomic
+from slurm_ft.io_thread import IOThread
 from slurm_ft.lease import RENEW, Deposed, Lease
 from slurm_ft.paths import RunPaths
 from slurm_ft.storage import retry
@@ -42,6 +44,7 @@ CONTROLLER_START_TIMEOUT = 30.0
 """Seconds for which the head renews the lease on behalf of a controller that is starting."""
 SLURM_RETRY_INTERVAL = 30.0
 """Seconds between attempts to get the job's remaining time from Slurm."""
+ALARM_POLL_INTERVAL = 5.0
 WARNING_TOLERANCE = 90.0
 """Seconds by which Slurm's time limit warning may be early: up to 60, plus its 30 s polling interval."""
 WarnIn = Callable[[], float | None]
@@ -63,7 +66,7 @@ class Head:
     """Runs and restarts the Lighthouse and the controller.
 
     `warning_signal` is the signal that Slurm sends before the time limit. It may not reach this process, so the head
-    also sets its own timer from `warn_in`.
+    also sets its own timer from `warn_in`. After that warning, the run can save for `save_within` plus `slack` seconds.
     """
 
     def __init__(
@@ -74,7 +77,9 @@ class Head:
         lease: Lease,
         warn_in: WarnIn,
         warning_signal: int = 0,
+        slack: float = 0.0,
     ) -> None:
+        self._policy, self._save_window = spec.policy, spec.policy.save_within + slack
         self._paths, self._lease, self._warn_in, self._warning_signal = paths, lease, warn_in, warning_signal
         self._warned_at = float("inf")
         self._controller = ControllerChild(
@@ -86,6 +91,7 @@ class Head:
         self._with_lighthouse = lighthouse.extension_path() is not None
         self._lighthouse_address = ""
         self._last_port = 0
+        self._files = IOThread("time limit")
         self._tasks: list[asyncio.Task[None]] = []
         self._stop_signal = 0
 
@@ -115,6 +121,8 @@ class Head:
     async def _set_alarm(self) -> None:
         """Warns the controller before the time limit. Queries Slurm again first, as the limit may have been
         extended."""
+        started = time.monotonic()
+        await self._publish_deadline("")  # that of an earlier job
         while True:
             try:
                 seconds = await asyncio.to_thread(self._warn_in)
@@ -124,11 +132,30 @@ class Head:
             if seconds is None:
                 return
             self._warned_at = time.monotonic() + seconds
-            if seconds <= 1.0:
+            await self._publish_deadline(str(time.time() + seconds + self._save_window))
+            if await self._until_warning(started) <= 1.0:
                 break
-            await asyncio.sleep(seconds)
+            while (left := await self._until_warning(started)) > 0:
+                await asyncio.sleep(min(left, ALARM_POLL_INTERVAL))
         if not self._stop_signal:
             self._forward(signal.SIGUSR2)
+
+    async def _until_warning(self, started: float) -> float:
+        """Returns the seconds until the warning. Slow steps and checkpoints advance it (save_deadline.py), but at least
+        half of the time since `started` remains for training."""
+        needed = await self._access(partial(read_number, self._paths.save_seconds)) or 0.0
+        advance = min(max(0.0, needed - self._save_window), (self._warned_at - started) / 2)
+        return self._warned_at - advance - time.monotonic()
+
+    async def _publish_deadline(self, text: str) -> None:
+        await self._access(partial(write_atomic, self._paths.save_deadline, text))
+
+    async def _access(self, operation: Callable[[], float | None]) -> float | None:
+        """Exchanges a number with the controller. A stalled run folder must not hold up the warning."""
+        with contextlib.suppress(OSError):  # including TimeoutError
+            if self._policy.extends_saves and self._files.busy_for < ALARM_POLL_INTERVAL:
+                return await asyncio.wait_for(self._files.do(operation), ALARM_POLL_INTERVAL)
+        return None
 
     def _on_signal(self, signum: int) -> None:
         """Forwards a signal. If the warning signal also means "stop", it counts as a warning only near the time

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from statistics import median
+from statistics import median_low
 
-from slurm_ft.core.commits import from_record
+from slurm_ft.core.commits import Commits, from_event, from_record
 from slurm_ft.core.events import Event, Kind, occurred_at
 from slurm_ft.event_log import Follower
 from slurm_ft.rank_command import expand_titan
@@ -18,10 +19,14 @@ SLOWDOWN_FACTOR = 10.0
 """The factor by which sudden load on a node may stretch a sync interval."""
 DEFAULT_TIMEOUT = 60.0
 """torchft's default join timeout in seconds."""
-MAX_SAMPLES, MIN_SAMPLES = 64, 8
-"""How many sync intervals are kept, and how many an estimate needs. The first few may include startup time."""
-RESTART_FACTOR = 1.5
-"""The Lighthouse is restarted once the required timeout exceeds the current one by this factor."""
+LEVELS = (20.0, DEFAULT_TIMEOUT, 240.0)
+"""The timeouts between the minimum and the maximum. Each change restarts the Lighthouse, so they are far apart."""
+MAX_SAMPLES, MIN_SAMPLES = 32, 5
+"""How many sync intervals are kept, and how many make an estimate reliable. The first may include compilation."""
+SLOW_START = 10.0
+"""Without a reliable estimate, an interval of this many seconds raises the timeout to its maximum."""
+RAISE_FACTOR, LOWER_FACTOR = 2.0, 4.0
+"""The factors by which a timeout must be too short, or a provisional one too long, to restart the Lighthouse."""
 
 
 def trains_between(command: Sequence[str]) -> bool:
@@ -37,9 +42,10 @@ class JoinTimeout:
     A replica that is left out loses its work since the last sync step, so the timeout must exceed the skew between
     replicas. A hung replica costs its peers the timeout once.
 
-    The timeout is INTERVAL_FACTOR sync intervals, limited to between `minimum` and `maximum` seconds. If the run trains
-    `between` sync steps (LocalSGD, DiLoCo), more work is at stake. The timeout then also covers SLOWDOWN_FACTOR
-    intervals, up to DEFAULT_TIMEOUT, and starts at DEFAULT_TIMEOUT while the interval is unknown.
+    The timeout is INTERVAL_FACTOR sync intervals, rounded up to `minimum`, one of LEVELS or `maximum`. If the run
+    trains `between` sync steps (LocalSGD, DiLoCo), more work is at stake. The timeout then also covers SLOWDOWN_FACTOR
+    intervals, up to DEFAULT_TIMEOUT, and starts at DEFAULT_TIMEOUT. Only very long intervals take it above `maximum`;
+    ranks raise their quorum timeout for those too.
     """
 
     minimum: float
@@ -47,50 +53,87 @@ class JoinTimeout:
     between: bool = False
     lowered: bool = False
     """The run is stopping below `min_replicas`, and the survivors need a smaller quorum to reach their checkpoint."""
-    _synced_at: dict[int, float] = field(default_factory=dict)
-    """The time of each replica's last sync step, or else of its first progress."""
     _intervals: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_SAMPLES))
+    _newest: Commits | None = None
+    """The run's newest commit."""
+    _joined_at: dict[int, float] = field(default_factory=dict)
+    """When each replica first created its Manager in this job."""
+    _training_since: dict[int, float] = field(default_factory=dict)
     _longest: float = 0.0
     """The longest time that a replica has trained since its last sync step."""
+    _now: float = 0.0
 
     def read(self, log: Follower) -> None:
         for event in log.stream():
             self.observe(event)
+        self._now = time.time()
 
     def observe(self, event: Event) -> None:
+        self._now = event.t
         if event.kind in (Kind.QUORUM_LOWERED, Kind.RUN_STARTED, Kind.RUN_ENDED):
             self.lowered = event.kind is Kind.QUORUM_LOWERED
-        if event.kind is Kind.RUN_STARTED:
-            self._synced_at.clear()
+        if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
+            self._newest, self._joined_at, self._training_since = None, {}, {}
         if event.kind is Kind.COMMITS:
             for replicas, commits in from_record(event):
-                self._synced_at.update(dict.fromkeys(replicas, commits.ended))
-                self._intervals.extend([commits.step_seconds] * min(len(commits) - 1, MIN_SAMPLES))
-                self.between = self.between or commits.lost > 1
-            self._longest = 0.0
+                self._on_votes(replicas, commits)
         if event.replica is None:
             return
         if event.kind is Kind.RANKS_STARTED:
-            self._synced_at.pop(event.replica, None)
+            self._training_since.pop(event.replica, None)
+        elif event.kind is Kind.MEMBER:
+            self._joined_at.setdefault(event.replica, event.t)
         elif event.kind is Kind.COMMIT:
-            if event.replica in self._synced_at:
-                self._intervals.append(event.t - self._synced_at[event.replica])
-            self._synced_at[event.replica] = event.t
-            self._longest = 0.0
-            known = len(self._intervals) >= MIN_SAMPLES
-            self.between = self.between or (known and int(event.data.get("lost") or 0) > 1)
-        elif event.kind is Kind.PROGRESS and event.data.get("step"):
-            t = occurred_at(event)
-            self._longest = max(self._longest, t - self._synced_at.setdefault(event.replica, t))
+            self._on_votes([event.replica], from_event(event))
+        elif event.kind is Kind.PROGRESS and event.replica in self._training_since:
+            self._longest = max(self._longest, occurred_at(event) - self._training_since[event.replica])
+
+    def _on_votes(self, replicas: Sequence[int], commits: Commits) -> None:
+        """Samples each sync step once, however many replicas report it, so that one stall cannot move the median."""
+        self._training_since.update(dict.fromkeys(replicas, commits.ended))
+        self._longest, before = 0.0, self._newest
+        if not commits.committed or (before and commits.last <= before.last and commits.quorum_id == before.quorum_id):
+            return
+        self._newest = commits
+        if before and commits.first == before.last + 1:
+            self._intervals.append(max(0.0, commits.began - before.ended))
+        self._intervals.extend([commits.step_seconds] * min(len(commits) - 1, MIN_SAMPLES))
+        self.between = self.between or (len(self._intervals) >= MIN_SAMPLES and commits.lost > 1)
+
+    @property
+    def _interval(self) -> float:
+        if len(self._intervals) >= MIN_SAMPLES:
+            return max(median_low(self._intervals), self._longest if self.between else 0.0)
+        if len(self._joined_at) < 2:
+            return max(self._intervals, default=0.0)
+        began = self._newest.ended if self._newest else max(self._joined_at.values())
+        return max([*self._intervals, self._now - began])
+
+    @property
+    def provisional(self) -> bool:
+        """Whether the timeout is at its maximum because the run is slow, and it is not yet known how slow."""
+        slow = RAISE_FACTOR * DEFAULT_TIMEOUT / INTERVAL_FACTOR if self.between else SLOW_START
+        return len(self._intervals) < MIN_SAMPLES and self._interval > slow
+
+    @property
+    def _required(self) -> float:
+        if self.provisional:
+            return max(self.maximum, INTERVAL_FACTOR * self._interval)
+        floor = min(DEFAULT_TIMEOUT, self.maximum) if self.between else 0.0
+        if len(self._intervals) < MIN_SAMPLES:
+            return floor
+        return max(INTERVAL_FACTOR * self._interval, min(floor, SLOWDOWN_FACTOR * median_low(self._intervals)))
 
     @property
     def seconds(self) -> float:
-        """The join timeout that the run currently needs."""
-        usual = median(self._intervals) if len(self._intervals) >= MIN_SAMPLES else 0.0
-        interval = max(usual, self._longest) if self.between else usual
-        slowdown = min(DEFAULT_TIMEOUT, SLOWDOWN_FACTOR * usual if usual else DEFAULT_TIMEOUT) if self.between else 0.0
-        return min(self.maximum, max(self.minimum, INTERVAL_FACTOR * interval, slowdown))
+        """The join timeout for a Lighthouse that starts now."""
+        levels = (self.minimum, *(level for level in LEVELS if self.minimum < level < self.maximum), self.maximum)
+        return next((level for level in levels if level >= self._required), self._required)
 
     def is_too_short(self, seconds: float) -> bool:
         """Returns whether a timeout of `seconds` is short enough to justify restarting the Lighthouse."""
-        return self.seconds > RESTART_FACTOR * seconds
+        return self._required > RAISE_FACTOR * seconds
+
+    def is_too_long(self, seconds: float) -> bool:
+        """Returns whether a provisional timeout of `seconds` has turned out to be far longer than required."""
+        return len(self._intervals) >= MIN_SAMPLES and seconds > LOWER_FACTOR * self.seconds

@@ -61,21 +61,23 @@ def _load(path: Path) -> ModuleType:
 
 
 def _exit_when_outdated(log: Follower, estimate: JoinTimeout, join_timeout: float, address_file: Path) -> None:
-    """Terminates this process when the join timeout has become too short or the minimum quorum changes.
+    """Terminates this process when the join timeout no longer fits the run, or the minimum quorum changes.
 
     A running server cannot be reconfigured, so the head starts a new one. Clearing the address file first makes new
     connections wait for it.
     """
-    too_short, lowered = False, estimate.lowered
-    while not too_short:
+    lowered, provisional = estimate.lowered, estimate.provisional
+    while True:
         threading.Event().wait(POLL_INTERVAL)
         with contextlib.suppress(OSError):  # the run folder is unavailable
             estimate.read(log)
-            too_short = estimate.is_too_short(join_timeout) or estimate.lowered != lowered
-            if too_short:
+            too_long = provisional and estimate.is_too_long(join_timeout)
+            if too_long or estimate.is_too_short(join_timeout) or estimate.lowered != lowered:
                 write_atomic(address_file, "", 0o600)
+                break
     if estimate.lowered == lowered:
-        print(f"slurm-ft: restarting the Lighthouse: its join timeout of {join_timeout:.0f} s is too short", flush=True)
+        why = f"its join timeout of {join_timeout:.0f} s is too {'long' if too_long else 'short'}"
+        print(f"slurm-ft: restarting the Lighthouse: {why}", flush=True)
     os.kill(os.getpid(), signal.SIGTERM)
 
 
@@ -98,7 +100,7 @@ def main() -> None:
     parser.add_argument("--events", type=Path, required=True, help="the run's event log, for quorum IDs and step times")
     for name in ("min-replicas", "join-timeout-ms", "quorum-tick-ms", "heartbeat-timeout-ms"):
         parser.add_argument(f"--{name}", type=int, required=True)
-    parser.add_argument("--most-join-timeout-ms", type=int, default=0, help="upper limit of the adaptive join timeout")
+    parser.add_argument("--most-join-timeout-ms", type=int, default=0, help="join timeout during a slow start")
     parser.add_argument("--between", action="store_true", help="each sync step covers several training steps")
     options = parser.parse_args()
     path = extension_path()
@@ -107,6 +109,10 @@ def main() -> None:
     # Block the signals before the server starts its threads, so that only sigwait receives them.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGINT})
     raise_open_file_limit(MAX_REPLICAS)
+    # At its default level, the server logs every request and every member of every quorum. It also falls back to that
+    # level for a value that it does not know, such as a filter that is meant for another program.
+    if os.environ.get("RUST_LOG", "").lower() not in ("error", "info", "debug", "trace"):
+        os.environ["RUST_LOG"] = "warn"
     torchft = _load(path)
     minimum, maximum = options.join_timeout_ms / 1000, options.most_join_timeout_ms / 1000
     estimate = JoinTimeout(minimum, max(minimum, maximum), options.between)
@@ -123,11 +129,10 @@ def main() -> None:
         server = _serve(torchft, options, 0, join_timeout)  # another process has taken the port
     address = f"http://{options.host}:{server.address().rpartition(':')[2]}"
     seen = highest_seen(options.events)
-    if seen:
-        reached = advance(torchft, address, seen + MARGIN, options.min_replicas)
+    if seen or options.port:  # a restart
+        straggler_wait = min(join_timeout, options.heartbeat_timeout_ms / 1000)
+        reached = advance(torchft, address, seen + MARGIN, options.min_replicas, straggler_wait)
         print(f"slurm-ft: the Lighthouse continues from quorum ID {reached}; the last one was {seen}", flush=True)
-    elif options.port:  # a restart: delay the first quorum until all replicas have reconnected
-        advance(torchft, address, 1, options.min_replicas)
     write_atomic(options.address_file, f"{address}\n", 0o600)
     args = log, estimate, join_timeout, options.address_file
     threading.Thread(target=_exit_when_outdated, args=args, daemon=True).start()

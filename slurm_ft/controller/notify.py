@@ -49,6 +49,8 @@ def notice(event: Event, before: RunState) -> tuple[str, str] | None:
             return "weights_part", str(data["what"])
         case Kind.NOTE if data.get("still"):
             return "stands_still", str(data["text"])
+        case Kind.NOTE if data.get("failed_votes"):
+            return "votes_failing", str(data["text"])
         case Kind.NOTE if data.get("bad_loss"):
             return "loss_not_finite", str(data["text"])
         case Kind.RUN_ENDED:

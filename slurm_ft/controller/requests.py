@@ -25,8 +25,6 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.storage import is_transient
 
 POLL_INTERVAL = 0.5
-MANUAL_SAVE_TIMEOUT = 3600.0
-"""Seconds that `slurm-ft save` waits. It must cover the next sync step of DiLoCo and a large write."""
 
 
 @dataclass(frozen=True)
@@ -90,7 +88,9 @@ async def poll_requests(
         if await files.do(partial(consume_flag, paths.stop)):
             stopper.stop("the user requested a stop", 128 + signal.SIGTERM, Reason.USER_STOP)
         if await files.do(partial(consume_flag, paths.save)):
-            stopper.save("the user requested a checkpoint", max(MANUAL_SAVE_TIMEOUT, stopper.policy.save_within))
+            stopper.save(
+                "the user requested a checkpoint", max(stopper.policy.save_timeout, stopper.policy.save_within)
+            )
         if not peers.missing:  # an agent that has not reconnected yet would miss the command
             errors: list[str] = []
             requests = await files.do(partial(list[InjectRequest], consume_injections(paths, errors.append)))

@@ -55,6 +55,7 @@ def supervise_run(
     location: HeadLocation,
     warn_in: WarnIn = lambda: None,
     warning_signal: int = 0,
+    slack: float = 0.0,
     same_session: bool = False,
     *,
     spec: RunSpec | None = None,
@@ -62,7 +63,7 @@ def supervise_run(
     """Supervises the run in this folder until it ends, and returns its exit code.
 
     With `same_session`, adopts the job steps of an earlier head. `spec` replaces the stored spec. See `Head` for
-    `warn_in` and `warning_signal`.
+    `warn_in`, `warning_signal` and `slack`.
 
     Raises UsageError if another head supervises the run, and LaunchError if the run cannot start.
     """
@@ -89,7 +90,7 @@ def supervise_run(
     code = EXIT_FAILED
     try:
         check_container(spec, paths, location.host)
-        code = run_head(paths, spec, location, lease, warn_in, warning_signal)
+        code = run_head(paths, spec, location, lease, warn_in, warning_signal, slack)
         if spec.cluster == "slurm" and (message := requeue_or_end(paths, session, code, spec.policy.requeue).message):
             print_status(message)
         return code
@@ -120,12 +121,18 @@ def _acquire(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
 
 
 def run_head(
-    paths: RunPaths, spec: RunSpec, location: HeadLocation, lease: Lease, warn_in: WarnIn, warning_signal: int = 0
+    paths: RunPaths,
+    spec: RunSpec,
+    location: HeadLocation,
+    lease: Lease,
+    warn_in: WarnIn,
+    warning_signal: int = 0,
+    slack: float = 0.0,
 ) -> int:
     """Runs the head until the run ends, and returns the exit code. Raises Deposed if another head takes over."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the children's exit codes
     make_keys(paths)
-    return asyncio.run(Head(paths, spec, location, lease, warn_in, warning_signal).run())
+    return asyncio.run(Head(paths, spec, location, lease, warn_in, warning_signal, slack).run())
 
 
 def _begin_session(spec: RunSpec, location: HeadLocation, copy: str = "") -> Session:

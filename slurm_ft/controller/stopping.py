@@ -26,6 +26,8 @@ class Stopper:
     supervisor: Supervisor
     effects: ClusterEffects
     save_requests: SaveRequests
+    hurried: bool = False
+    """A signal has arrived during the stop, so the time to save is not extended any further."""
 
     def install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
@@ -48,6 +50,7 @@ class Stopper:
         self.supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=reason, code=code, within=timeout)
 
     def _on_signal(self, why: str, code: int) -> None:
+        self.hurried |= code != EXIT_TRY_AGAIN and bool(self.supervisor.state.stop)
         # A signal during `slurm-ft stop` is a cancellation. The run must record its end before Slurm kills it.
         cancelled = code != EXIT_TRY_AGAIN and self.supervisor.state.stop_reason is Reason.USER_STOP
         if cancelled and not self.effects.cancelled:

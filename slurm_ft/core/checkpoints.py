@@ -69,7 +69,7 @@ class Checkpoint:
     """A checkpoint that was written between `since` and `t`.
 
     `path` is as the program named it, and `files` are the absolute paths that retention may delete. With `dcp` only the
-    files of torch.distributed.checkpoint in them belong to the checkpoint.
+    files of torch.distributed.checkpoint in them belong to the checkpoint. `seconds` is 0 if the write was not timed.
     """
 
     step: int
@@ -81,6 +81,7 @@ class Checkpoint:
     since: float = 0.0
     files: tuple[str, ...] = ()
     dcp: bool = False
+    seconds: float = 0.0
 
     @staticmethod
     def of(event: Event) -> Checkpoint:
@@ -95,6 +96,7 @@ class Checkpoint:
             since=float(data.get("since", event.t)),
             files=tuple(data.get("files", ())),
             dcp=bool(data.get("dcp")),
+            seconds=float(data.get("seconds", 0.0)),
         )
 
     def to_json(self) -> dict[str, Any]:

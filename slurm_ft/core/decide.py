@@ -23,8 +23,7 @@ from slurm_ft.core.timeouts import heartbeat_interval
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT
 
 LAST_SAVE_TIMEOUT = 600.0
-LAST_WRITE_TIMEOUT = 3600.0
-"""Seconds for the survivors of a run that is given up to start a checkpoint, and to finish it."""
+"""Seconds for the survivors of a run that is given up to start a checkpoint, unless `save_within` is longer."""
 
 
 @dataclass(frozen=True)
@@ -166,7 +165,7 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
         end, within = _failure_verdict(now, state, policy), max(policy.save_within, LAST_SAVE_TIMEOUT)
         return [SaveAndStop(end.code, why_end, within)], {r.id: r.why or why_end for r in state.replicas}
     actions: list[Action] = [LowerQuorum()] if _quorum_blocks_save(state, policy) else []
-    if state.save and not _save_is_open(now, state, state.save):
+    if state.save and not _save_is_open(now, state, state.save, policy):
         actions.append(EndSave(state.save.id, saves.outcome(state.save, state.collective)))
     launch_slots = policy.launches_at_once - sum(r.state is State.LAUNCHING for r in state.replicas)
     ending = why_end or state.first_done is not None
@@ -193,12 +192,16 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
     return actions, reasons
 
 
-def _save_is_open(now: float, state: RunState, save: saves.Save) -> bool:
+def _save_is_open(now: float, state: RunState, save: saves.Save, policy: Policy) -> bool:
     """Returns whether to keep waiting for a checkpoint request. A stop also waits for other checkpoints in progress."""
-    if state.giving_up and now < save.due + LAST_WRITE_TIMEOUT and any(_writes(r, state) for r in state.replicas):
+    if state.giving_up and now < save.due + policy.save_timeout and any(_writes(r, state) for r in state.replicas):
         return True
     writing = state.stop and now < save.due and state.writes.active(state.running)
-    return bool(writing or saves.waits_for(save, state.running, now, bool(state.stop)))
+    pending = saves.waits_for(save, state.running, now, bool(state.stop))
+    # A replica that is still joining has nothing to add to a complete checkpoint.
+    if state.collective and pending and all(state.replicas[number].committed is None for number, _ in pending):
+        return bool(writing) or not saves.outcome(save, True).complete
+    return bool(writing or pending)
 
 
 def _writes(r: Replica, state: RunState) -> bool:
@@ -208,7 +211,7 @@ def _writes(r: Replica, state: RunState) -> bool:
 def _quorum_blocks_save(state: RunState, policy: Policy) -> bool:
     if not (state.stop and state.save and state.save.ranks and state.collective) or state.quorum_lowered:
         return False
-    present = [r for r in state.replicas if r.id in state.left or (r.state in RANKS_RUN and not r.unreachable)]
+    present = [r for r in state.replicas if r.id in state.left or (r.state is State.TRAINING and not r.unreachable)]
     return len(present) < policy.min_replicas and any(r.state is State.TRAINING for r in present)
 
 

@@ -63,6 +63,7 @@ class Kind(StrEnum):
     SAVE_REQUESTED = "save_requested"
     SAVE_ASKED = "save_asked"
     SAVED = "saved"
+    SAVE_EXTENDED = "save_extended"
     SAVE_ENDED = "save_ended"
     CHECKPOINT_STARTED = "checkpoint_started"
     CHECKPOINT_ENDED = "checkpoint_ended"
@@ -74,6 +75,7 @@ class Kind(StrEnum):
     COMMITS = "commits"
     PROGRESS = "progress"
     TORCHFT_ERROR = "torchft_error"
+    TRANSFER = "transfer"  # a rank has received its state from peers
     MEMBER = "member"
     SURVIVORS_TOLD = "survivors_told"  # the other replicas were notified of a failure
     SEPARATE = "separate"  # several replicas train without torchft

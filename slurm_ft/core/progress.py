@@ -91,6 +91,8 @@ class RunProgress:
     replicas: dict[int, ReplicaProgress] = field(default_factory=dict)
     stalls: dict[int | None, Event] = field(default_factory=dict)
     """The NOTE event of each ongoing stall, by replica. The key None means the whole run."""
+    failed_votes: str = ""
+    """The message about commit votes that currently fail repeatedly, if any."""
 
     def of(self, replica: int) -> ReplicaProgress:
         if replica not in self.replicas:
@@ -100,6 +102,8 @@ class RunProgress:
     def replay(self, event: Event) -> None:
         """Applies a logged event. Tolerates missing and malformed fields."""
         self._replay_stall(event)
+        if event.kind is Kind.NOTE and "failed_votes" in event.data:
+            self.failed_votes = str(event.data.get("text", "")) if event.data["failed_votes"] else ""
         if event.kind is Kind.COMMITS:
             for replicas, item in from_record(event):
                 for replica in replicas:
@@ -141,8 +145,9 @@ class RunProgress:
         return highest
 
     def stall_notes(self, state: RunState, now: float) -> tuple[str, ...]:
-        """Returns one sentence for each current stall."""
-        return tuple(
+        """Returns one sentence for each current stall, and one if commit votes keep failing."""
+        votes = (self.failed_votes,) if self.failed_votes and state.ended is None else ()
+        return votes + tuple(
             f"{'the run' if n is None else f'replica {n}'} is stalled: no progress for {now - occurred_at(stall):.0f} s"
             for n, stall in self.stalls.items()
             if state.ended is None and (n is None or any(r.id == n and r.state not in FINAL for r in state.replicas))

@@ -3,6 +3,7 @@
     SAVE_REQUESTED  the controller sends the request to the agents of all running replicas
     SAVE_ASKED      an agent lists the ranks that will respond and those that only got a signal
     SAVED           a rank has written its part, with the training step and optionally the path
+    SAVE_EXTENDED   the ranks are making progress, and have `within` seconds from now
     SAVE_ENDED      all have responded or the request timed out; `complete` means that a run can resume from it
 
 The replicas of a torchft run are identical, so one replica's checkpoint is enough. In other runs every replica must
@@ -48,6 +49,7 @@ class Save:
     signalled: frozenset[Responder] = frozenset()
     answers: tuple[tuple[Responder, SaveAnswer], ...] = ()
     replicas: frozenset[int] = frozenset()
+    began: float = 0.0
 
     def asked(self, replica: int, attempt: int) -> bool:
         return self.attempts.get(replica) == attempt
@@ -63,11 +65,15 @@ class Outcome:
     step: int = 0
     path: str = ""
     parts: Mapping[int, tuple[int, str]] = field(default_factory=dict)
+    unconfirmed: bool = False
+    """The ranks may have saved, but cannot report it."""
 
     @property
     def data(self) -> dict[str, Any]:
         """The data of the SAVE_ENDED event."""
         data = {"complete": self.complete, "why": self.why, "step": self.step, "path": self.path}
+        if self.unconfirmed:
+            data["unconfirmed"] = True
         parts = {str(replica): list(part) for replica, part in self.parts.items()}
         return {**data, "parts": parts} if parts else data
 
@@ -79,12 +85,16 @@ def requested(event: Event) -> Save:
     hosts = frozenset((int(r), index) for r, count in data.get("hosts", {}).items() for index in range(int(count)))
     due = event.t + float(data.get("within", 0.0))
     replicas = frozenset(map(int, data.get("replicas", attempts)))
-    return Save(str(data.get("id", "")), due, str(data.get("why", "")), attempts, hosts, replicas=replicas)
+    return Save(
+        str(data.get("id", "")), due, str(data.get("why", "")), attempts, hosts, replicas=replicas, began=event.t
+    )
 
 
 def observe(save: Save, event: Event) -> Save:
-    """Applies a response from an agent or a rank. Ignores responses to other requests."""
+    """Applies a response from an agent or a rank, or an extension. Ignores those of other requests."""
     data, replica = event.data, event.replica
+    if event.kind is Kind.SAVE_EXTENDED and data.get("id") == save.id:
+        return replace(save, due=event.t + float(data["within"]))
     if replica is None or data.get("id") != save.id or not save.asked(replica, int(data.get("attempt", -1))):
         return save
     if event.kind is Kind.SAVE_ASKED:
@@ -117,9 +127,13 @@ def waits_for(save: Save, running: Mapping[int, int], now: float, stopping: bool
 def outcome(save: Save, collective: bool) -> Outcome:
     """Returns the result of a request once all responses are in or it has timed out."""
     answers = dict(save.answers)
+    if not save.attempts:
+        return Outcome(False, "no replica was running")
     if not answers:
         if save.signalled:
-            return Outcome(False, "the ranks received --save-signal, so they cannot confirm a checkpoint")
+            return Outcome(
+                False, "the ranks received --save-signal, so they cannot confirm a checkpoint", unconfirmed=True
+            )
         return Outcome(
             False,
             "no rank responded before the timeout"
@@ -139,10 +153,22 @@ def outcome(save: Save, collective: bool) -> Outcome:
         return Outcome(True, written, *min(parts.values()), parts if len(parts) > 1 else {})
     if errors:
         return Outcome(False, errors[0])
-    missing = [r for r in replicas if r not in saved_steps]
-    return Outcome(
-        False, f"not all ranks of replica {missing[0]} have saved" if missing else "no replica wrote a checkpoint"
-    )
+    # Any replica of a torchft run could have written it, so one that was not running is not the cause.
+    missing = [r for r in replicas if r not in saved_steps and (r in save.attempts or not collective)]
+    missing.sort(key=lambda r: not any(n == r and answer.wrote for (n, _), answer in save.answers))
+    return Outcome(False, _why_missing(save, missing[0]) if missing else "no replica wrote a checkpoint")
+
+
+def _why_missing(save: Save, replica: int) -> str:
+    steps = [answer.step for (number, _), answer in save.answers if number == replica]
+    if replica not in save.attempts:
+        return f"replica {replica} was not running when the checkpoint was requested"
+    if len(set(steps)) > 1:
+        return f"the ranks of replica {replica} saved different training steps, from {min(steps)} to {max(steps)}"
+    if not any(number == replica for number, _ in save.ranks | save.hosts):
+        return f"replica {replica} did not accept checkpoint requests yet"
+    subject = f"some ranks of replica {replica}" if steps else f"replica {replica}"
+    return f"{subject} exited or timed out before finishing the checkpoint"
 
 
 def _saved_step(save: Save, replica: int, answers: Mapping[Responder, SaveAnswer]) -> int | None:

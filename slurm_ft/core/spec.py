@@ -178,7 +178,8 @@ class Policy:
         launch_timeout: How long the agents of a new job step have to connect.
         kill_grace: The time between SIGTERM and SIGKILL for the remaining ranks of a failed replica.
         stop_grace: The time between SIGTERM and SIGKILL when the run stops.
-        save_within: How long ranks have to save a checkpoint before a stop.
+        save_within: How long ranks have to save a checkpoint before a stop. The default is extended while they make
+            progress; a value that you set is a fixed limit.
         agent_timeout: How long an agent may go without a heartbeat before it counts as lost.
         finish_grace: How long a replica that has not committed yet may keep running after a peer has finished a torchft
             run. A replica that missed the last sync step gets about `agent_timeout` instead.
@@ -201,6 +202,8 @@ class Policy:
         outage_timeout: How long a run that has made progress waits for storage, the network or missing nodes. 0
             disables waiting.
         reconnect_timeout: How long an unreachable node keeps its ranks if no spare node can replace it.
+        save_within_given: Whether the user set `save_within` explicitly, even to its default value.
+        save_timeout: How long ranks that make progress may take to start a requested checkpoint, and to write it.
     """
 
     min_replicas: int = 1
@@ -230,6 +233,8 @@ class Policy:
     hang_after_given: bool = False
     outage_timeout: float = 900.0
     reconnect_timeout: float = 120.0
+    save_within_given: bool = False
+    save_timeout: float = 3600.0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
@@ -241,6 +246,11 @@ class Policy:
     def restarts_unreported(self) -> bool:
         """Whether hang detection also restarts programs whose only visible progress is optimizer steps."""
         return self.hang_after_given or self.hang_after != Policy.hang_after
+
+    @property
+    def extends_saves(self) -> bool:
+        """Whether the time for the checkpoint before a stop follows the run's progress."""
+        return not self.save_within_given and self.save_within == Policy.save_within
 
     def pause(self, failures: int) -> float:
         """Computes the backoff before a restart.
@@ -259,7 +269,7 @@ class Policy:
         problems = [problem for name in ("in_place", "step", "host") for problem in getattr(self, name).problems(name)]
         times = (
             "launch_timeout", "kill_grace", "stop_grace", "save_within", "agent_timeout", "finish_grace",
-            "orphan_timeout",
+            "orphan_timeout", "save_timeout",
         )  # fmt: skip
         return problems + self.lighthouse.problems() + _failed_checks(
             *((not getattr(self, name) > 0, f"{name} is {getattr(self, name)}", "give a time in seconds above 0")

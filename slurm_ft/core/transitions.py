@@ -455,6 +455,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.SAVE_REQUESTED: lambda state, event: replace(state, save=saves.requested(event)),
     Kind.SAVE_ASKED: _save_response,
     Kind.SAVED: _save_response,
+    Kind.SAVE_EXTENDED: _save_response,
     Kind.SAVE_ENDED: lambda state, _: replace(state, save=None),
     Kind.CHECKPOINT_STARTED: _checkpoint,
     Kind.CHECKPOINT_ENDED: _checkpoint,

@@ -6,7 +6,7 @@ from collections import Counter
 
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.observe.goodput import Goodput
-from slurm_ft.observe.incidents import Incident
+from slurm_ft.observe.incidents import VOTES, Incident
 from slurm_ft.observe.status import Snapshot
 
 TARGET_GOODPUT = 95.0
@@ -17,8 +17,9 @@ def advise(incidents: tuple[Incident, ...], goodput: Goodput, snapshot: Snapshot
     resume = "the run can be resumed: requeue it, or submit it again with the same --run-dir"
     suggestions = [_same_host(incidents, snapshot), _given_up(incidents), _slow_imports(incidents)]
     suggestions += [resume] if snapshot.ended == EXIT_TRY_AGAIN else []
-    # Injected faults need no advice, and a replica that was given up is covered above.
-    if any(not incident.injected for incident in incidents) and not _given_up(incidents):
+    # Injected faults need no advice, a replica that was given up is covered above, and failed votes name their remedy.
+    explained = _given_up(incidents) or any(incident.replica == VOTES for incident in incidents)
+    if any(not incident.injected for incident in incidents) and not explained:
         suggestions.append(_low_goodput(goodput, max((len(row.hosts) for row in snapshot.replicas), default=1)))
     return [suggestion for suggestion in suggestions if suggestion]
 

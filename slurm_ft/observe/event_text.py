@@ -287,6 +287,7 @@ _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.HOST_STEADY: lambda data: f"{data.get('host', '?')} is no longer a straggler",
     Kind.STOP_REQUESTED: lambda data: f"stopping the run: {data.get('why', NO_REASON)}",
     Kind.SAVE_REQUESTED: lambda data: f"checkpoint requested: {data.get('why', NO_REASON)}",
+    Kind.SAVE_EXTENDED: lambda _: "still waiting for the checkpoint",
     Kind.SAVE_ENDED: _save_ended,
     Kind.CHECKPOINT_ENDED: _checkpoint_ended,
     Kind.INJECTED: _injected,

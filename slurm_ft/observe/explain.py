@@ -28,6 +28,7 @@ TIMES = {
     "outage_timeout": "how long a run that has trained waits for storage, the network or missing nodes",
     "kill_grace": "time between SIGTERM and SIGKILL for the remaining ranks of a failed replica",
     "save_within": "time for ranks to save a checkpoint before the run stops",
+    "save_timeout": "time for ranks that make progress to start a requested checkpoint, and to write it",
     "stop_grace": "time between SIGTERM and SIGKILL when the run stops",
     "finish_grace": "time for the other replicas to exit after the first one finishes",
     "head_timeout": "time without a controller heartbeat before the agents elect a new head",

@@ -1,8 +1,8 @@
 """Derives incidents, with their recovery timelines, from a run's events.
 
-An incident is a replica failure, a head failover or a divergence of weights. Ranks that were stopped deliberately do
-not count. Timelines contain only observed stages: a script without torchft joins no quorum and has recovered at its
-first progress.
+An incident is a replica failure, a head failover, a divergence of weights or a series of failed commit votes. Ranks
+that were stopped deliberately do not count. Timelines contain only observed stages: a script without torchft joins no
+quorum and has recovered at its first progress.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ HEAD = -1
 """The value of `Incident.replica` for a head failover."""
 WEIGHTS = -2
 """The value of `Incident.replica` when weights diverged and no replica was restarted for it."""
+VOTES = -3
+"""The value of `Incident.replica` when commit votes failed repeatedly."""
 
 FAILOVER_STAGES = ("head", "controller", "adopted")
 STAGES = ("detected", *FAILOVER_STAGES, "relaunched", "imported", "joined", "healed", "committed", "progressed")
@@ -46,7 +48,7 @@ class Incident:
     """One failure and the recovery from it.
 
     Attributes:
-        replica: The replica that failed; -1 for a head failover, -2 for diverged weights.
+        replica: The replica that failed; -1 for a head failover, -2 for diverged weights, -3 for failed votes.
         attempt: The attempt that failed.
         failed: When the failure occurred, as a Unix time.
         what: The failure message.
@@ -94,9 +96,9 @@ class Incident:
 
     @property
     def label(self) -> str:
-        """Identifies what failed: `2-0` (replica 2, rank 0), `2`, `head` or `weights`."""
+        """Identifies what failed: `2-0` (replica 2, rank 0), `2`, `head`, `weights` or `votes`."""
         if self.replica < 0:
-            return "head" if self.replica == HEAD else "weights"
+            return {HEAD: "head", WEIGHTS: "weights", VOTES: "votes"}[self.replica]
         return str(self.replica) if self.rank is None else f"{self.replica}-{self.rank}"
 
     @property
@@ -160,6 +162,7 @@ CAUSES = {
     "slow host": "straggler",
     "other weights": "diverged",
     "differ": "diverged",
+    "failed votes": "failed repeatedly",
 }
 """Display names for the values of `Incident.cause` that do not explain themselves."""
 
@@ -198,6 +201,8 @@ class IncidentTracker:
         self._track_failover(event, t, commit)
         if event.kind is Kind.WEIGHTS:
             self._track_divergence(event, after)
+        if event.kind is Kind.NOTE and "failed_votes" in event.data:
+            self._track_failed_votes(event, t)
         if event.replica is None or not 0 <= event.replica < len(before.replicas):
             return
         incident = self._open.get(event.replica)
@@ -267,6 +272,15 @@ class IncidentTracker:
         elif event.data.get("then") != "heal":
             what = divergence.what
             self._open_incident(Incident(WEIGHTS, 0, event.t, what, "differ", outcome="parted", why=what))
+
+    def _track_failed_votes(self, event: Event, t: float) -> None:
+        if event.data["failed_votes"]:
+            incident = Incident(VOTES, 0, t, str(event.data.get("text", "")), "failed votes")
+            incident.record_stage("detected", event.t)
+            self._open_incident(incident)
+        elif VOTES in self._open:
+            self._open[VOTES].record_stage("committed", t)
+            self._close(VOTES, "healed", "", t)
 
     def session_ended(self, t: float) -> None:
         """Marks the open incidents as interrupted when a new job starts."""

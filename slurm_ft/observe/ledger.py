@@ -19,6 +19,7 @@ from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.core.transitions import observe
 from slurm_ft.event_log import Follower, fold_cached
 from slurm_ft.observe.incidents import IncidentTracker, Vote
+from slurm_ft.observe.transfers import Transfers
 from slurm_ft.paths import RunPaths
 
 
@@ -83,6 +84,9 @@ class Ledger:
         self.incidents = IncidentTracker()
         self.loss = LossCurve()
         self.checkpoints = Index()
+        self.last_save: Event | None = None
+        """The end of the latest session's last checkpoint request."""
+        self.transfers = Transfers()
         self.take(events)
 
     def catch_up(self, log: Follower) -> None:
@@ -115,6 +119,10 @@ class Ledger:
             self.run_info["head_host"] = event.data.get("host", "")
         elif event.kind is Kind.RUN_ENDED:
             self.end_reason = str(event.data.get("why", ""))
+        elif event.kind is Kind.SAVE_ENDED:
+            self.last_save = event
+        elif event.kind is Kind.TRANSFER:
+            self.transfers.add(event)
         if self.sessions:
             self._record(before, event)
 
@@ -122,7 +130,7 @@ class Ledger:
         self.incidents.session_ended(event.t)
         self.began = event.t if self.began is None else self.began
         self.run_info = dict(event.data)
-        self.end_reason = ""
+        self.end_reason, self.last_save = "", None
         job_id = str(event.data.get("job_id", ""))
         self.sessions.append(SessionLedger(event.t, event.t, len(self.state.replicas), job_id=job_id))
         self.training = RunProgress()

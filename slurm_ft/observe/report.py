@@ -14,14 +14,15 @@ from slurm_ft.core.checkpoints import Checkpoint
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, State
-from slurm_ft.observe import ledger, results, runs, text
+from slurm_ft.observe import ledger, results, runs, text, transfers
 from slurm_ft.observe.advice import advise
 from slurm_ft.observe.explain import failure_json, failure_lines, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
-from slurm_ft.observe.incidents import OUTCOMES, STAGES, Incident
+from slurm_ft.observe.incidents import OUTCOMES, STAGES, VOTES, Incident
 from slurm_ft.observe.ledger import Ledger, SessionLedger
 from slurm_ft.observe.status import RIGHT, Snapshot, from_ledger, headline, note_lines, row_json, values
 from slurm_ft.observe.text import exit_meaning
+from slurm_ft.observe.transfers import Transfer
 from slurm_ft.paths import RunPaths
 
 COLUMNS = ("REPLICA", "STATE", "HOSTS", "ATTEMPT", "RESTARTS", "TRAIN_STEP", "LOSS", "COMMITTED", "TOKENS")
@@ -65,6 +66,7 @@ class Report:
         damaged: The number of unreadable lines in the event log. Their events are missing from the report.
         checkpoints: The final checkpoint, or else the latest. Independent replicas have one each, by replica number.
         resumes: For each job that resumed the run, its ID and notes on where it started and what changed.
+        transfers: The state transfers between replicas, with their bytes, rate and transport.
     """
 
     snapshot: Snapshot
@@ -81,6 +83,7 @@ class Report:
     damaged: int = 0
     checkpoints: Mapping[int, Checkpoint] = field(default_factory=dict)
     resumes: tuple[tuple[str, tuple[str, ...]], ...] = ()
+    transfers: tuple[Transfer, ...] = ()
 
     @property
     def unhealthy(self) -> Mapping[str, str]:
@@ -130,6 +133,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         resumes=tuple(
             (session.job_id, tuple(session.resume_notes)) for session in ledger.sessions if session.resume_notes
         ),
+        transfers=tuple(ledger.transfers.all),
         slow_before=tuple(host.description for host in ledger.state.slow.values() if host.until is not None),
     )
 
@@ -171,6 +175,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     for incident in report.incidents:
         synchronized = len(snapshot.replicas) > 1 and report.goodput.basis == "commits"
         output += incident_lines(incident, synchronized and incident.replica >= 0)
+    output += transfers.lines(report.transfers)
     output += [_goodput_line(report), *_time_lines(report.goodput, report.sessions)]
     for replica, failure in report.failures:
         output += ["", *failure_lines(replica, failure)]
@@ -196,6 +201,8 @@ def incident_lines(incident: Incident, survivors: bool) -> list[str]:
         line += f"  {OUTCOMES[incident.outcome]}" + (f": {incident.why}" if incident.why else "")
     line = f"  {text.clean(line)}"
     state = [f"      state from: {text.clean(incident.source_description)}"] if incident.source else []
+    if incident.replica == VOTES:
+        return [line, f"      {text.clean(incident.what)}"]
     if not survivors:
         return [line, *state]
     lost = f"up to {text.plural(incident.lost, 'training step')} each" if incident.lost else "0 training steps"
@@ -256,6 +263,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
             for row in map(row_json, snapshot.replicas)
         ],
         "incidents": [incident_json(incident) for incident in report.incidents],
+        "transfers": [transfers.to_json(transfer) for transfer in report.transfers],
         "goodput": {
             "percent": text.rounded(report.goodput.percent),
             "basis": report.goodput.basis,

@@ -7,6 +7,7 @@ from typing import Any
 
 from slurm_ft.core.checkpoints import SHARED, Checkpoint
 from slurm_ft.observe import text
+from slurm_ft.observe.ledger import Ledger
 
 MAX_LINES = 8
 
@@ -20,6 +21,19 @@ def lines(results: Mapping[int, Checkpoint]) -> list[str]:
         output.append(text.clean(f"{kind}{suffix} (training step {checkpoint.step}): {path}"))
     omitted = len(output) - MAX_LINES
     return output if omitted <= 0 else [*output[:MAX_LINES], f"... and {omitted} more; see `slurm-ft report --json`"]
+
+
+def stop_lines(ledger: Ledger) -> list[str]:
+    """Says what a run that was stopped can resume from, and whether the stop failed to save a checkpoint."""
+    checkpoints, save = lines(ledger.checkpoints.results()), ledger.last_save
+    if save is None or save.data.get("complete") or ledger.state.writes.final_writer:
+        return checkpoints
+    why = text.clean(str(save.data.get("why", "")))
+    if save.data.get("unconfirmed"):
+        return [why, *checkpoints]
+    if any(checkpoint.t > save.t for checkpoint in ledger.checkpoints.results().values()):  # it completed late
+        return checkpoints
+    return [f"nothing was saved at this stop: {why}", *(checkpoints or ["the run has reported no earlier checkpoint"])]
 
 
 def to_json(results: Mapping[int, Checkpoint]) -> list[dict[str, Any]]:

@@ -115,17 +115,19 @@ def warning_would_kill(
     return _is_batch_shell(process) and not any(int(mask, 16) >> (number - 1) & 1 for mask in masks)
 
 
-def time_limit_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = os.environ) -> tuple[WarnIn, int]:
-    """Returns a function that gives the seconds until the time limit warning, and the signal that the head expects.
+def time_limit_alarm(policy: Policy, job_id: str, environ: Mapping[str, str] = os.environ) -> tuple[WarnIn, int, float]:
+    """Returns the arguments `warn_in`, `warning_signal` and `slack` of the head.
 
     The signal is 0 if Slurm sends it to the job steps instead. A job without --signal gets no warning, because a
     program that cannot save may still finish just before the limit.
     """
     job_signal = job_signals.parse_signal(environ.get(env.SIGNAL, ""))
     if job_signal is None:
-        return lambda: None, 0
-    lead = lead_seconds(policy, job_signal, is_fatal(job_signal, environ))
-    return partial(seconds_until_warning, job_id, lead), job_signal.number if job_signal.batch else 0
+        return lambda: None, 0, 0.0
+    fatal = is_fatal(job_signal, environ)
+    lead = lead_seconds(policy, job_signal, fatal)
+    slack = 0.0 if fatal else lead - warning_seconds(policy)
+    return partial(seconds_until_warning, job_id, lead), job_signal.number if job_signal.batch else 0, slack
 
 
 def lead_seconds(policy: Policy, job_signal: JobSignal, fatal: bool) -> float:

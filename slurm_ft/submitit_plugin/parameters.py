@@ -77,6 +77,7 @@ def build_spec(parameters: Mapping[str, Any], python: str, folder: str | Path) -
         hang_after_given=parameters.get("hang_after") == _POLICY.hang_after,
         kill_grace=KILL_GRACE,
         save_within=max(1.0, delay - STOP_GRACE - REQUEUE_SECONDS, delay / 2),
+        save_within_given=True,
         stop_grace=STOP_GRACE,
         save_every=values.get("save_every", _POLICY.save_every),
         keep_saves=values.get("keep_saves", _POLICY.keep_saves),

@@ -35,7 +35,7 @@ from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.deferred_server import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
-from slurm_ft.train.progress import report_phase
+from slurm_ft.train.progress import report_phase, report_vote_error
 from slurm_ft.train.reductions import Reductions
 from slurm_ft.train.saver import STEPS_AHEAD, local_saver
 from slurm_ft.train.transport import PeerTransport
@@ -329,6 +329,7 @@ class Manager(ManagerBase):
         # gloo closes its sockets when the last Work is freed, and the traceback's frames reference one.
         e.__traceback__ = None
         if first:
+            report_vote_error(e)
             self._abort_group()
 
     def _abort_group(self) -> None:

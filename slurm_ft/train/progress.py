@@ -180,6 +180,14 @@ def report_retry() -> None:
         agent.send("again")
 
 
+def report_vote_error(error: BaseException) -> None:
+    """Reports why the next commit vote will fail. torchft's own records do not say."""
+    agent = channel()
+    if agent is not None:
+        first_line = str(error).strip().partition("\n")[0]
+        agent.send("torchft_error", error=f"{type(error).__name__}: {first_line}"[:500])
+
+
 class TorchftHandler(logging.Handler):
     """Sends torchft's structured records to the agent. Field names are those of torchft 0.2.0."""
 

@@ -153,7 +153,17 @@ class Saver:
     @property
     def waiting(self) -> str:
         """The ID of the unanswered request, or "". For trainers that coordinate their ranks themselves."""
-        return next((id for id in (self._requested, self._periodic) if id and id not in self._done), "")
+        return self.requested or self.periodic
+
+    @property
+    def requested(self) -> str:
+        """The ID of the unanswered request that the run is waiting for, or ""."""
+        return "" if self._requested in self._done else self._requested
+
+    @property
+    def periodic(self) -> str:
+        """The ID of the unanswered periodic request, or ""."""
+        return "" if self._periodic in self._done else self._periodic
 
     def begin(self, step: int, request: str = "", final: bool = False) -> PendingCheckpoint:
         """Starts a checkpoint that answers `request`, or one of the program's own. The caller checks that the state is

@@ -29,22 +29,20 @@ def a_lighthouse(folder: Path) -> Iterator[subprocess.Popen[str]]:
             process.terminate()
 
 
-def trains(folder: Path, *seconds: float) -> None:
-    """Replica 0 is seen to train at these times; it has not synchronised yet."""
+def commit(folder: Path, *steps: tuple[int, float]) -> None:
     with open(folder / "events.jsonl", "a") as log:
-        for t in seconds:
-            log.write(Event(t, Kind.PROGRESS, 0, {"step": int(t)}).to_line())
+        for step, t in steps:
+            log.write(Event(t, Kind.COMMIT, 0, {"step": step, "committed": True}).to_line())
 
 
-def test_lighthouse_exits_when_its_join_timeout_is_too_short(tmp_path: Path) -> None:
-    trains(tmp_path, 1.0, 20.0)
+def test_lighthouse_exits_when_its_join_timeout_does_not_fit(tmp_path: Path) -> None:
     with a_lighthouse(tmp_path) as first:
-        trains(tmp_path, 100.0)
+        commit(tmp_path, (0, 0.0), (1, 100.0))
         assert first.stdout is not None
         assert "join timeout of 60 s is too short" in first.stdout.readline()
         assert first.wait(SECONDS) == 0
-        assert (tmp_path / "address").read_text() == "", "who asks waits for the next one"
+        assert (tmp_path / "address").read_text() == "", "new connections wait for the next Lighthouse"
     with a_lighthouse(tmp_path) as second:
-        trains(tmp_path, 110.0, 301.0)
+        commit(tmp_path, *((step, 100.0 + 10 * step) for step in range(2, 8)))
         assert second.stdout is not None
-        assert "join timeout of 297 s" in second.stdout.readline()
+        assert "join timeout of 480 s is too long" in second.stdout.readline()

@@ -16,6 +16,7 @@ import pytest
 from slurm_ft.controller import lighthouse, quorum_ids
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse
+from slurm_ft.train.lighthouse import fetch_status
 from tests.local.running import PYTHON, Run, a_run
 from tests.waiting import wait_until
 
@@ -68,6 +69,7 @@ def test_restarts_lose_no_replica_and_repeat_no_quorum_id(run: Run) -> None:
         )  # fmt: skip
     assert run.paths.lighthouse.read_text() == address
     assert not run.events(Kind.RANK_FAILED)
+    assert "[INFO]" not in run.paths.head_log.read_text()
     assert {event.data["attempt"] for event in run.events(Kind.RANKS_STARTED)} == {1}
     for replica in range(REPLICAS):
         steps = [event.data["step"] for event in commits(run, replica)]
@@ -89,18 +91,23 @@ def test_restarts_lose_no_replica_and_repeat_no_quorum_id(run: Run) -> None:
     assert run.events(Kind.SURVIVORS_TOLD, 2)[-1].data == {"member": first.data["id"], "told": [0, 1]}
 
 
-@pytest.mark.parametrize("members", [1, 3])
+@pytest.mark.parametrize("members", [1, 3, 64])
 def test_new_lighthouse_advances_past_earlier_quorum_ids(members: int) -> None:
     path = lighthouse.extension_path()
     assert path is not None
     torchft = lighthouse._load(path)
     server = torchft.LighthouseServer(
-        bind="127.0.0.1:0", min_replicas=members, join_timeout_ms=100, quorum_tick_ms=10, heartbeat_timeout_ms=3000
+        bind="127.0.0.1:0", min_replicas=members, join_timeout_ms=100, quorum_tick_ms=10, heartbeat_timeout_ms=1000
     )
     try:
         address = f"http://127.0.0.1:{server.address().rpartition(':')[2]}"
         assert quorum_ids.advance(torchft, address, 250, members) == 250
+        assert len(fetch_status(address, SECONDS).members) == 1, "the IDs are advanced by quorums of one"
         if members > 1:
+            client = torchft.LighthouseClient(address, connect_timeout=quorum_ids.RPC_TIMEOUT)
+            for _ in range(5):  # beyond the last heartbeat of the dummy members, the minimum still holds
+                with pytest.raises(TimeoutError):
+                    client.quorum("alone", timedelta(seconds=0.3))
             return
         manager = torchft.ManagerServer(
             replica_id="r", lighthouse_addr=address, hostname="127.0.0.1", bind="127.0.0.1:0", store_addr="",

@@ -21,6 +21,7 @@ SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 def start(folder: Path, *titan: str) -> subprocess.Popen[bytes]:
     argv = [SLURM_FT, "run", "--cluster=local", f"--run-dir={folder}", "--replicas=2", "--min-replicas=2"]
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_", "TORCHFT_"))}
+    environ["PYTHONPATH"] = str(Path(__file__).parent)
     return subprocess.Popen([*argv, "--", "titan", *titan], env=environ, stderr=subprocess.DEVNULL)
 
 
@@ -37,10 +38,18 @@ def until(true: Any, process: subprocess.Popen[bytes], seconds: float = 90.0) ->
 
 
 def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
-    folder, titan = tmp_path / "run", ("--steps", "600", "--sync-steps", "6")
+    """No regular sync step is in reach, so each checkpoint needs an early one."""
+    folder = tmp_path / "run"
+    titan = (
+        "--config=uneven_titan:config",
+        "--steps=60000",
+        "--sync-steps=20000",
+        "--fragments=2",
+        "--fault_tolerance.fragment_sync_delay=1",
+    )
     first = start(folder, *titan)
     try:
-        until(lambda: [e for e in events(folder, Kind.COMMIT) if e.data["committed"] and e.data["step"] > 2], first)
+        until(lambda: [e for e in events(folder, Kind.PROGRESS) if e.replica == 1 and e.data["step"] > 2], first)
         first.send_signal(signal.SIGUSR2)
         assert first.wait(60) == 75
     finally:
@@ -54,9 +63,8 @@ def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
 
     second = start(folder, *titan)
     try:
-        after = len(events(folder, Kind.COMMIT))
-        until(lambda: [e for e in events(folder, Kind.COMMIT)[after:] if e.data["committed"]], second)
-        (folder / "stop").touch()
+        until(lambda: len(events(folder, Kind.PROGRESSED)) == 4, second)
+        stop = subprocess.run([SLURM_FT, "stop", str(folder)], capture_output=True, text=True)
         assert second.wait(60) == 143
     finally:
         second.kill()
@@ -65,8 +73,13 @@ def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
     logs = "".join(path.read_text() for path in folder.glob("replicas/*/attempt_2/0.log"))
     assert logs.count(f"resumed from the checkpoint of step {step}") == 2
     assert "healed" not in logs
-    sums = [line.partition("sum of weights ")[2] for line in logs.splitlines() if "sum of weights" in line]
-    assert len(sums) == 2 and len(set(sums)) == 1
+    traces = [list(map(json.loads, (folder / f"trace.{replica}").read_text().splitlines())) for replica in range(2)]
+    for _, saved, resumed, stopped in traces:
+        assert resumed == saved | {"at": "_load"} and saved["step"] == step
+        assert f"last checkpoint (training step {stopped['step']})" in stop.stderr
+    assert min(trace[1]["batches"] for trace in traces) == step
+    for fast, slow in zip(*traces, strict=True):
+        assert (fast["step"], fast["weights"]) == (slow["step"], slow["weights"])
 
 
 def test_losing_all_replicas_without_a_checkpoint_skips_no_steps(tmp_path: Path) -> None:

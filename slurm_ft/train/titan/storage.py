@@ -164,8 +164,8 @@ class Storage:
     def save_if_due(self, steps: range) -> None:
         """Saves if the controller has requested it, or if a checkpoint interval ended within the committed `steps`."""
         trainer, config, saver = self._trainer, self._config, self._saver
-        request, every = self._request(), interval_steps()
-        if trainer.manager is not None and trainer.manager.participating_rank() != 0:
+        (request, is_writer), every = self._assignment(), interval_steps()
+        if not is_writer:
             if request:
                 self._begin(request)(wrote=False)
             return
@@ -190,6 +190,20 @@ class Storage:
     @property
     def _enabled(self) -> bool:
         return bool(self._config.enable and not self._config.load_only)
+
+    @property
+    def requested(self) -> str:
+        """The ID of the request that the run is waiting for, as far as this rank knows, or ""."""
+        return self._saver.requested if self._saver else ""
+
+    def _assignment(self) -> tuple[str, bool]:
+        """Returns the request to answer after this commit, or "", and whether this replica is the one that writes."""
+        manager, saver = self._trainer.manager, self._saver
+        if manager is None:
+            return self._request(), True
+        if manager.agreement.request:
+            return manager.agreement.request, manager.agreement.writer == self._info.replica
+        return self._trainer.from_rank_0(lambda: saver.periodic) if saver else "", manager.participating_rank() == 0
 
     def _request(self) -> str:
         saver = self._saver

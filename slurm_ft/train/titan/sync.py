@@ -24,6 +24,7 @@ from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.patches.torchtitan import after_backward, hook_optimizers
 from slurm_ft.train.progress import report
 from slurm_ft.train.shards import local, module_buffers, parameters_of
+from slurm_ft.train.titan.save_agreement import Agreement, Proposal, agree
 from slurm_ft.train.transport.wire import transport_key
 
 if TYPE_CHECKING:
@@ -37,6 +38,9 @@ class SyncManager(ft.Manager):
 
     data_ended = False
     """Whether a replica of the last commit has no data for another step."""
+
+    agreement = Agreement()
+    """What the replicas of the last commit have agreed on a requested checkpoint."""
 
     def attach(self, trainer: Trainer) -> None:
         self._trainer, self._key = trainer, transport_key()
@@ -56,13 +60,15 @@ class SyncManager(ft.Manager):
         buffers = [local(buffer) for part in trainer.model_parts for buffer in module_buffers(part).values()]
         buffers = [torch.view_as_real(buffer) if buffer.is_complex() else buffer for buffer in buffers]
         total = self.sum_across_replicas(_flatten(buffers, trainer.device)) if buffers else None
-        position = trainer.dataloader.position()
+        position = trainer.save_proposal().encode() + b"\n" + trainer.dataloader.position()
         messages = self._gather(bytes([not trainer.has_data()]) + position)
         if not super().should_commit(*args, **kwargs):
             return False
         if total is not None:
             _unflatten(total / self.num_participants(), buffers)
-        trainer.dataloader.commit({replica: message[1:] for replica, message in messages.items()})
+        parts = {replica: message[1:].split(b"\n", 1) for replica, message in messages.items()}
+        self.agreement = agree({replica: Proposal.decode(proposal) for replica, (proposal, _) in parts.items()})
+        trainer.dataloader.commit({replica: position for replica, (_, position) in parts.items()})
         self.data_ended = any(message[0] for message in messages.values())
         return True
 

@@ -44,6 +44,7 @@ from slurm_ft.train.titan.data import ReplicaLoader
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.kept_state import KeptState
 from slurm_ft.train.titan.rank_info import RankInfo
+from slurm_ft.train.titan.save_agreement import EarlySync, Proposal, early_step
 from slurm_ft.train.titan.state import PeerState, create_optimizer_state, model_state
 from slurm_ft.train.titan.storage import ResumePoint, Storage
 from slurm_ft.train.titan.sync import SyncManager, connect
@@ -114,6 +115,7 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         self._peer_sync_step = 0
         self._found_no_donor = False
         self._logged_quorum = -1
+        self._early: EarlySync | None = None
         self.sync: Any = None
         self._kept_state: KeptState
         self._storage = Storage(self)
@@ -413,8 +415,10 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         """Runs and reports one training step, including its sync step if one is due."""
         self._last_loss = None
         report(self.step)  # attributes the next commit to this training step
+        self._early, began = None, time.monotonic()
         super().train_step(data_iterator)
         self._sync_if_last()
+        self._sync_if_asked(time.monotonic() - began)
         heals = self.heal_count()
         healed, self.heals_seen = heals > self.heals_seen, heals
         # After a heal, the step is the donor's, but the loss belongs to the replaced weights.
@@ -426,8 +430,27 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         if manager is None or manager.syncs > self._syncs_seen:
             return
         if self.step >= self.config.training.steps or not self.has_data():
-            while manager.syncs == self._syncs_seen:
-                SyncView(self.sync).step_hook(self.optimizers, (), {})
+            self._sync_now()
+
+    def _sync_if_asked(self, step_seconds: float) -> None:
+        """Synchronizes early if a stop, the time limit or `slurm-ft save` is waiting for a checkpoint."""
+        if self.sync is None or self.manager is None or self.manager.syncs > self._syncs_seen or self._late:
+            return
+        end = early_step(self.step, self.committed_step, self.interval, SyncView(self.sync).delay, step_seconds)
+        if step := self.from_rank_0(lambda: end if end and self._storage.requested else ""):
+            logger.info("a checkpoint was requested; synchronizing early at step %d", self.step)
+            self._early = EarlySync(int(step), max(len(fragments(self.sync)) - 1, 0))
+            self._sync_now()
+
+    def _sync_now(self) -> None:
+        assert self.manager is not None
+        while self.manager.syncs == self._syncs_seen:
+            SyncView(self.sync).step_hook(self.optimizers, (), {})
+
+    def save_proposal(self) -> Proposal:
+        """Returns this replica's proposal for the current sync step. All its ranks must call this together."""
+        joining = self._late or self.heal_count() > self._heals_before_sync
+        return Proposal(self.from_rank_0(lambda: self._storage.requested), joining, self._early)
 
     def _tokens(self) -> int:
         """Returns the number of tokens that all data-parallel ranks of this replica have trained on."""
@@ -460,6 +483,10 @@ class Trainer(StockTrainer):  # type: ignore[misc]
             self._handle_failed_commit()
         # A donor may send its scheduler before or after stepping it, so derive the schedule from the step.
         self.set_schedules(self.step)
+        if manager.committed and (early := manager.agreement.early) and early.remaining:
+            self._early = EarlySync(early.step, early.remaining - 1)
+            self._sync_now()
+            return self._finish_step()
         if manager.committed:
             self._log_checksum()
             if not resumed:
@@ -480,7 +507,9 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         if healed and sync_steps > 1:
             # In a retry, the donor's state may date from the start of its all-reduce, before the boundary.
             self.step = self._boundary_before + self.interval
-        if self.sync is None or alone or all_restarted or healed:
+        if early := self.manager.agreement.early:
+            self.step = early.step
+        if self.sync is None or alone or all_restarted or healed or early:
             self.step_offset = self._boundary - trained
         else:
             self.step = self.step_offset + trained

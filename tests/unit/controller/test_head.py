@@ -232,3 +232,11 @@ def test_head_stops_renewing_if_the_controller_starts_too_slowly(
     spawned(subject)
     assert not subject._poll_lease()
     assert read(paths.lease, 1).beat == 0
+
+
+@pytest.mark.parametrize(("needed", "seconds"), [("", 10_000), ("660", 9_400), ("50000", 5_000)])
+def test_measured_save_time_advances_the_warning(paths: RunPaths, needed: str, seconds: float) -> None:
+    subject, started = new_head(paths), time.monotonic()
+    subject._warned_at = started + 10_000
+    paths.save_seconds.write_text(needed)
+    assert asyncio.run(subject._until_warning(started)) == pytest.approx(seconds, abs=100)

@@ -9,9 +9,6 @@ import pytest
 
 from slurm_ft.controller import lighthouse, quorum_ids
 from slurm_ft.controller.join_timeout import (
-    DEFAULT_TIMEOUT,
-    INTERVAL_FACTOR,
-    SLOWDOWN_FACTOR,
     JoinTimeout,
     trains_between,
 )
@@ -46,53 +43,57 @@ def test_an_installation_without_torchft_has_no_extension(monkeypatch: pytest.Mo
 MINIMUM, MAXIMUM = 5.0, 480.0
 
 
-def estimate_after(*, interval: float, steps: int, syncs: int = 9, replicas: int = 2) -> JoinTimeout:
-    """Returns the estimate after `syncs` sync steps that are `interval` seconds and `steps` training steps apart."""
-    estimate = JoinTimeout(MINIMUM, MAXIMUM)
-    estimate.observe(Event(0.0, Kind.RUN_STARTED))
-    for number in range(1, syncs + 1):
-        for replica in range(replicas):
-            estimate.observe(Event(number * interval, Kind.COMMIT, replica, {"committed": True, "lost": steps}))
-    return estimate
+def timeouts_during(intervals, steps=1, between=False, replicas=2):
+    """Returns the join timeout of each Lighthouse of a run whose sync steps are these many seconds apart."""
+    estimate, now = JoinTimeout(MINIMUM, MAXIMUM, between), 0.0
+    used, provisional = [estimate.seconds], False
+    events = [Event(0.0, Kind.MEMBER, replica) for replica in range(replicas)]
+    for step, interval in enumerate(intervals):
+        events += [Event(now + second, Kind.NOTE) for second in range(int(interval))]
+        now += interval
+        data = {"committed": True, "lost": steps, "step": step}
+        events += [Event(now, Kind.COMMIT, replica, data) for replica in range(replicas)]
+    for event in events:
+        estimate.observe(event)
+        if estimate.is_too_short(used[-1]) or (provisional and estimate.is_too_long(used[-1])):
+            used.append(estimate.seconds)
+            provisional = estimate.provisional
+    return used
 
 
-def test_per_step_sync_keeps_the_minimum_timeout_for_short_steps() -> None:
-    estimate = estimate_after(interval=0.5, steps=1)
-    assert estimate.seconds == MINIMUM
-    assert not estimate.is_too_short(MINIMUM)
-    assert estimate_after(interval=10.0, steps=1).seconds == INTERVAL_FACTOR * 10.0
+@pytest.mark.parametrize(
+    ("intervals", "options", "expected"),
+    [
+        ([0.5] * 20, {}, [5]),
+        ([5] * 20, {}, [5, 20]),
+        ([180] + [15] * 20, {}, [5, 480, 60]),
+        ([180] + [0.5] * 20, {}, [5, 480, 5]),
+        ([30] * 20, {}, [5, 480]),
+        ([0.3] * 20, {"steps": 10}, [5]),
+        ([2] * 20, {"steps": 10}, [5, 20]),
+        ([2] * 20, {"steps": 10, "between": True}, [60]),
+        ([160] + [100] * 20, {"steps": 20, "between": True}, [60, 480]),
+        ([1] * 9 + [90, 1], {"replicas": 100}, [5]),
+    ],
+)
+def test_lighthouse_restarts_rarely(intervals, options, expected):
+    assert timeouts_during(intervals, **options) == expected
 
 
-def test_infrequent_sync_waits_for_several_intervals() -> None:
-    assert estimate_after(interval=0.3, steps=10).seconds == MINIMUM
-    assert estimate_after(interval=2.0, steps=10).seconds == SLOWDOWN_FACTOR * 2.0
-    assert estimate_after(interval=15.0, steps=10).seconds == DEFAULT_TIMEOUT
-    assert estimate_after(interval=100.0, steps=10).seconds == INTERVAL_FACTOR * 100.0
-    assert estimate_after(interval=1000.0, steps=10).seconds == MAXIMUM
-
-
-def test_timeout_grows_with_training_time_before_the_first_sync_step() -> None:
-    estimate = JoinTimeout(MINIMUM, MAXIMUM, between=True)
-    assert estimate.seconds == DEFAULT_TIMEOUT
-    for second in range(0, 61, 5):
-        estimate.observe(Event(float(second), Kind.PROGRESS, 0, {"step": second + 1}))
-    assert estimate.seconds == INTERVAL_FACTOR * 60.0
-    assert estimate.is_too_short(DEFAULT_TIMEOUT)
-    estimate.observe(Event(400.0, Kind.NOTE, None, {"text": "they wait for each other"}))
-    assert estimate.seconds == INTERVAL_FACTOR * 60.0
+@pytest.mark.parametrize("interval", [12, 384, 540, 3000])
+@pytest.mark.parametrize("syncs", [1, 8])
+def test_timeout_exceeds_the_interval_from_the_first_sync_step(interval, syncs):
+    assert timeouts_during([interval] * syncs, steps=96)[-1] > 1.4 * interval
 
 
 def test_hang_does_not_count_as_training_time() -> None:
-    estimate = estimate_after(interval=0.3, steps=5)
-    estimate.observe(Event(2.9, Kind.PROGRESS, 0, {"step": 48}))
+    estimate = JoinTimeout(MINIMUM, MAXIMUM)
+    for step in range(9):
+        estimate.observe(Event(0.3 * step, Kind.COMMIT, 0, {"committed": True, "lost": 5, "step": step}))
     estimate.observe(Event(23.0, Kind.PROGRESS, 0, {"step": 49, "age": 20.0}))
     assert not estimate.is_too_short(MINIMUM)
     estimate.observe(Event(23.0, Kind.PROGRESS, 0, {"step": 50}))  # it has trained all the time
     assert estimate.is_too_short(MINIMUM)
-
-
-def test_slow_startup_does_not_raise_the_timeout() -> None:
-    assert estimate_after(interval=50.0, steps=1, syncs=2).seconds == MINIMUM
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def test_ranks_that_got_a_signal_are_waited_for_only_when_the_run_stops() -> Non
     assert not saves.waits_for(save, RUNNING, 101.0, False)
     assert saves.waits_for(save, RUNNING, 101.0, True) == {(0, 0), (1, 0)}
     assert saves.outcome(save, False) == Outcome(
-        False, "the ranks received --save-signal, so they cannot confirm a checkpoint"
+        False, "the ranks received --save-signal, so they cannot confirm a checkpoint", unconfirmed=True
     )
 
 
@@ -71,7 +71,7 @@ def test_a_torchft_run_is_saved_when_one_whole_replica_has_written() -> None:
 
 def test_independent_replicas_are_saved_when_all_have_written() -> None:
     save = answered(asked(asked(request(), 0, [0]), 1, [0]), 0, step=20)
-    assert saves.outcome(save, False) == Outcome(False, "not all ranks of replica 1 have saved")
+    assert saves.outcome(save, False) == Outcome(False, "replica 1 exited or timed out before finishing the checkpoint")
     complete = saves.outcome(answered(save, 1, step=18, path="/b"), False)
     assert complete == Outcome(True, "written by replicas 0, 1", 18, "/b", {0: (20, ""), 1: (18, "/b")})
     assert complete.data["parts"] == {"0": [20, ""], "1": [18, "/b"]}
@@ -81,7 +81,7 @@ def test_restarting_independent_replica_makes_the_checkpoint_incomplete() -> Non
     data = {"id": "s", "within": 60.0, "attempts": {"0": 1}, "hosts": {"0": 1}, "replicas": [0, 2]}
     save = saves.requested(Event(100.0, Kind.SAVE_REQUESTED, None, data))
     save = answered(asked(save, 0, [0]), 0, path="/a")
-    assert saves.outcome(save, False) == Outcome(False, "not all ranks of replica 2 have saved")
+    assert saves.outcome(save, False) == Outcome(False, "replica 2 was not running when the checkpoint was requested")
     assert saves.outcome(save, True).complete  # replicas of a torchft run are equal
 
 

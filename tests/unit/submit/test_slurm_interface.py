@@ -173,7 +173,7 @@ def test_run_stops_before_a_fatal_signal() -> None:
 
 
 def test_job_without_signal_gets_no_warning() -> None:
-    warn_in, number = time_limit_alarm(Policy(), "12", {"SLURM_JOB_ID": "12"})
+    warn_in, number, _ = time_limit_alarm(Policy(), "12", {"SLURM_JOB_ID": "12"})
     assert (warn_in(), number) == (None, 0)
 
 

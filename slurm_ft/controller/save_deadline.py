@@ -1,0 +1,66 @@
+"""Extends the time for a requested checkpoint while the ranks make progress, as far as the job's time limit allows.
+
+The controller and its head exchange two numbers through the run folder. `save_seconds` is how long a checkpoint takes,
+by which the head advances its time limit warning. `save_deadline` is the Unix time at which the run must stop saving in
+order to requeue itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from slurm_ft.controller.stopping import Stopper
+from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core.events import Kind
+from slurm_ft.core.save_time import SaveTime
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.files import read_number, write_atomic
+from slurm_ft.io_thread import IOThread
+from slurm_ft.paths import RunPaths
+
+EXCHANGE_INTERVAL = 5.0
+TOLERANCE = 0.1
+"""The relative change of the estimate that is passed on to the head."""
+
+
+@dataclass
+class SaveDeadline:
+    spec: RunSpec
+    estimate: SaveTime
+    stopper: Stopper
+    training: TrainingTracker
+    clock: Callable[[], float]
+    limit: float | None = None
+
+    def check(self) -> None:
+        """Extends the open request once half of its time is over, so that it also outlasts a controller restart."""
+        supervisor, policy, now = self.stopper.supervisor, self.spec.policy, self.clock()
+        if not policy.extends_saves or self.stopper.hurried:
+            return
+        self.estimate.sample(self.training.progress.replicas.items(), now)
+        state = supervisor.state
+        if state.save is None or state.save.due - now > policy.save_within / 2:
+            return
+        # After a warning of a time limit that the head does not know, more time could cost the run its requeue.
+        warned = self.spec.cluster == "slurm" and state.stop_code == EXIT_TRY_AGAIN
+        due = min(self.estimate.deadline(state, now), self.limit or (0.0 if warned else math.inf))
+        if due > max(now, state.save.due) + 1.0:
+            supervisor.record(Kind.SAVE_EXTENDED, id=state.save.id, within=round(due - now, 1))
+
+    async def exchange(self, paths: RunPaths, files: IOThread) -> None:
+        """Publishes the estimate, and reads the head's deadline while a request is open."""
+        published = 0.0
+        while self.spec.cluster == "slurm" and self.spec.policy.extends_saves:
+            with contextlib.suppress(OSError):
+                if not math.isclose(seconds := self.estimate.seconds, published, rel_tol=TOLERANCE):
+                    await files.do(partial(write_atomic, paths.save_seconds, str(seconds)))
+                    published = seconds
+            if self.stopper.supervisor.state.save:
+                self.limit = await files.do(partial(read_number, paths.save_deadline)) or self.limit
+            await asyncio.sleep(EXCHANGE_INTERVAL)

@@ -1,0 +1,93 @@
+"""Estimates how long a run needs to save a checkpoint, and decides whether a request deserves more time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from statistics import median
+
+from slurm_ft.core.checkpoints import Index
+from slurm_ft.core.hangs import STEPLESS_PHASES, StepTimes
+from slurm_ft.core.progress import ReplicaProgress
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import RunState, State
+from slurm_ft.core.timeouts import HANG_AFTER
+
+STEPS = 4
+"""Step times until a write begins: the current step, two for the ranks to agree, and a margin."""
+WRITES = 3
+"""Write times until it ends: a periodic checkpoint in progress, the requested one, and a margin."""
+RECENT_WRITES = 3
+
+
+class _Changes:
+    """Times the changes of one counter per replica."""
+
+    def __init__(self) -> None:
+        self.times: dict[int, StepTimes] = {}
+        self._last: dict[int, tuple[int, int]] = {}
+
+    def sample(self, replica: int, attempt: int, count: int, now: float) -> None:
+        last = self._last.get(replica)
+        if not count or last == (attempt, count):
+            return
+        self._last[replica] = attempt, count
+        if last and last[0] == attempt:
+            self.times[replica].moved(now)
+        else:
+            self.times[replica] = StepTimes(now)
+
+    @property
+    def seconds(self) -> float:
+        """The usual time between changes in the slowest replica, or 0. The first interval may include compilation, and
+        counts only while no other is known."""
+        samples = [times.usual for times in self.times.values() if times.usual]
+        return max(map(median, samples or [list(t.steps) for t in self.times.values() if t.steps]), default=0.0)
+
+
+class SaveTime:
+    """`syncs_early` means that the program saves without waiting for its next sync step. Times are Unix times."""
+
+    def __init__(self, policy: Policy, index: Index, syncs_early: bool) -> None:
+        self._policy, self._index, self._syncs_early = policy, index, syncs_early
+        self._steps, self._syncs = _Changes(), _Changes()
+
+    def sample(self, replicas: Iterable[tuple[int, ReplicaProgress]], now: float) -> None:
+        """Measures step times. Call it about once per heartbeat interval."""
+        for number, progress in replicas:
+            votes = progress.votes.get(progress.attempt, 0)
+            steps = progress.step or max(progress.optimizer_steps.values(), default=0) or votes
+            self._steps.sample(number, progress.attempt, steps, now)
+            self._syncs.sample(number, progress.attempt, votes, now)
+
+    @property
+    def _write_seconds(self) -> float:
+        recent = (c for known in self._index.owners.values() for c in islice(reversed(known.values()), RECENT_WRITES))
+        return max((checkpoint.seconds for checkpoint in recent), default=0.0)
+
+    @property
+    def seconds(self) -> float:
+        """The time to allow from a request to its complete checkpoint."""
+        until_sync = 0.0 if self._syncs_early else self._syncs.seconds
+        return max(self._policy.save_within, until_sync + STEPS * self._steps.seconds + WRITES * self._write_seconds)
+
+    def deadline(self, state: RunState, now: float) -> float:
+        """Returns until when the progress so far justifies waiting for the open request."""
+        save, policy = state.save, self._policy
+        assert save is not None
+        longest_write = max(policy.save_timeout, WRITES * self._write_seconds)
+        deadlines = [save.began + self.seconds]
+        deadlines += [write.t + longest_write for write in state.writes.active(state.running)]
+        step_seconds = self._steps.seconds
+        stall = max(policy.save_within, STEPS * step_seconds if step_seconds else policy.hang_after or HANG_AFTER)
+        # Ranks that only got a signal never respond, so their training steps bring the end no closer.
+        responders = {number for number, _ in save.ranks}
+        for number in responders | {number for number, _ in save.signalled}:
+            replica, times = state.replicas[number], self._steps.times.get(number)
+            if replica.state is not State.TRAINING or not save.asked(number, replica.attempt):
+                continue
+            if not STEPLESS_PHASES.isdisjoint(replica.phases.values()):
+                deadlines.append(save.began + longest_write)
+            elif times and number in responders:
+                deadlines.append(min(times.moved_at + stall, save.began + policy.save_timeout))
+        return min(max(deadlines), now + policy.save_within)

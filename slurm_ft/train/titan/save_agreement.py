@@ -1,0 +1,69 @@
+"""How `titan` replicas agree on a requested checkpoint: at which training step, and which replica writes it.
+
+A request reaches the replicas at different times and training steps, and a restarting replica not at all. So each
+replica adds a `Proposal` to the sync step, and all of them derive the same `Agreement` from the committed proposals.
+
+A replica whose next sync step is far away synchronizes early, once for each DiLoCo fragment. All replicas then continue
+from the lowest training step at which one of them did so. Faster replicas keep their work and their data position.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import NamedTuple
+
+WAIT_FOR_SYNC = 5.0
+"""A request waits for a regular sync step that is at most this many seconds away, which leaves training unchanged."""
+
+
+class EarlySync(NamedTuple):
+    """Ends an interval at training step `step`. `remaining` more sync steps follow for the other fragments."""
+
+    step: int
+    remaining: int
+
+
+class Proposal(NamedTuple):
+    """One replica's unanswered checkpoint request. `joining` means that it has not trained this interval."""
+
+    request: str
+    joining: bool
+    early: EarlySync | None
+
+    def encode(self) -> bytes:
+        """Returns one line of JSON, without a newline."""
+        return json.dumps(self).encode()
+
+    @staticmethod
+    def decode(line: bytes) -> Proposal:
+        request, joining, early = json.loads(line)
+        return Proposal(request, joining, early and EarlySync(*early))
+
+
+class Agreement(NamedTuple):
+    """The request that a commit answers, if any, and the replica that writes its checkpoint."""
+
+    request: str = ""
+    writer: int | None = None
+    early: EarlySync | None = None
+
+
+def agree(proposals: Mapping[int, Proposal]) -> Agreement:
+    """Combines the proposals of a quorum, by replica."""
+    asked = [(proposal.joining, replica) for replica, proposal in proposals.items() if proposal.request]
+    early = min((p.early for p in proposals.values() if p.early and not p.joining), default=None)
+    if not asked:
+        return Agreement(early=early)
+    _, writer = min(asked)
+    return Agreement(proposals[writer].request, writer, early)
+
+
+def early_step(step: int, committed: int, interval: int, delay: int, step_seconds: float) -> int | None:
+    """Returns the training step at which to end the interval now, or None to wait for the regular sync step.
+
+    Training cannot continue from the last `delay` steps of an interval, because its all-reduce would be under way.
+    """
+    position = step % interval
+    end = step - position + min(position, interval - delay - 1)
+    return end if end > committed and (interval - position) * step_seconds > WAIT_FOR_SYNC else None

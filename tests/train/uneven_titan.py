@@ -1,0 +1,40 @@
+"""A tiny titan config whose replicas train at different speeds, and trace their state at each commit and resume."""
+
+import json
+import os
+import time
+
+from slurm_ft.train import config_registry
+from slurm_ft.train.titan import save_agreement
+from slurm_ft.train.titan.state import model_state
+from slurm_ft.train.titan.trainer import Trainer
+
+
+def trace_after(method):
+    original = getattr(Trainer, method)
+
+    def traced(trainer, *args):
+        original(trainer, *args)
+        weights = sum(float(t.double().sum()) for state in model_state(trainer.model_parts) for t in state.values())
+        entry = {"at": method, "step": trainer.step, "weights": weights, "batches": trainer.dataloader.count}
+        if trainer.info.rank == 0:
+            with open(f"{os.environ['SLURM_FT_RUN']}/trace.{trainer.info.replica}", "a") as file:
+                print(json.dumps(entry), file=file)
+
+    setattr(Trainer, method, traced)
+
+
+def config():
+    train_step = Trainer.train_step
+
+    def slow_step(trainer, batches):
+        time.sleep(0.15 * (1 + trainer.info.replica))
+        train_step(trainer, batches)
+
+    Trainer.train_step, save_agreement.WAIT_FOR_SYNC = slow_step, 0.0
+    trace_after("_after_commit")
+    trace_after("_load")
+    result = config_registry.llama3_debugmodel()
+    result.model_spec.model.layers = result.model_spec.model.layers[:2]
+    result.training.seq_len, result.training.local_batch_size = 8, 1
+    return result

@@ -1,0 +1,105 @@
+"""The time for the checkpoint before a stop follows the run's progress and the job's time limit."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.save_deadline import SaveDeadline
+from slurm_ft.controller.save_requests import save_request
+from slurm_ft.core.checkpoints import Index
+from slurm_ft.core.decide import EndSave, LowerQuorum, decide
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.progress import RunProgress
+from slurm_ft.core.save_time import SaveTime
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.results import stop_lines
+from tests.histories import T0, History
+
+STOP = 1000
+
+
+class StoppingRun:
+    """Replica 0 is still joining. Replica 1 has trained with steps of `step` seconds when the stop is requested."""
+
+    def __init__(self, step=15, code=143, limit=None, index=None, **policy):
+        history = History().launch(0, 0).ranks(1, 0).launch(0, 1).ranks(1, 1)
+        self.events = history.joins(2, 1).commit(3, 1, 1).progressed(3, 1).sorted()
+        self.t, self.step, self.policy, self.progress = 0, step, Policy(**policy), RunProgress()
+        self.supervisor = supervisor = Supervisor(self.policy, None, self.events.append, lambda: T0 + self.t)
+        supervisor.state = Ledger(self.events).state
+        spec = RunSpec("r", ReplicaSpec(("true",)), 2, policy=self.policy)
+        self.estimate = SaveTime(self.policy, index or Index(), syncs_early=True)
+        stopper = SimpleNamespace(supervisor=supervisor, hurried=False)
+        self.deadline = SaveDeadline(
+            spec, self.estimate, stopper, self, lambda: T0 + self.t, limit and T0 + STOP + limit
+        )
+        self.wait(STOP, training=True)
+        request = save_request(supervisor.state, "stop", self.policy.save_within)
+        supervisor.record(Kind.SAVE_REQUESTED, **request | {"id": "s"})
+        supervisor.record(Kind.STOP_REQUESTED, why="stop", code=code, within=self.policy.save_within)
+        for replica in range(2):
+            self.report(Kind.SAVE_ASKED, replica, index=0, able=[0])
+
+    def report(self, kind, replica=1, **data):
+        self.supervisor.record(kind, replica, id="s", attempt=1, **data)
+
+    def actions(self):
+        return decide(T0 + self.t, self.supervisor.state, self.policy)[0]
+
+    def wait(self, seconds, training=False):
+        """Returns the seconds from the stop to the end of its request, or None if that is still open."""
+        for _ in range(seconds // 5):
+            self.t += 5
+            if training:
+                self.progress.of(1).step = self.t // self.step
+            self.deadline.check()
+            for action in self.actions():
+                if isinstance(action, EndSave):
+                    self.supervisor.record(Kind.SAVE_ENDED, id="s", **action.outcome.data)
+                    return self.t - STOP
+        return None
+
+
+@pytest.mark.parametrize("step", [15, 100])
+def test_stop_waits_for_slow_steps_and_a_slow_write_but_not_for_a_joining_replica(step):
+    run = StoppingRun(step)
+    assert run.wait(600, training=True) is None
+    run.report(Kind.CHECKPOINT_STARTED)
+    assert run.wait(900) is None
+    run.report(Kind.CHECKPOINT_ENDED, complete=True, shared=True, step=7, path="/saved")
+    run.report(Kind.SAVED, rank=0, step=7, path="/saved")
+    assert run.wait(5) == 1505
+    assert stop_lines(Ledger(run.events)) == ["last checkpoint (training step 7): /saved"]
+
+
+def test_stop_of_stalled_ranks_ends_and_says_that_nothing_was_saved():
+    run = StoppingRun(5)
+    assert run.wait(600) == 60
+    assert stop_lines(Ledger(run.events))[0] == "nothing was saved at this stop: no rank responded before the timeout"
+
+
+@pytest.mark.parametrize(
+    ("options", "seconds"),
+    [
+        ({"save_timeout": 300}, 300),
+        ({"save_within": 100}, 100),
+        ({"save_within_given": True}, 60),
+        ({"code": 75, "limit": 200}, 200),
+        ({"code": 75}, 60),
+    ],
+)
+def test_limits_of_a_write_that_never_ends(options, seconds):
+    run = StoppingRun(**options)
+    run.report(Kind.CHECKPOINT_STARTED)
+    assert run.wait(600) == seconds
+
+
+def test_estimate_follows_the_step_time_and_earlier_writes():
+    index = Index([Event(T0, Kind.CHECKPOINT_ENDED, 0, {"complete": True, "step": 1, "seconds": 120})])
+    assert StoppingRun(30, index=index).estimate.seconds == 4 * 30 + 3 * 120
+
+
+def test_minimum_quorum_does_not_wait_for_a_joining_replica():
+    assert StoppingRun(min_replicas=2).actions() == [LowerQuorum()]

@@ -1,0 +1,25 @@
+"""titan's replicas agree on the training step and the writer of a requested checkpoint."""
+
+import pytest
+
+from slurm_ft.train.titan.save_agreement import Agreement, EarlySync, Proposal, agree, early_step
+
+
+def test_joining_replicas_neither_write_nor_set_the_step():
+    proposals = [
+        Proposal("s", True, EarlySync(1, 0)),
+        Proposal("", False, None),
+        Proposal("s", False, EarlySync(47, 0)),
+        Proposal("s", False, EarlySync(45, 0)),
+    ]
+    received = {replica: Proposal.decode(proposal.encode()) for replica, proposal in enumerate(proposals)}
+    assert agree(received) == Agreement("s", 2, EarlySync(45, 0))
+    assert agree({1: received[1]}) == Agreement()
+
+
+@pytest.mark.parametrize(
+    ("step", "committed", "delay", "seconds", "expected"),
+    [(45, 40, 0, 15, 45), (45, 40, 0, 0.1, None), (59, 40, 0, 15, 59), (58, 40, 2, 15, 57), (58, 57, 2, 15, None)],
+)
+def test_early_step(step, committed, delay, seconds, expected):
+    assert early_step(step, committed, 20, delay, seconds) == expected

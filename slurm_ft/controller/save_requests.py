@@ -9,7 +9,7 @@ from slurm_ft.controller.agents import Peers
 from slurm_ft.core.state import FINAL, RunState, State
 from slurm_ft.protocol import Save
 
-RESEND_INTERVAL = 2.0
+RESEND_INTERVAL, MAX_RESEND_INTERVAL = 2.0, 60.0
 
 
 def save_request(state: RunState, why: str, within: float) -> dict[str, Any]:
@@ -30,16 +30,18 @@ class SaveRequests:
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
-        self._sent_at = float("-inf")
+        self._sent_at, self._interval = float("-inf"), RESEND_INTERVAL
 
     def remind(self, state: RunState, now: float) -> None:
-        """Sends the pending request to replicas that have not replied: at once, then every RESEND_INTERVAL seconds."""
+        """Sends the pending request to replicas that have not replied: at once, then at intervals."""
         save = state.save
         if save is None:
             self._sent_at = float("-inf")
             return
-        if now - self._sent_at < RESEND_INTERVAL:
+        if now - self._sent_at < (RESEND_INTERVAL if save.hosts else self._interval):
             return
+        # Each reminder adds the agents' replies to the event log again, and a write may take many minutes.
+        self._interval = RESEND_INTERVAL if save.hosts else min(2 * self._interval, MAX_RESEND_INTERVAL)
         self._sent_at = now
         for replica in {replica for replica, _ in save.hosts | save.ranks}:
             if save.asked(replica, state.running.get(replica, -1)):

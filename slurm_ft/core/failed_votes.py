@@ -19,7 +19,7 @@ SETTLED = RANKS_RUN | FINAL | {State.PARKED}
 ABORTED = "process_group_abort"
 """What torchft logs after any error."""
 TIMEOUT = re.compile(r"timeout|timed out|no progress|stalled", re.IGNORECASE)
-TRANSFER = re.compile(r"transfer|checkpoint|donor", re.IGNORECASE)
+TRANSFER = re.compile(r"transfer|checkpoint|donor|PeerGone", re.IGNORECASE)
 CONNECT = re.compile(r"connect(?!ion (closed|reset))|unreachable|no route", re.IGNORECASE)
 
 

@@ -78,8 +78,9 @@ class SaveTime:
         longest_write = max(policy.save_timeout, WRITES * self._write_seconds)
         deadlines = [save.began + self.seconds]
         deadlines += [write.t + longest_write for write in state.writes.active(state.running)]
-        step_seconds = self._steps.seconds
-        stall = max(policy.save_within, STEPS * step_seconds if step_seconds else policy.hang_after or HANG_AFTER)
+        stall = max(policy.save_within, STEPS * self._steps.seconds)
+        if state.collective or not self._steps.seconds:  # a sync step may be waiting for a transfer or a hung peer
+            stall += policy.hang_after or HANG_AFTER
         # Ranks that only got a signal never respond, so their training steps bring the end no closer.
         responders = {number for number, _ in save.ranks}
         for number in responders | {number for number, _ in save.signalled}:

@@ -243,6 +243,11 @@ class Manager(ManagerBase):
         return self._server.pending
 
     @property
+    def saving(self) -> bool:
+        """Whether the next sync step is one for a requested checkpoint, which joining peers should not delay."""
+        return False
+
+    @property
     def step_seconds(self) -> float:
         """The usual time of a training step, or 0 if it is unknown."""
         return self._provider.step_seconds if self._provider else 0.0

@@ -22,7 +22,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.core import interval
-from slurm_ft.train import progress
+from slurm_ft.train import progress, survivors
 from slurm_ft.train.pending_checkpoint import PendingCheckpoint, absolute, describe
 
 STEPS_AHEAD = 2
@@ -76,6 +76,8 @@ class Saver:
             self.answer(self._current.step, "", True, "")
         if self._current is not None:
             return True
+        if survivors.catching_up():  # its untrained weights must not become the newest checkpoint
+            return False
         if self._ranks > 1 and self._store is None:
             self._store = self._connect_store()
         self._share_divergence()

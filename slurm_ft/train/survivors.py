@@ -186,6 +186,11 @@ def abort_all() -> int:
     return len(watched)
 
 
+def catching_up() -> bool:
+    """Returns whether this replica has joined a running training, and does not have its state yet."""
+    return any(getattr(manager, "catching_up", False) for manager in list(_managers))
+
+
 def waiting_since() -> float | None:
     """Returns when this rank made its pending quorum request (time.monotonic()), or None if there is none."""
     return min(filter(None, (watched.requested_at for watched in list(_managers.values()))), default=None)

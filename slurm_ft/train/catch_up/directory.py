@@ -41,6 +41,7 @@ class PeerStatus:
         waiting_seconds: How long it has waited for a quorum; 0 if it does not wait.
         offered: The sync step of the state that can be prefetched, if any.
         snapshots: For each requested snapshot, by training step, whether it was taken.
+        saving: Whether it is about to synchronize for a requested checkpoint.
         healing: Whether the current quorum heals it.
         receiving: Whether it has recently received state.
         summary: The encoded summary of its state, if the request asked for it.
@@ -58,6 +59,7 @@ class PeerStatus:
     waiting_seconds: float
     offered: int | None
     snapshots: dict[str, bool]
+    saving: bool
     healing: bool
     receiving: bool
     summary: str

@@ -198,7 +198,10 @@ class Joiner:
 
 def _is_due(peer: PeerStatus) -> bool:
     """Returns whether a peer is about to request a quorum. The join timeout counts from the first request, so an
-    earlier one would leave the healthy replicas less time."""
+    earlier one would leave the healthy replicas less time. A sync step for a requested checkpoint is left to the
+    peers, so that it does not wait for a transfer."""
+    if peer.saving:
+        return False
     return peer.waiting_seconds > 0 or (peer.steps_left > 0 and (peer.steps_left - 1) * peer.step_seconds <= NOTICE)
 
 

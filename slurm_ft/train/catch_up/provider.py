@@ -86,6 +86,7 @@ class Provider:
                 waiting_seconds=0.0 if waiting_since is None else time.monotonic() - waiting_since,
                 offered=self._offered,
                 snapshots=dict(self._snapshots),
+                saving=manager.saving,
                 healing=self._being_healed,
                 receiving=self._transport.receiving,
                 summary=serialize(self.summary) if request.get("summary") and self.summary is not None else "",

@@ -23,6 +23,7 @@ from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.patches.torchtitan import after_backward, hook_optimizers
 from slurm_ft.train.progress import report
+from slurm_ft.train.saver import local_saver
 from slurm_ft.train.shards import local, module_buffers, parameters_of
 from slurm_ft.train.titan.save_agreement import Agreement, Proposal, agree
 from slurm_ft.train.transport.wire import transport_key
@@ -49,6 +50,11 @@ class SyncManager(ft.Manager):
     def on_healed(self) -> None:
         super().on_healed()
         report(self._trainer.step)  # attributes the next commit to the donor's training step
+
+    @property
+    def saving(self) -> bool:
+        saver = local_saver()
+        return bool(saver and saver.requested)
 
     def sum_across_replicas(self, tensor: torch.Tensor) -> torch.Tensor:
         """Sums `tensor` over the replicas, in place. A failure makes the next vote fail."""

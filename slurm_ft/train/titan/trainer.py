@@ -444,8 +444,11 @@ class Trainer(StockTrainer):  # type: ignore[misc]
 
     def _sync_now(self) -> None:
         assert self.manager is not None
+        sync = SyncView(self.sync)
+        if sync.local_step < sync.interval - sync.delay:  # the all-reduce has not started yet
+            sync.skip_to_sync()
         while self.manager.syncs == self._syncs_seen:
-            SyncView(self.sync).step_hook(self.optimizers, (), {})
+            sync.step_hook(self.optimizers, (), {})
 
     def save_proposal(self) -> Proposal:
         """Returns this replica's proposal for the current sync step. All its ranks must call this together."""

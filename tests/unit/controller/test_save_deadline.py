@@ -76,7 +76,7 @@ def test_stop_waits_for_slow_steps_and_a_slow_write_but_not_for_a_joining_replic
 
 def test_stop_of_stalled_ranks_ends_and_says_that_nothing_was_saved():
     run = StoppingRun(5)
-    assert run.wait(600) == 60
+    assert run.wait(600) == 60 + Policy.hang_after
     assert stop_lines(Ledger(run.events))[0] == "nothing was saved at this stop: no rank responded before the timeout"
 
 

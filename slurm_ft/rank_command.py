@@ -33,7 +33,8 @@ def is_python(program: str) -> bool:
 def program_index(command: Sequence[str]) -> int | None:
     """Returns the index of `-c`, `-m` or the script in a Python command line.
 
-    Returns None if there is no program, as in `python --version`, or if it is read from stdin.
+    Returns None if there is no program, as in `python --version`, or if it is read from stdin. The argument at the
+    index may be combined, as in `-um` or `-mpkg`; `split_program_flag` separates it.
     """
     index = 1
     while index < len(command):
@@ -44,8 +45,7 @@ def program_index(command: Sequence[str]) -> int | None:
             return index
         for position, letter in enumerate(arg[1:], 1):
             if letter in _PROGRAM_FLAGS:
-                # The bootstrap accepts only a separate `-m` or `-c`, not combined flags as in `-um mod`.
-                return index if position == 1 and len(arg) == 2 else None
+                return index
             if letter in _FLAGS_WITH_VALUE:
                 index += position == len(arg) - 1
                 break
@@ -53,9 +53,19 @@ def program_index(command: Sequence[str]) -> int | None:
     return None
 
 
+def split_program_flag(command: Sequence[str]) -> tuple[str, ...]:
+    """Makes Python's `-m` or `-c` a separate argument: `python -umpkg` becomes `python -u -m pkg`."""
+    index = program_index(command) if command and is_python(command[0]) else None
+    if index is None or not (match := re.fullmatch(r"-([^cm]*)([cm])(.*)", command[index], re.DOTALL)):
+        return tuple(command)
+    flags, letter, value = match.groups()
+    separated = filter(None, (flags and f"-{flags}", f"-{letter}", value))
+    return (*command[:index], *separated, *command[index + 1 :])
+
+
 def rank_argv(command: Sequence[str], python: str, bootstrap: str = BOOTSTRAP) -> tuple[str, ...]:
     """Returns the argv of a rank. `python` is the interpreter to use for `titan`."""
-    command = expand_titan(command, python)
+    command = split_program_flag(expand_titan(command, python))
     index = program_index(command) if is_python(command[0]) else None
     if index is None:
         return tuple(command)

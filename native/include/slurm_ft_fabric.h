@@ -17,18 +17,18 @@ extern "C" {
 enum sft_fabric_kind { SFT_FABRIC_HOST = 0, SFT_FABRIC_CUDA = 1, SFT_FABRIC_ROCM = 2 };
 
 /* The remote address and key that a peer needs to write to exposed memory. */
-typedef struct sft_fabric_place {
+typedef struct sft_fabric_remote {
     uint64_t address;
     uint64_t key;
-} sft_fabric_place;
+} sft_fabric_remote;
 
 /* A byte range that is contiguous in both the sender and the receiver. */
-typedef struct sft_fabric_piece {
+typedef struct sft_fabric_segment {
     uint64_t source; /* in memory that sft_fabric_lend has registered */
     uint64_t bytes;
     uint64_t address;
     uint64_t key;
-} sft_fabric_piece;
+} sft_fabric_segment;
 
 /* provider: a libfabric provider name, or "" for the preferred inter-node provider. node: the name or address at which
  * peers reach this node, for IP-based providers. gpu: whether GPU memory will be registered. */
@@ -40,12 +40,12 @@ SFT_API int sft_fabric_address(uint64_t port, uint8_t* address, size_t* size);
 /* Registers memory that peers may write to, and starts a progress thread for providers that need one. Memory registered
  * here or with sft_fabric_lend must stay allocated until the port is closed. */
 SFT_API int sft_fabric_expose(uint64_t port, uint64_t address, uint64_t bytes, int kind, int device,
-                              sft_fabric_place* remote);
+                              sft_fabric_remote* remote);
 /* Registers memory to write from. */
 SFT_API int sft_fabric_lend(uint64_t port, uint64_t address, uint64_t bytes, int kind, int device);
 SFT_API int sft_fabric_connect(uint64_t port, const uint8_t* address, size_t size, uint64_t* peer);
 /* Blocks until the data is in the peer's memory. After SFT_TIMEOUT, data may still arrive until the port is closed. */
-SFT_API int sft_fabric_write(uint64_t port, uint64_t peer, const sft_fabric_piece* segments, int count,
+SFT_API int sft_fabric_write(uint64_t port, uint64_t peer, const sft_fabric_segment* segments, int count,
                              int milliseconds);
 /* No registered memory is accessed after this returns. Writes in other threads fail with SFT_ABORTED. */
 SFT_API int sft_fabric_close(uint64_t port);

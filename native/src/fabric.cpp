@@ -145,7 +145,7 @@ class Port {
     std::string provider() const { return info_->fabric_attr->prov_name; }
     const std::vector<uint8_t>& address() const { return address_; }
 
-    sft_fabric_place expose(uint64_t address, uint64_t bytes, int kind, int device) {
+    sft_fabric_remote expose(uint64_t address, uint64_t bytes, int kind, int device) {
         std::lock_guard<std::mutex> lock(mutex_);
         fi::Region* region = register_memory(address, bytes, kind, device, fi::REMOTE_WRITE);
         if (!progress_thread_.joinable()) progress_thread_ = std::thread([this] { progress_loop(); });
@@ -166,7 +166,7 @@ class Port {
         return peer;
     }
 
-    void write(uint64_t peer, const sft_fabric_piece* segments, int count, int milliseconds) {
+    void write(uint64_t peer, const sft_fabric_segment* segments, int count, int milliseconds) {
         auto deadline = Clock::now() + std::chrono::milliseconds(milliseconds);
         std::unique_lock<std::mutex> lock(mutex_);
         require_open();
@@ -274,7 +274,7 @@ class Port {
         fail(SFT_INVALID, "the %llu source bytes are not in registered memory", static_cast<unsigned long long>(bytes));
     }
 
-    void post_write(Write& write, uint64_t peer, const sft_fabric_piece& segment, uint64_t offset, uint64_t bytes,
+    void post_write(Write& write, uint64_t peer, const sft_fabric_segment& segment, uint64_t offset, uint64_t bytes,
                     Clock::time_point deadline, std::unique_lock<std::mutex>& lock) {
         void* description = find_source(segment.source, segment.bytes).region->mem_desc;
         iovec from{reinterpret_cast<void*>(segment.source + offset), bytes};
@@ -410,7 +410,8 @@ int sft_fabric_address(uint64_t port, uint8_t* address, size_t* size) {
     });
 }
 
-int sft_fabric_expose(uint64_t port, uint64_t address, uint64_t bytes, int kind, int device, sft_fabric_place* remote) {
+int sft_fabric_expose(uint64_t port, uint64_t address, uint64_t bytes, int kind, int device,
+                      sft_fabric_remote* remote) {
     return guarded([&] {
         require(remote, "remote");
         require_memory(address, bytes, kind);
@@ -439,7 +440,7 @@ int sft_fabric_connect(uint64_t port, const uint8_t* address, size_t size, uint6
     });
 }
 
-int sft_fabric_write(uint64_t port, uint64_t peer, const sft_fabric_piece* segments, int count, int milliseconds) {
+int sft_fabric_write(uint64_t port, uint64_t peer, const sft_fabric_segment* segments, int count, int milliseconds) {
     return guarded([&] {
         require_milliseconds(milliseconds);
         if (count < 0) fail(SFT_INVALID, "segment count %d is negative", count);

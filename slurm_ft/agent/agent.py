@@ -135,7 +135,7 @@ class Agent:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, partial(self._on_signal, number))
         warning = job_signals.step_warning_signal(os.environ)
-        for signum in {int(signal.SIGUSR1), int(signal.SIGUSR2), warning} - {0}:
+        for signum in job_signals.nonfatal_signals(os.environ):
             # Without `B:`, sbatch's --signal goes to the job steps and not to the head, so agents relay it.
             loop.add_signal_handler(signum, self._on_warning if signum == warning else lambda: None)
         gpus = await asyncio.to_thread(all_gpus)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.rank_command import is_python, program_index
+from slurm_ft.rank_command import is_python, program_index, split_program_flag
 
 PER_NODE_LAUNCHERS = frozenset({"torchrun", "accelerate", "deepspeed", "composer"})
 """Launchers that start only local processes, so running one on each node is valid."""
@@ -25,6 +25,7 @@ LAUNCHER_MODULES = {
 
 def detect_launcher(command: Sequence[str]) -> str:
     """Returns the name of the launcher that the command runs, or '' if it runs another program."""
+    command = split_program_flag(command)
     name = Path(command[0]).name if command else ""
     if name == "accelerate" and command[1:2] != ("launch",):
         return ""
@@ -37,6 +38,7 @@ def detect_launcher(command: Sequence[str]) -> str:
 
 def strip_launcher(command: Sequence[str]) -> tuple[str, ...]:
     """Returns the command that a launcher would run, or () if its arguments do not reveal it."""
+    command = split_program_flag(command)
     rest = command[1:]
     if is_python(command[0]):
         rest = command[2 + command.index("-m") :]

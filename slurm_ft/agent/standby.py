@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 import time
 
 from slurm_ft.agent.agent import Agent
@@ -20,6 +19,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.files import read_json
 from slurm_ft.gpus import all_gpus
 from slurm_ft.paths import RunPaths
+from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.storage import retry
 
@@ -33,7 +33,7 @@ async def stand_by(run_dir: str, hosts: list[str], host: str, standby_id: str) -
     Returns the agent for that replica, or None after a shutdown command or `orphan_timeout` without a controller.
     """
     loop = asyncio.get_running_loop()
-    for warning in (signal.SIGUSR1, signal.SIGUSR2):  # Slurm sends its time limit warning to all job steps
+    for warning in job_signals.nonfatal_signals(os.environ):
         loop.add_signal_handler(warning, lambda: None)
     paths = RunPaths(run_dir)
     spec = RunSpec.from_json(retry(read_json, paths.spec))

@@ -28,7 +28,7 @@ from slurm_ft.core.spec import (
 from slurm_ft.env import KEEPER_MODES
 from slurm_ft.errors import SpecError, UsageError
 from slurm_ft.option_types import DURATION, POSITIVE_DURATION
-from slurm_ft.rank_command import expand_titan, is_python, program_index
+from slurm_ft.rank_command import expand_titan, is_python, program_index, split_program_flag
 
 _DEFAULTS = Policy()
 LOCAL_ORPHAN_TIMEOUT = 120.0
@@ -225,6 +225,7 @@ def default_name(command: Sequence[str]) -> str:
     """Derives a run name from the command's script, module or program."""
     if not command:
         return "run"
+    command = split_program_flag(command)
     name = command[0]
     index = program_index(command) if is_python(name) else None
     if index is not None:

@@ -10,7 +10,7 @@ from slurm_ft import control
 from slurm_ft.cli import common
 from slurm_ft.errors import RunFailed
 from slurm_ft.observe import ledger, liveness, results, runs
-from slurm_ft.observe.jobs import describe_job
+from slurm_ft.observe.jobs import was_cancelled
 from slurm_ft.observe.text import exit_meaning
 
 
@@ -49,7 +49,7 @@ def stop_command(run: str | None, runs_folder: str, no_wait: bool, dry_run: bool
     if no_wait:
         return
     code = control.await_end(paths, liveness.AbandonedCheck(paths))
-    if code is None and "cancelled" in describe_job(paths, snapshot).lower():
+    if code is None and was_cancelled(paths, snapshot):
         common.print_message(f"run {paths.root.name} was cancelled meanwhile")
         return
     if code is None:

@@ -18,7 +18,7 @@ from typing import Any
 
 from slurm_ft.agent.launchers import detect_launcher, strip_launcher
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.rank_command import is_python, program_index
+from slurm_ft.rank_command import is_python, program_index, split_program_flag
 from slurm_ft.train import titan
 
 SHELLS = frozenset({"sh", "bash", "zsh"})
@@ -40,7 +40,7 @@ def program_of(command: Sequence[str]) -> str:
         return f"titan{_titan_config(argv, defaults)}"
     if detect_launcher(argv) or not (is_python(argv[0]) or argv[0].endswith(".py")):
         argv = _unwrap(argv)
-    argv = tuple("-m" if re.fullmatch(r"-[BEIOPsSu]+m", arg) else arg for arg in argv)
+    argv = split_program_flag(argv)
     index = program_index(argv) if is_python(argv[0]) else None
     if index is None:
         return Path(argv[0]).name

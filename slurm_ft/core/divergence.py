@@ -160,13 +160,18 @@ def active_divergence(state: RunState) -> Divergence | None:
 
 def notes(state: RunState) -> tuple[str, ...]:
     """Returns warnings about problems that make no rank fail: unsynchronized replicas, divergence and stragglers."""
+    return (*sync_warnings(state), *(host.description for host in state.slow.values() if host.until is None))
+
+
+def sync_warnings(state: RunState) -> tuple[str, ...]:
+    """Returns warnings that the replicas train separate models or have diverged."""
     result = []
     if state.separate and not state.collective:
         hosts = sum(len(replica.hosts) for replica in state.replicas)
         result.append(describe_separate(len(state.replicas), hosts))
     if state.divergence:
         result.append(state.divergence.what)
-    return (*result, *(host.description for host in state.slow.values() if host.until is None))
+    return tuple(result)
 
 
 def choose_response(state: RunState, divergence: Divergence, on_divergence: str) -> str:

@@ -272,7 +272,7 @@ def main() -> int:
         store = MemoryStore(options.limit or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
         for number in STOP_SIGNALS:
             signal.signal(number, _raise_stop)
-        for warning in {int(signal.SIGUSR1), int(signal.SIGUSR2), job_signals.step_warning_signal(os.environ)} - {0}:
+        for warning in job_signals.nonfatal_signals(os.environ):
             signal.signal(warning, signal.SIG_IGN)  # Slurm may send the time limit warning to all job steps
         maximum = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (maximum, maximum))

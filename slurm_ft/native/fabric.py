@@ -37,13 +37,13 @@ _pu64, _psize = ctypes.POINTER(_u64), ctypes.POINTER(_size)
 
 
 class RemoteAddress(ctypes.Structure):
-    """The address and key that a peer needs to write to exposed memory (`sft_fabric_place`)."""
+    """The address and key that a peer needs to write to exposed memory (`sft_fabric_remote`)."""
 
     _fields_ = (("address", _u64), ("key", _u64))
 
 
 class WriteSegment(ctypes.Structure):
-    """A byte range that is contiguous in both the sender and the receiver (`sft_fabric_piece`)."""
+    """A byte range that is contiguous in both the sender and the receiver (`sft_fabric_segment`)."""
 
     _fields_ = (("source", _u64), ("bytes", _u64), ("address", _u64), ("key", _u64))
 

@@ -39,6 +39,13 @@ def describe_job(paths: RunPaths, snapshot: Snapshot) -> str:
     return f"Slurm did not respond to a query for job {job}: {response.reason}"
 
 
+def was_cancelled(paths: RunPaths, snapshot: Snapshot) -> bool:
+    """Returns whether Slurm reports the run's job as cancelled."""
+    job = job_of(paths, snapshot)
+    response = SlurmClient(cluster=cluster_of(os.environ)).job(job) if job else None
+    return isinstance(response, JobView) and response.state.cancelled
+
+
 class JobWatch:
     """Callable that returns True once a Slurm job has ended. Detects jobs that die before their run records an exit
     code.

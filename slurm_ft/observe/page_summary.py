@@ -47,7 +47,7 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
         return answer("bad", "No, it has failed", detail)
     if snapshot.stalls:
         return answer("bad", "No, it is stalled", snapshot.stalls[0])
-    if snapshot.notes:
+    if data.out_of_sync:
         return answer("bad", "No, its replicas are out of sync", snapshot.notes[0])
     if state == "STOPPING":
         return answer("warn", "It is being stopped", snapshot.stop)
@@ -55,6 +55,8 @@ def health(data: Report, alive: bool | None, now: float, job_state: str = "") ->
     if age > 3 * STALE_SECONDS:
         return answer("warn", f"No update for {span(age)}", "check that the head node can write to the run folder")
     down = [row for row in rows if row.state not in ("TRAINING", "DONE", "FINISHED")]
+    if not down and snapshot.notes:
+        return answer("warn", "It is training, but slowed by a straggler", snapshot.notes[0])
     if not down:
         return answer(
             "good", f"Yes, {'it is training' if len(rows) == 1 else f'all {len(rows)} replicas are training'}"

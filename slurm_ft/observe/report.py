@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import Any
 
 from slurm_ft.core.checkpoints import Checkpoint
+from slurm_ft.core.divergence import sync_warnings
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, State
@@ -67,6 +68,7 @@ class Report:
         checkpoints: The final checkpoint, or else the latest. Independent replicas have one each, by replica number.
         resumes: For each job that resumed the run, its ID and notes on where it started and what changed.
         transfers: The state transfers between replicas, with their bytes, rate and transport.
+        out_of_sync: Whether the replicas have diverged weights or train separate models.
     """
 
     snapshot: Snapshot
@@ -84,6 +86,7 @@ class Report:
     checkpoints: Mapping[int, Checkpoint] = field(default_factory=dict)
     resumes: tuple[tuple[str, tuple[str, ...]], ...] = ()
     transfers: tuple[Transfer, ...] = ()
+    out_of_sync: bool = False
 
     @property
     def unhealthy(self) -> Mapping[str, str]:
@@ -128,6 +131,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         failures=tuple((r.id, r.first_failure) for r in failed if r.first_failure is not None),
         end_reason=ledger.end_reason,
         advice=tuple(advise(incidents, goodput, snapshot))[:MAX_ADVICE],
+        out_of_sync=bool(sync_warnings(ledger.state)),
         unfit=ledger.state.unhealthy,
         checkpoints=ledger.checkpoints.results(),
         resumes=tuple(

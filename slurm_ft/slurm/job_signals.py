@@ -38,6 +38,11 @@ def step_warning_signal(environ: Mapping[str, str]) -> int:
     return warning.number if warning is not None and not warning.batch and warning.number not in STOP_SIGNALS else 0
 
 
+def nonfatal_signals(environ: Mapping[str, str]) -> set[int]:
+    """Returns the signals that our processes in job steps must survive, because Slurm may send them as a warning."""
+    return {signal.SIGUSR1, signal.SIGUSR2, step_warning_signal(environ)} - {0}
+
+
 def checkpoint_signal(environ: Mapping[str, str]) -> str:
     """Returns SIGUSR1 or SIGUSR2 if --signal sends it to the program as a request to save, else ''."""
     number = step_warning_signal(environ)

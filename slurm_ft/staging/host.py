@@ -209,7 +209,7 @@ def main() -> None:
     parser.add_argument("archive", type=Path, help="Shared archive, used if --sent is missing or damaged.")
     options = parser.parse_args()
     ignore_stdio_errors()
-    for signum in {int(signal.SIGUSR1), int(signal.SIGUSR2), job_signals.step_warning_signal(os.environ)} - {0}:
+    for signum in job_signals.nonfatal_signals(os.environ):
         signal.signal(signum, signal.SIG_IGN)  # Slurm sends its time limit warning to all job steps
     for number in EXIT_SIGNALS:
         signal.signal(number, _on_exit_signal)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import PurePath
 
 from slurm_ft.agent.launchers import MULTI_NODE_LAUNCHERS, PER_NODE_LAUNCHERS, detect_launcher, strip_launcher
-from slurm_ft.rank_command import is_python
+from slurm_ft.rank_command import is_python, split_program_flag
 from slurm_ft.submit import sbatch_lines
 from slurm_ft.submit.sbatch_lines import is_command
 
@@ -228,6 +228,7 @@ def _without_launcher(launch: Launch, held: Mapping[str, Sequence[str]]) -> Laun
     """The same without the launcher in front of its program, and with what that was told; None where none is that we
     can do without."""
     words = opened(launch.program, held)
+    words[1:] = split_program_flag([word.strip("\"'") for word in words[:1]] + words[1:])[1:]
     name = detect_launcher([word.strip("\"'") for word in words])
     if name == "srun":
         rest, said = _behind(words[1:], SRUN_ALONE, SRUN_LETTERS, held)

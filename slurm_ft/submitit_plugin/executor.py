@@ -19,7 +19,7 @@ from submitit.slurm.slurm import SlurmExecutor, _make_sbatch_string
 
 from slurm_ft.submitit_plugin.auto_executor import SLURM_FT_PARAMETERS, patch_auto_executor
 from slurm_ft.submitit_plugin.environment import NAME
-from slurm_ft.submitit_plugin.job import JobState, SlurmFTJob
+from slurm_ft.submitit_plugin.job import WARNING_SIGNAL, JobState, SlurmFTJob
 
 if TYPE_CHECKING:
     from slurm_ft.core.spec import RunSpec
@@ -76,7 +76,7 @@ class SlurmFTExecutor(SlurmExecutor):  # type: ignore[misc]  # submitit's types 
         from slurm_ft.submitit_plugin.parameters import signal_delay
 
         parameters = {name: value for name, value in self.parameters.items() if name not in SLURM_FT_PARAMETERS}
-        needed = {"no-kill": True, "signal": f"B:USR2@{signal_delay(parameters)}", "requeue": True}
+        needed = {"no-kill": True, "signal": f"B:{WARNING_SIGNAL}@{signal_delay(parameters)}", "requeue": True}
         parameters["additional_parameters"] = needed | dict(parameters.get("additional_parameters") or {})
         teardown = parameters.pop("teardown", None)
         # If an array task submits this job, sbatch would pass on that task's variables.
@@ -119,7 +119,7 @@ def _forward_signals(command: str, teardown: list[str]) -> str:
     lines = [
         f"{command} &",
         "run=$!",
-        "trap 'kill -USR2 $run' USR2; trap 'kill -TERM $run' TERM",
+        f"trap 'kill -{WARNING_SIGNAL} $run' {WARNING_SIGNAL}; trap 'kill -TERM $run' TERM",
         "while kill -0 $run 2>/dev/null; do wait $run; done",
         "wait $run; code=$?",
         *teardown,

@@ -10,7 +10,7 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from submitit.core.utils import UncompletedJobError
-from submitit.slurm.slurm import SlurmInfoWatcher, SlurmJob, SlurmJobEnvironment
+from submitit.slurm.slurm import SlurmInfoWatcher, SlurmJob
 
 from slurm_ft.submit.submitit_files import NO_OUTCOME, run_folder
 
@@ -18,6 +18,9 @@ if TYPE_CHECKING:
     from slurm_ft.api import Run
     from slurm_ft.observe.status import Snapshot
 
+
+WARNING_SIGNAL = "USR2"
+"""The warning that the batch step handles. It then sends the tasks submitit's signal (SUBMITIT_PREEMPT_SIGNAL)."""
 
 FINAL_STATES = frozenset({"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "OUT_OF_MEMORY", "DEADLINE", "REVOKED"})
 """Slurm's final job states. They are repeated here because a job may be queried at exit, when imports fail."""
@@ -121,5 +124,5 @@ class SlurmFTJob(SlurmJob):  # type: ignore[misc]
 
     def _interrupt(self, timeout: bool = False) -> None:
         """Sends the job Slurm's warning signal. submitit infers timeout or preemption from the elapsed time."""
-        signal = f"--signal={SlurmJobEnvironment.USR_SIG}"
+        signal = f"--signal={WARNING_SIGNAL}"
         subprocess.check_call(["scancel", "--batch", signal, self.job_id])

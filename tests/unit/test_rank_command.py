@@ -10,7 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from slurm_ft.rank_command import BOOTSTRAP, expand_titan, is_python, program_index, rank_argv
+from slurm_ft.agent.launchers import detect_launcher
+from slurm_ft.cli.spec_options import default_name
+from slurm_ft.rank_command import BOOTSTRAP, expand_titan, is_python, program_index, rank_argv, split_program_flag
 
 PYTHON = "/opt/venv/bin/python"
 
@@ -29,6 +31,11 @@ PYTHON = "/opt/venv/bin/python"
         ("python -uW ignore x.py", "python -uW ignore B x.py"),
         ("python -X dev -X importtime -m mod", "python -X dev -X importtime B -m mod"),
         ("python -Xdev x.py -m y", "python -Xdev B x.py -m y"),
+        ("python -um pkg -um x", "python -u B -m pkg -um x"),
+        ("python -mcmd.main a", "python B -m cmd.main a"),
+        ("python -Ximporttime -uBmpkg", "python -Ximporttime -uB B -m pkg"),
+        ("python -cpass", "python B -c pass"),
+        ("python x.py -mpkg", "python B x.py -mpkg"),
         ("titan --steps 60", f"{PYTHON} B -m slurm_ft.train.titan --steps 60"),
         ("titan", f"{PYTHON} B -m slurm_ft.train.titan"),
     ],
@@ -40,8 +47,8 @@ def test_python_programs_are_wrapped_in_the_bootstrap(command: str, expected: st
 @pytest.mark.parametrize(
     "command",
     ["./train", "bash -c 'python x.py'", "/opt/titan/titan x", "torchrun x.py", "mypython x.py", "python-config",
-     "python", "python --version", "python -V", "python -", "python -u", "python -W", "python -mpkg", "python -um pkg",
-     "python -cpass", "python --check-hash-based-pycs always x.py", "python2 x.py", "x.py"],
+     "python", "python --version", "python -V", "python -", "python -u", "python -W",
+     "python --check-hash-based-pycs always x.py", "python2 x.py", "x.py"],
 )  # fmt: skip
 def test_other_commands_are_unchanged(command: str) -> None:
     assert list(rank_argv(shlex.split(command), PYTHON, "B")) == shlex.split(command)
@@ -67,7 +74,7 @@ def test_arguments_are_preserved(command: tuple[str, ...]) -> None:
     argv = list(rank_argv(command, PYTHON, "\0"))
     without = [arg for arg in argv if arg != "\0"]
     assert argv.count("\0") <= 1
-    assert tuple(without) in (command, expand_titan(command, PYTHON))
+    assert tuple(without) in (split_program_flag(command), expand_titan(command, PYTHON))
 
 
 flags = st.lists(st.sampled_from(["-u", "-B", "-Wignore", "-W ignore", "-X dev", "-Xutf8", "-uB", "-sW ignore", "-E"]))
@@ -87,3 +94,9 @@ def test_program_index_matches_the_interpreter(chosen: list[str]) -> None:
 @pytest.mark.parametrize("name", ["python", "python3", "python3.9", "python3.13t", "/a b/python3"])
 def test_python_is_recognized_by_name(name: str) -> None:
     assert is_python(name)
+
+
+@pytest.mark.parametrize("flag", ["-m ", "-um ", "-m", "-um"])
+def test_module_is_recognized_in_combined_flags(flag: str) -> None:
+    assert default_name(f"python {flag}pretrain".split()) == "pretrain"
+    assert detect_launcher(f"python {flag}torch.distributed.run x.py".split()) == "torchrun"

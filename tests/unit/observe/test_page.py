@@ -225,3 +225,13 @@ def test_plot_draws_all_given_runs(
     assert drawn == [([run.root for run in two], file, "loss"), ([two[0].root], file, "recovery")]
     assert "recovery: one recovery" in call(names[0], "--plot", str(file), "--figure", "x").stderr
     assert "does not end in" in call(names[0], "--plot", "x.gif").stderr
+
+
+def test_straggler_is_not_reported_as_out_of_sync(tmp_path: Path) -> None:
+    history = training().at(20.1, Kind.HOST_SLOW, 1, host="node2", what="node2 is slow")
+    health = answers(tmp_path / "a", history.sorted())[0]
+    assert (health.headline, health.level) == ("It is training, but slowed by a straggler", "warn")
+    assert "node2 is slow" in health.detail
+    history.at(20.2, Kind.WEIGHTS, step=19, odd=[[1, 0]], clear=True, what="replica 1 diverged")
+    health = answers(tmp_path / "b", history.sorted())[0]
+    assert (health.headline, health.detail) == ("No, its replicas are out of sync", "replica 1 diverged")

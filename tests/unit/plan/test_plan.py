@@ -155,7 +155,7 @@ def test_infeasible_inputs_are_rejected(options: list[str], expected: str) -> No
 
 
 def test_missing_options_are_named() -> None:
-    assert "without --step, --state" in plan("--hosts", "4").output
+    assert "a plan needs --step, --state" in plan("--hosts", "4").output
 
 
 # --- where rates come from -------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The recovery benchmark's arithmetic on logs that are made up."""
+"""The recovery benchmark's arithmetic on synthetic logs."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_times_are_counted_from_the_kill_and_belong_to_the_new_process():
     assert found.survivors_lost_s == pytest.approx(0.0, abs=1e-6) and found.survivors_lost_steps == 0
 
 
-def test_a_survivor_that_stood_still_lost_the_time_and_one_that_went_back_lost_the_steps():
+def test_a_stall_costs_time_and_a_rollback_costs_steps():
     still = [*steps(0, 9, 1, 20, 0.0), *steps(0, 9, 21, 20, 5.0)]
     assert log.survivor_loss(still, 0, 1.95, 10) == pytest.approx((5.0 - 2.0, 0))
     back = [*steps(0, 9, 1, 20, 0.0), *steps(0, 12, 11, 30, 5.0)]  # from a checkpoint of step 10
@@ -54,7 +54,7 @@ def test_steps_that_a_keeper_held_count_and_those_of_a_healed_replica_do_not():
     dead = steps(0, 1, 1, 5, 0.0)
     held = [Line(0.6, 2, 0, "joined", 0), Line(0.7, 2, 0, "restored", 4), *steps(0, 2, 5, 6, 0.8)]
     assert log.useful_steps([*dead, *held, Line(3.0, 2, 0, "commit", 10)]) == 10
-    assert log.useful_steps([*dead, *held, Line(3.0, 2, 0, "commit", 20)]) == 0  # its peers had passed it
+    assert log.useful_steps([*dead, *held, Line(3.0, 2, 0, "commit", 20)]) == 0  # its peers were ahead
     assert log.useful_steps([*dead, *steps(0, 2, 5, 6, 0.8), Line(3.0, 2, 0, "commit", 10)]) == 6
 
 
@@ -62,7 +62,7 @@ WORDS = st.sampled_from(["step", "commit", "restored"])
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), WORDS, st.integers(0, 9)), max_size=40))
-def test_never_more_steps_count_than_were_trained(what):
+def test_useful_steps_never_exceed_trained_steps(what):
     lines = [Line(float(t), pid, 0, word, step) for t, (pid, word, step) in enumerate(what)]
     assert 0 <= log.useful_steps(lines) <= sum(line.what == "step" for line in lines)
 

@@ -1,4 +1,4 @@
-"""The recovery benchmark when one of its runs goes wrong: the others' figures stand, and no process is left."""
+"""A failed run of the recovery benchmark loses only its own measurement, and leaves no process behind."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NO_PAUSE: Any = SimpleNamespace(uniform=lambda least, most: 0.0)
 
 
 class Trains:
-    """A run whose replicas train together, and in which nobody can be killed."""
+    """A run whose replicas train together, but have no process to kill."""
 
     setting, over, ended = SETTING, False, False
 
@@ -35,7 +35,7 @@ class Trains:
         self.ended = True
 
 
-def test_a_victim_that_has_no_process_costs_this_figure_only(tmp_path) -> None:
+def test_a_victim_that_has_no_process_fails_one_measurement(tmp_path) -> None:
     run = Trains()
     way = Way("a way", lambda world, setting: run)  # type: ignore[arg-type, return-value]
     with pytest.raises(measure.DidNotWork, match="replica 1 has no process; its last output:\nit said this"):
@@ -43,7 +43,7 @@ def test_a_victim_that_has_no_process_costs_this_figure_only(tmp_path) -> None:
     assert run.ended
 
 
-def test_a_run_that_cannot_be_started_costs_this_figure_only(tmp_path) -> None:
+def test_a_run_that_cannot_be_started_fails_one_measurement(tmp_path) -> None:
     def start(world: World, setting: Setting) -> Any:
         raise RuntimeError("the Lighthouse did not come up")
 
@@ -55,7 +55,7 @@ def test_a_run_that_cannot_be_started_costs_this_figure_only(tmp_path) -> None:
             measured()
 
 
-def test_a_host_that_does_not_come_back_costs_this_figure_only(tmp_path) -> None:
+def test_a_node_that_cannot_be_revived_fails_one_measurement(tmp_path) -> None:
     def stays_away(host: str) -> None:
         raise LaunchError(f"{host} was not ready within 60 s")
 
@@ -69,7 +69,7 @@ def test_a_host_that_does_not_come_back_costs_this_figure_only(tmp_path) -> None
     assert run.ended
 
 
-def test_a_lighthouse_that_does_not_come_up_is_ended(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lighthouse_that_does_not_start_is_killed(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[subprocess.Popen[bytes]] = []
 
     def sleeps(*command: Any, **options: Any) -> subprocess.Popen[bytes]:
@@ -85,7 +85,7 @@ def test_a_lighthouse_that_does_not_come_up_is_ended(tmp_path, monkeypatch: pyte
     assert process.returncode is not None
 
 
-def test_without_torchft_no_way_can_run_and_each_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_torchft_every_method_is_skipped_with_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ways.importlib.util, "find_spec", lambda name: None if name == "torchft" else object())
     monkeypatch.setattr(ways, "ft_launcher", lambda: "ft_launcher")
     for name in ("NVRX_PYTHON", "MONARCH_PYTHON"):

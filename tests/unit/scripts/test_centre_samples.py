@@ -9,7 +9,7 @@ SAMPLE = Path(__file__).resolve().parents[3] / "scripts" / "centre" / "slurm-ft.
 
 
 def called(folder: Path, program: str) -> list[str]:
-    """What NHC hears: the arguments of `die`, then the check's own code."""
+    """Returns the arguments of NHC's `die`, followed by the check's exit code."""
     path = folder / "slurm-ft"
     path.write_text(f"#!/bin/sh\n{program}\n")
     path.chmod(0o755)
@@ -21,7 +21,7 @@ def called(folder: Path, program: str) -> list[str]:
     return done.stdout.splitlines()
 
 
-def test_nhc_hears_nothing_of_a_good_host(tmp_path: Path) -> None:
+def test_healthy_node_passes_silently(tmp_path: Path) -> None:
     assert called(tmp_path, 'test "$*" = "check --node --gpus 8"') == ["code 0"]
 
 

@@ -1,4 +1,4 @@
-"""What the soak checks must be found when it is there."""
+"""The soak's checks detect each kind of violation."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_failure_that_nobody_caused_is_found() -> None:
     assert "has no known cause" in sentence
 
 
-def test_the_head_is_lost_on_purpose_with_the_host_of_a_replica_that_was_killed() -> None:
+def test_head_loss_on_a_killed_node_counts_as_injected() -> None:
     head = Incident(HEAD, 2, 9.0, "the head node node1 was lost", "head lost", host="node1")
     replica = Incident(0, 1, 9.0, "the agent on node1 is silent", "host lost", host="node1", injected=True)
     assert soundness.unexplained([head, replica]) == []

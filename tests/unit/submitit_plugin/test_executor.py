@@ -152,3 +152,13 @@ def test_task_counts_as_warned_only_after_the_last_stop() -> None:
 def test_agents_wait_as_long_as_the_outage_timeout():
     policy = build_spec({"outage_timeout": 3600, "reconnect_timeout": 30}, "python", "/x").policy
     assert (policy.outage_timeout, policy.orphan_timeout, policy.reconnect_timeout) == (3600, 3600, 30)
+
+
+def test_interrupt_sends_the_signal_that_the_batch_step_handles(programs, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(submitit.JobEnvironment, "USR_SIG", "USR1")  # as with SUBMITIT_PREEMPT_SIGNAL=USR1
+    fake_command(programs, "scancel", f'echo "$@" > {tmp_path}/arguments')
+    executor = submitit.AutoExecutor(tmp_path, cluster="slurm_ft")._executor
+    assert "--signal=B:USR2@" in executor._make_submission_file_text("true", "uid")
+    SlurmFTJob(tmp_path, "7")._interrupt()
+    assert (tmp_path / "arguments").read_text() == "--batch --signal=USR2 7\n"
+    assert build_spec({}, "python3", "/jobs").replica.save_signal == "SIGUSR1"

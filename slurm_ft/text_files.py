@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import codecs
 import re
-import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -51,4 +50,6 @@ def read_text_file(path: Path) -> str:
 
 def parse_toml(text: str) -> dict[str, Any]:
     """Parses TOML, accepting non-breaking spaces as whitespace. Raises TOMLDecodeError."""
+    import tomllib  # ranks import this module, and may run on Python 3.10
+
     return tomllib.loads(NO_BREAK.sub(lambda match: match[1] or " ", text))

@@ -190,6 +190,8 @@ def _session_segments(
             if clipped := _clip(segment, cursor, window[1]):
                 yield clipped, 1
                 cursor = clipped.end
+            elif basis == "commits":  # `common` may have counted the time before this empty segment
+                cursor = max(cursor, segment.start)
         cursors[attempt.replica] = cursor
     for segment, count in common.segments():
         if clipped := _clip(segment, window[0], window[1]):

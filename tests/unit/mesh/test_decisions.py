@@ -41,7 +41,7 @@ def test_restarts_on_an_unreachable_host_are_free_until_the_outage_timeout():
     for now in range(100, 900, 100):
         restarts.append(decide(now, refused, restarts, POLICY, 0).record(now, refused))
     assert {restart.action for restart in restarts} == {Action.RESTART_HOST}
-    assert decide(850.0, HOST, restarts, POLICY, 0).why.endswith("0 of 1 step restarts used")
+    assert decide(850.0, HOST, restarts, POLICY, 0).why.endswith("0 of 1 job step restarts used")
     restarts.append(decide(900.0, refused, restarts, POLICY, 0).record(900.0, refused))
     assert decide(901.0, refused, restarts, POLICY, 0).action is Action.PROPAGATE
 

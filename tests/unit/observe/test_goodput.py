@@ -210,3 +210,10 @@ def test_restart_from_scratch_is_reported() -> None:
     (incident,) = ledger.incidents.all
     assert incident.outcome == "healed"
     assert "scratch: no checkpoint was loaded" in incident.source_description
+
+
+def test_commit_reported_after_the_failure_does_not_overlap_the_next_attempt() -> None:
+    h = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1, 0).commit(2, 0, 1).killed(5, 0).commit(10, 0, 2)
+    h.at(6, Kind.RANKS_STARTED, 0, attempt=2, rung="in place").at(7, Kind.PROGRESSED, 0, attempt=2)
+    measured = measure(Ledger(h.commit(12, 0, 3, attempt=2).sorted()))
+    assert (measured.useful, measured.possible) == pytest.approx((11, 11))

@@ -232,6 +232,8 @@ def test_straggler_is_not_reported_as_out_of_sync(tmp_path: Path) -> None:
     health = answers(tmp_path / "a", history.sorted())[0]
     assert (health.headline, health.level) == ("It is training, but slowed by a straggler", "warn")
     assert "node2 is slow" in health.detail
-    history.at(20.2, Kind.WEIGHTS, step=19, odd=[[1, 0]], clear=True, what="replica 1 diverged")
+    history.at(
+        20.2, Kind.WEIGHTS, step=19, odd=[[1, 0]], clear=True, within=False, equal_at=9, what="replica 1 diverged"
+    )
     health = answers(tmp_path / "b", history.sorted())[0]
     assert (health.headline, health.detail) == ("No, its replicas are out of sync", "replica 1 diverged")

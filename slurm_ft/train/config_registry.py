@@ -10,14 +10,8 @@ import os
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.train.patches import torchtitan_compat  # must precede torchtitan
-
-# ruff: isort: split
-from torchtitan.experiments.torchft.llama3.config_registry import llama3_torchft_debugmodel
-from torchtitan.models import llama3
-from torchtitan.models.common.attention import ScaledDotProductAttention
-from torchtitan.models.llama3 import config_registry as stock
-
+from slurm_ft.train.patches import torchtitan_compat
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.titan.config import fault_tolerant
 from slurm_ft.train.titan.rank_info import RankInfo
 from slurm_ft.train.titan.text_loader import TextLoader
@@ -32,26 +26,24 @@ def for_cpu(config: Any) -> Any:
 
     Flex attention has no backward pass on a CPU. bfloat16 and activation checkpointing only slow it down.
     """
-    for layer in config.model_spec.model.layers:
-        layer.attention.inner_attention = ScaledDotProductAttention.Config()
+    upstream.use_sdpa(upstream.model_config(config))
     config.training.mixed_precision_param = "float32"
-    config.activation_checkpoint = None
+    setattr(config, upstream.ACTIVATION_CHECKPOINT, None)
     config.comm.trace_buf_size = 0
     return config
 
 
-def llama3_debugmodel() -> Trainer.Config:
+def llama3_debugmodel(seq_len: int = 64) -> Trainer.Config:
     """Returns a config for trying out failures: Llama 3 with 6 layers of width 256, on the bundled text."""
-    config = llama3_torchft_debugmodel()
+    config = upstream.debug_config(seq_len)
     config.hf_assets_path = str(ASSETS)
     config.dataloader = TextLoader.Config(dataset_path=str(ASSETS), seed=SEED)
-    config.training.seq_len, config.training.local_batch_size = 64, 2
+    upstream.set_batch_size(config, 2)
     config.training.steps = 60
     config.debug.enable_structured_logging = False
     config.training.disable_cuda_graphs = True
     config.debug.seed = SEED
     config.profiler.enable_profiling = False
-    config.validator.enable = False
     config.fault_tolerance.num_fragments = 1
     config.comm.train_timeout_seconds = 60
     if not torchtitan_compat.has_accelerator():
@@ -60,16 +52,12 @@ def llama3_debugmodel() -> Trainer.Config:
     return fault_tolerant(config, RankInfo.from_environ(os.environ))
 
 
-def llama3_8b_tiny() -> Any:
+def llama3_8b_tiny(seq_len: int = 32) -> Any:
     """torchtitan's llama3_8b, scaled down for a CPU, with SDPA attention and local files in place of C4."""
-    config = stock.llama3_8b()
-    config.model_spec = llama3.model_registry("debugmodel")
-    model = config.model_spec.model
+    config = upstream.small_8b_config(seq_len, str(ASSETS))
+    model = upstream.model_config(config)
     model.layers = model.layers[:2]
     config.loss.loss_fn.global_vocab_size = model.vocab_size
-    config.training.seq_len = 32
-    config.validator.steps = 8
-    for layer in model.layers:
-        layer.attention.inner_attention = ScaledDotProductAttention.Config()
-    config.hf_assets_path = config.dataloader.dataset_path = config.validator.dataloader.dataset_path = str(ASSETS)
+    upstream.use_sdpa(model)
+    config.hf_assets_path = str(ASSETS)
     return config

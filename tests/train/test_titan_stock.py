@@ -5,10 +5,11 @@ import titan_workers as workers
 
 SECONDS = 240
 PER_STEP, DILOCO = ("--mode", "per-step"), ("--sync-steps", "2")
-PIPELINE = ("--parallelism.pipeline_parallel_degree", "2", "--validator.enable")
+PIPELINE = ("--parallelism.pipeline_parallel_degree", "2")
 INTERLEAVED = (*PIPELINE, "--parallelism.pipeline_parallel_schedule", "Interleaved1F1B")
 TENSOR = ("--parallelism.tensor_parallel_degree", "2")
 CHECKPOINTS = ("--checkpoint.enable", "--checkpoint.interval", "3")
+only_0_3 = pytest.mark.skipif(workers.V0_4, reason="uses the data loaders or the fields of torchtitan 0.3")
 
 
 def train(run, *arguments, ranks=1, kill_at=None):
@@ -51,10 +52,12 @@ def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_
     ("ranks", "arguments"),
     [
         pytest.param(2, ("llama", *DILOCO, *TENSOR), id="tp"),
-        pytest.param(2, ("llama", *PER_STEP, *PIPELINE), id="pp-per-step"),
-        pytest.param(2, ("llama", "--sync-steps", "4", "--fragments", "2", *INTERLEAVED), id="interleaved-fragments"),
+        pytest.param(2, ("validated", *PER_STEP, *PIPELINE), id="pp-per-step"),
+        pytest.param(
+            2, ("validated", "--sync-steps", "4", "--fragments", "2", *INTERLEAVED), id="interleaved-fragments"
+        ),
         pytest.param(1, ("moe", *DILOCO), id="moe"),
-        pytest.param(2, ("moe", *PER_STEP, "--parallelism.expert_parallel_degree", "2"), id="ep-per-step"),
+        pytest.param(2, ("expert_parallel", *PER_STEP), id="ep-per-step"),
     ],
 )
 def test_replicas_end_equal_after_a_kill_and_repeat_no_data(start_run, in_fork, ranks, arguments):
@@ -138,6 +141,7 @@ def test_another_replica_writes_the_final_model_when_the_writer_dies(start_run, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [PER_STEP, ("--sync-steps", "50")], ids=["per-step", "diloco"])
+@only_0_3
 def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
     run = start_run(2, min_replicas=2)
     finite = ("--dataloader.dataset", "c4_validation", "--dataloader.no-infinite", "--batch-size", "16")
@@ -159,10 +163,12 @@ def test_a_state_with_nan_on_one_rank_is_not_saved(start_run, steps):
 
 
 @pytest.mark.parametrize("kind", ["map", "streaming", "workers", "interleaved"])
+@only_0_3
 def test_stock_loaders_resume_at_the_next_batch(in_fork, tmp_path, kind):
     in_fork(workers.loaders_resume, tmp_path, kind)
 
 
+@only_0_3
 def test_every_changed_field_of_a_stock_config_is_logged(in_fork):
     in_fork(workers.stock_fields_hold)
 
@@ -171,13 +177,41 @@ def test_every_changed_field_of_a_stock_config_is_logged(in_fork):
     ("arguments", "message"),
     [
         ("--parallelism.tensor_parallel_degree 4", r"tensor_parallel_degree=4\) does not fit 2 ranks"),
-        ("--training.global_batch_size 8", "8 is not a multiple of 6"),
+        (
+            "--training.global_batch_size 8",
+            "256 is not a multiple of 192" if workers.V0_4 else "8 is not a multiple of 6",
+        ),
         ("--parallelism.pipeline_parallel_degree 2 --parallelism.pipeline_parallel_schedule Fast", "Fast"),
-        (f"{' '.join(PIPELINE)} --parallelism.pipeline_parallel_schedule DualPipeV", "cannot validate"),
+        (
+            f"--config titan_workers:validated {' '.join(PIPELINE)} --parallelism.pipeline_parallel_schedule DualPipeV",
+            "cannot validate",
+        ),
         ("--fragments 3", "--sync-steps 10 is not a multiple of --fragments 3"),
     ],
 )
 def test_configs_that_cannot_run_are_refused(in_fork, arguments, message):
+    in_fork(workers.refused, arguments, message)
+
+
+def test_options_reach_the_config(in_fork):
+    in_fork(workers.options_reach_the_config)
+
+
+@pytest.mark.skipif(not workers.V0_4, reason="torchtitan 0.3 parses these options itself")
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--training.stepz 4", "did you mean steps"),
+        ("--training.steps", "needs a value"),
+        ("--training.steps many", "not a valid int"),
+        ("--checkpoint.interval 0", "at least 1"),
+        ("--validator.enable", "no section validator"),
+        ("--parallelism.expert_parallel_degree 2", "model is built from this field"),
+        ("--config titan_workers:llama --seq-len 64", "`seq_len` parameter"),
+        ("--dataloader.no-repeat", "needs dataloader.repeat"),
+    ],
+)
+def test_options_that_torchtitan_0_4_cannot_take_are_refused(in_fork, arguments, message):
     in_fork(workers.refused, arguments, message)
 
 

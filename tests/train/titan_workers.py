@@ -1,6 +1,6 @@
 """Small stock torchtitan configs, and ranks that train them and report what they did. See replicas.py."""
 
-import dataclasses
+import importlib.util
 import os
 import re
 import signal
@@ -10,27 +10,63 @@ from pathlib import Path
 import train_workers
 from train_workers import send
 
+_SPEC = importlib.util.find_spec("torchtitan")
+V0_4 = _SPEC is not None and Path(_SPEC.origin).with_name("training_engine.py").exists()
+
 
 def llama():
     from slurm_ft.train import config_registry
+    from slurm_ft.train.patches.titan import upstream
 
-    config = config_registry.llama3_8b_tiny()
-    config.training.mixed_precision_param, config.activation_checkpoint = "float32", None
-    config.training.seq_len, config.training.local_batch_size, config.training.steps = 16, 2, 6
-    config.loss.num_chunks, config.validator.steps, config.lr_scheduler.warmup_steps = 2, 1, 2
+    config = config_registry.for_cpu(config_registry.llama3_8b_tiny(seq_len=16))
+    upstream.set_batch_size(config, 2)
+    config.training.steps, config.loss.num_chunks = 6, 2
+    if V0_4:
+        config.optim.lr_scheduler.warmup_steps, config.model.local_compile_regions = 2, []
+        config.parallelism.num_pp_microbatches, config.dataloader.streaming_shuffle_buffer_size = 2, 4
+    else:
+        config.lr_scheduler.warmup_steps = 2
     config.profiler.enable_profiling = config.metrics.enable_tensorboard = False
     config.debug.seed, config.metrics.log_freq = 1, 1
     return config
 
 
-def moe():
-    from torchtitan.models.deepseek_v3 import model_registry
+def validated():
+    config = llama()
+    if V0_4:
+        from torchtitan.components.validator import Validator
 
+        config.validator = Validator.Config(steps=1, dataloader=config.dataloader)
+    else:
+        config.validator.enable, config.validator.steps = True, 1
+    return config
+
+
+def moe(expert_parallel_degree=1):
     from slurm_ft.train.config_registry import for_cpu
 
-    config = dataclasses.replace(llama(), model_spec=model_registry("debugmodel"))
-    config.model_spec.model.layers = config.model_spec.model.layers[1:2]
+    config = llama()
+    config.parallelism.expert_parallel_degree = expert_parallel_degree
+    if V0_4:
+        from torchtitan.models.deepseek_v3 import build_model_config
+
+        model = config.model = build_model_config("debugmodel", seq_len=16, parallelism=config.parallelism)
+        model.local_compile_regions = []
+    else:
+        from torchtitan.models.deepseek_v3 import model_registry
+
+        config.model_spec = model_registry("debugmodel")
+        model = config.model_spec.model
+    model.layers = model.layers[1:2]
     return for_cpu(config)
+
+
+def expert_parallel():
+    return moe(2)
+
+
+def _labels(batch):
+    return (batch.labels if V0_4 else batch[1]).tolist()
 
 
 def _observe(name, kill_at=None):
@@ -40,21 +76,25 @@ def _observe(name, kill_at=None):
 
     from slurm_ft.train.titan.state import model_state
 
-    generate, close = Trainer.batch_generator, Trainer.close
+    generator = "microbatch_generator" if V0_4 else "batch_generator"
+    generate, close = getattr(Trainer, generator), Trainer.close
 
     def batches(trainer, loader):
-        for inputs, labels in generate(trainer, loader):
-            if trainer.step == kill_at:
+        for batch in generate(trainer, loader):
+            step = trainer.step if hasattr(trainer, "step") else trainer.engine.num_completed_steps + 1
+            if step == kill_at:
                 os.kill(os.getpid(), signal.SIGKILL)
-            send("batch", step=trainer.step, labels=labels.tolist())
-            yield inputs, labels
+            send("batch", step=step, labels=_labels(batch))
+            yield batch
 
     def closing(trainer):
-        state = {key: value for part in model_state(trainer.model_parts) for key, value in part.items()}
+        parts = (trainer.engine if V0_4 else trainer).model_parts
+        state = {key: value for part in model_state(parts) for key, value in part.items()}
         torch.save(state, Path(os.environ["SLURM_FT_RUN"], f"weights.{name}.{os.environ['RANK']}"))
         close(trainer)
 
-    Trainer.batch_generator, Trainer.close = batches, closing
+    setattr(Trainer, generator, batches)
+    Trainer.close = closing
 
 
 def titan(kill_at, config, *arguments):
@@ -84,7 +124,7 @@ def titan_with_nan(step, *arguments):
     titan(None, *arguments)
 
 
-def plain(config, *arguments):
+def plain(config, *options):
     """torchtitan by itself, with one data-parallel rank in place of each replica."""
     import torchtitan.train
 
@@ -92,11 +132,22 @@ def plain(config, *arguments):
 
     prepare_environment()
     _observe("plain")
-    sys.argv[1:] = [
-        "--module", "titan_workers", "--config", config, "--dump_folder", os.environ["SLURM_FT_RUN"],
-        "--parallelism.data_parallel_replicate_degree", os.environ["WORLD_SIZE"], "--training.disable_cuda_graphs",
-        "--parallelism.spmd_backend", "partial_dtensor", *arguments,
+    arguments = [
+        "--dump_folder", os.environ["SLURM_FT_RUN"], "--training.disable_cuda_graphs",
+        "--parallelism.data_parallel_replicate_degree", os.environ["WORLD_SIZE"], *options,
     ]  # fmt: skip
+    if V0_4:  # it takes no fields from the command line
+        from torchtitan.components.checkpointer import CheckpointManager
+
+        from slurm_ft.train.patches.titan import upstream
+
+        stock = globals()[config]()
+        if "--checkpoint.enable" in arguments:
+            arguments.remove("--checkpoint.enable")
+            stock.checkpointer = CheckpointManager.Config()
+        globals()[config] = lambda: upstream.parse_overrides(stock, arguments)
+    sys.argv[1:] = ["--module", "titan_workers", "--config", config]
+    sys.argv += [] if V0_4 else ["--parallelism.spmd_backend", "partial_dtensor", *arguments]
     torchtitan.train.main()
 
 
@@ -196,6 +247,24 @@ def stock_fields_hold():
     assert _config().training.steps == 60
     assert _config("--module", "llama3", "--config", "llama3_debugmodel").training.steps == 10
     assert _config("--config", "llama3_torchft_debugmodel").fault_tolerance.num_fragments == 2
+
+
+def options_reach_the_config():
+    from slurm_ft.train.patches.titan import upstream
+
+    options = (
+        "--config llama3_8b_tiny --seq-len 48 --batch-size 4 --lr 0.25 --training.global_batch_size=16 "
+        "--training.max_norm 0.5 --checkpoint.enable --checkpoint.no-last-save-model-only --debug.seed 7 "
+        "--checkpoint.exclude_from_loading dataloader,lr_scheduler --checkpoint.export-dtype bfloat16"
+    )
+    config = _config(*options.split(), replicas=2)
+    unit, checkpoint, fields = 48 if V0_4 else 1, config.checkpoint, list(_fields(config.to_dict()))
+    assert (upstream.seq_len(config), upstream.local_batch(config), config.debug.seed) == (48, 4 * unit, 7)
+    assert getattr(config.training, upstream.GLOBAL_BATCH) == 16 * unit
+    assert (config.optim if V0_4 else config.training).max_norm == 0.5
+    assert any("'lr': 0.25" in value for _, value in fields)
+    assert checkpoint.enable and not checkpoint.last_save_model_only and checkpoint.export_dtype == "bfloat16"
+    assert checkpoint.exclude_from_loading == ["dataloader", "lr_scheduler"]
 
 
 def refused(arguments, message):

@@ -4,7 +4,8 @@
     <package>.py        monkey patches
     *_internals.py      accessors for private attributes
     *_bases.py          base classes that map private methods to public ones
+    titan/              one interface to the supported versions of torchtitan
 
 This package imports nothing else from slurm-ft: callers pass callbacks. The bootstrap loads it before the training
-script starts, so only `*_bases.py` and `torchtitan_compat.py` import third-party packages at module level.
+script starts, so only `*_bases.py`, `torchtitan_compat.py` and `titan/` import other packages at module level.
 """

@@ -259,6 +259,13 @@ PATCHES = {
         without="`titan` cannot resume correctly from torchtitan's checkpoints",
         required=True,
     ),
+    "titan_interface": Patch(
+        package="torchtitan",
+        target="torchtitan's Trainer and its components",
+        reason="Gives `titan` one interface to torchtitan 0.3 and 0.4.",
+        without="`titan` cannot start",
+        required=True,
+    ),
     "config_parser": Patch(
         package="torchtitan",
         target="ConfigManager._load_config",

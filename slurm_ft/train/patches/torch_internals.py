@@ -35,7 +35,10 @@ def is_flat_parameter(parameter: Any) -> bool:
 
 
 def fsdp_param_groups(module: Any) -> list[Any]:
-    return list(module._get_fsdp_state()._fsdp_param_groups)
+    state = module._get_fsdp_state()
+    if hasattr(state, "_fsdp_param_groups"):
+        return list(state._fsdp_param_groups)
+    return [] if state._fsdp_param_group is None else [state._fsdp_param_group]  # as in torch 2.10
 
 
 def refresh_fsdp_shards(model: Any) -> None:

@@ -36,11 +36,11 @@ def patch_peer_state(module: Any, make_state: Callable[..., Any]) -> None:
         original(self, *args, **parts)
         with applying("peer_state"):
             manager = self.ft_manager  # a torchft Manager, despite the name
-            if manager is None:
+            if manager is None or parts.get("ema") is not None:  # only torchtitan's state has the averaged weights
                 return
             for functions in (manager._load_state_dict_fns, manager._user_state_dicts):
                 functions.pop("set_state_dict_fns", None)
-            trainer = parts["states"]["train_state"]
+            trainer = parts["states" if "states" in parts else "extra_states"]["train_state"]
             state = make_state(parts["model_parts"], parts["optimizers"], parts["lr_schedulers"], trainer)
             manager.register_state_dict_fn("titan", state.load_state_dict, state.state_dict)
 

@@ -1,4 +1,4 @@
-"""Subclasses and accessors that give public names to the private parts of torchtitan's components."""
+"""Subclasses that give public names to the private parts of torchtitan's components."""
 
 from __future__ import annotations
 
@@ -8,26 +8,11 @@ import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede tor
 
 # ruff: isort: split
 import torch
-from torchtitan.components import metrics
-from torchtitan.components.checkpoint import CheckpointManager
-from torchtitan.config import ConfigManager
 from torchtitan.experiments.torchft.manager import TorchFTManager
 
 from slurm_ft.train.patches.registry import applying
-from slurm_ft.train.patches.wrapping import replace, require
-
-
-def component_class(config: Any) -> Any:
-    """Returns the class that `config.build()` instantiates."""
-    return config._owner
-
-
-def parse_overrides(config: Any, arguments: list[str]) -> Any:
-    """Returns `config` with torchtitan's command-line options applied."""
-    parser = ConfigManager()
-    with applying("config_parser"):
-        replace(parser, "_load_config", lambda args: (config, args))
-    return parser.parse_args(arguments)
+from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.patches.wrapping import require
 
 
 class FTManagerBase(TorchFTManager):  # type: ignore[misc]
@@ -37,7 +22,7 @@ class FTManagerBase(TorchFTManager):  # type: ignore[misc]
         self._manager = manager
 
 
-class CheckpointManagerBase(CheckpointManager):  # type: ignore[misc]
+class CheckpointManagerBase(upstream.CheckpointManager):  # type: ignore[misc]
     """A CheckpointManager that writes on every save(), with hooks for extra state and for the step to resume from."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -72,7 +57,7 @@ class CheckpointManagerBase(CheckpointManager):  # type: ignore[misc]
         return self.extend_state(super()._flattened_model_states_sd(state_dict))
 
 
-class MetricsProcessorBase(metrics.MetricsProcessor):  # type: ignore[misc]
+class MetricsProcessorBase(upstream.metrics.MetricsProcessor):  # type: ignore[misc]
     """A MetricsProcessor whose subclass creates the TensorBoard and W&B loggers."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -84,6 +69,7 @@ class MetricsProcessorBase(metrics.MetricsProcessor):  # type: ignore[misc]
         """Returns this rank's LoggerContainer. `metrics_rank` is the rank that has the loss."""
         raise NotImplementedError
 
-    def _build_metric_logger(self, *, parallel_dims: Any, pp_schedule: str, **options: Any) -> Any:
-        rank = metrics._get_metrics_rank(parallel_dims=parallel_dims, pp_schedule=pp_schedule)
+    def _build_metric_logger(self, *, pp_schedule: str, **options: Any) -> Any:
+        dimensions = {name: options.pop(name) for name in ("parallel_dims", "parallelism_context") if name in options}
+        rank = upstream.metrics._get_metrics_rank(**dimensions, pp_schedule=pp_schedule)
         return self.build_loggers(metrics_rank=rank, **options)

@@ -1,4 +1,4 @@
-"""Lets torchtitan 0.3.0 run without an accelerator, and on torch 2.13. Importing this module applies the patches.
+"""Lets torchtitan run without an accelerator, and on torch 2.13. Importing this module applies the patches.
 
 Without an accelerator, torchtitan falls back to `torch.cuda`, and its other modules copy that choice when they are
 imported. So this module must be imported before torchtitan.

@@ -30,7 +30,7 @@ EPILOG = """
 Examples:
   titan --steps 200 --sync-steps 20
   titan --config llama3_8b --sync-steps 20 -- --checkpoint.last_save_in_hf
-  titan --steps 60 --mode per-step -- --training.max_norm 0.5 --optimizer.implementation foreach
+  titan --steps 60 --mode per-step -- --training.max_norm 0.5 --metrics.log_freq 5
 """
 
 
@@ -94,8 +94,8 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
     _check_options(options)
     prepare_environment()
     from torch import distributed
-    from torchtitan.tools.logging import init_logger, logger
 
+    from slurm_ft.train.patches.titan import upstream
     from slurm_ft.train.progress import report_phase
     from slurm_ft.train.titan.completion import is_finished
     from slurm_ft.train.titan.config import build
@@ -106,7 +106,8 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
     warnings.filterwarnings("ignore", message="DTensor random operators may not have complete support")
-    init_logger()
+    upstream.init_logger()
+    logger = logging.getLogger()
     for handler in logger.handlers:
         handler.addFilter(_ShortLog())
     report_phase("imported")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import logging
 import math
@@ -16,21 +15,15 @@ from slurm_ft.train.patches import torchtitan_compat  # must precede torchtitan
 
 # ruff: isort: split
 from torch.distributed.pipelining.schedules import get_schedule_class
-from torchtitan.components.checkpoint import CheckpointManager
+from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.loss import ChunkedLossWrapper
-from torchtitan.components.metrics import MetricsProcessor
-from torchtitan.components.optimizer import OptimizersContainer
-from torchtitan.distributed import ParallelDims
 from torchtitan.experiments.torchft.checkpoint import TorchFTCheckpointManager
-from torchtitan.experiments.torchft.config.job_config import FaultTolerantModelSpec
-from torchtitan.experiments.torchft.diloco import fragment_llm
-from torchtitan.experiments.torchft.optimizer import TorchFTOptimizersContainer
 from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
-from torchtitan.models.common.attention import FlexAttention, ScaledDotProductAttention, VarlenAttention
 from torchtitan.trainer import Trainer as StockTrainer
 
 from slurm_ft.errors import UsageError
-from slurm_ft.train.patches.torchtitan_bases import component_class, parse_overrides
+from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.patches.titan.fields import component_class, convert
 from slurm_ft.train.titan.dcp import Checkpointer
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.metrics import Metrics
@@ -43,42 +36,32 @@ logger = logging.getLogger(__name__)
 
 FIELDS = {
     "steps": "training.steps",
-    "seq_len": "training.seq_len",
-    "batch_size": "training.local_batch_size",
     "sync_steps": "fault_tolerance.sync_steps",
     "fragments": "fault_tolerance.num_fragments",
     "min_replicas": "fault_tolerance.min_replica_size",
     "quorum_timeout": "fault_tolerance.quorum_timeout_s",
     "tokenizer_path": "hf_assets_path",
-    "dataset_path": "dataloader.dataset_path",
     "seed": "debug.seed",
 }
-"""The field that each option of `titan` overrides."""
+"""The options of `titan` that override one field."""
 V_SCHEDULES = ("zbvzerobubble", "dualpipev")
 SPLIT_BACKWARD = (*V_SCHEDULES, "interleavedzerobubble")
 
 
 def build(options: dict[str, Any], rest: tuple[str, ...], info: RankInfo) -> Trainer.Config:
     """Returns the config for these options. torchtitan's own options in `rest` override them. Raises UsageError."""
-    config = fault_tolerant(find_config(options["config"], options["module"])(), info)
-    _apply(config, options)
-
+    function = find_config(options["config"], options["module"])
     try:
-        parsed: Trainer.Config = parse_overrides(config, list(rest))
-    except ValueError as failure:
+        config = fault_tolerant(upstream.load_config(function, options["seq_len"]), info)
+        _apply(config, options)
+        parsed: Trainer.Config = upstream.parse_overrides(config, list(rest))
+    except (ValueError, NotImplementedError) as failure:
         raise UsageError(f"torchtitan rejects the config: {failure}") from None
     _adjust(parsed, info)
     _check(parsed, info)
     if not torchtitan_compat.has_accelerator():  # after the check, which a login node makes for nodes with GPUs
         _adjust_to_cpu(parsed)
     return parsed
-
-
-def _convert(kind: Any, config: Any, **changes: Any) -> Any:
-    """Returns a config of class `kind` with the fields that it shares with `config`."""
-    known = {item.name for item in dataclasses.fields(kind) if item.init}
-    values = {item.name: getattr(config, item.name) for item in dataclasses.fields(config) if item.name in known}
-    return kind(**{**values, **changes})
 
 
 def _set(config: Any, field: str, value: Any, reason: str = "") -> None:
@@ -88,6 +71,11 @@ def _set(config: Any, field: str, value: Any, reason: str = "") -> None:
     if reason and getattr(section, name) != value:
         logger.warning("changed %s from %r to %r: %s", field, getattr(section, name), value, reason)
     setattr(section, name, value)
+
+
+def _set_all(config: Any, values: dict[str, Any], reason: str) -> None:
+    for field, value in values.items():
+        _set(config, field, value, reason)
 
 
 def fault_tolerant(config: Any, info: RankInfo) -> Trainer.Config:
@@ -101,21 +89,14 @@ def fault_tolerant(config: Any, info: RankInfo) -> Trainer.Config:
             "run it as one replica: `-- python -m torchtitan.train --module MODULE --config CONFIG`",
         )
     _disable_graphs(config, info)  # torchtitan validates this field whenever it copies the config
-    spec, optimizer, metrics = config.model_spec, config.optimizer, config.metrics
-    if type(optimizer) is TorchFTOptimizersContainer.Config:
-        optimizer = _convert(OptimizersContainer.Config, optimizer)
-    if component_class(config.checkpoint) not in (CheckpointManager, TorchFTCheckpointManager, Checkpointer):
-        reason = "checkpoints must hold the data positions of all replicas"
-        logger.warning(
-            "changed checkpoint from %s to CheckpointManager: %s", component_class(config.checkpoint).__name__, reason
-        )
-    new: Trainer.Config = _convert(
+    metrics = config.metrics
+    new: Trainer.Config = convert(
         _config_class(config),
         config,
-        model_spec=_convert(FaultTolerantModelSpec, spec, fragment_fn=getattr(spec, "fragment_fn", fragment_llm)),
-        optimizer=optimizer,
-        checkpoint=_convert(Checkpointer.Config, config.checkpoint),
-        metrics=_convert(Metrics.Config, metrics) if type(metrics) is MetricsProcessor.Config else metrics,
+        **upstream.replica_sections(config, _checkpoint),
+        metrics=convert(Metrics.Config, metrics)
+        if type(metrics) is upstream.metrics.MetricsProcessor.Config
+        else metrics,
         fault_tolerance=_tolerance(config, info),
     )
     if new.dump_folder == "./outputs":
@@ -124,6 +105,14 @@ def fault_tolerant(config: Any, info: RankInfo) -> Trainer.Config:
         # Earlier releases ignored the config's dump_folder.
         _set(new, "dump_folder", str(info.folder), "the checkpoints of this run are there")
     return new
+
+
+def _checkpoint(given: Any) -> Any:
+    kind = component_class(given)
+    if kind not in (CheckpointManager, upstream.CheckpointManager, TorchFTCheckpointManager, Checkpointer):
+        reason = "checkpoints must hold the data positions of all replicas"
+        logger.warning("changed checkpoint from %s to CheckpointManager: %s", kind.__name__, reason)
+    return convert(Checkpointer.Config, given)
 
 
 def _has_checkpoints(config: Any, folder: str | Path) -> bool:
@@ -145,7 +134,7 @@ def _tolerance(config: Any, info: RankInfo) -> FTManager.Config:
     if given is None or not (given.enable or given.semi_sync_method or isinstance(given, FTManager.Config)):
         group = "nccl" if torchtitan_compat.has_accelerator() else "gloo"
         given = FTManager.Config(semi_sync_method="diloco", sync_steps=10, process_group=group)
-    tolerance: FTManager.Config = _convert(
+    tolerance: FTManager.Config = convert(
         FTManager.Config, given, enable=info.fault_tolerant, replica_id=info.replica, group_size=info.replicas
     )
     if tolerance.min_replica_size == 1:
@@ -166,16 +155,19 @@ def _apply(config: Any, options: dict[str, Any]) -> None:
     if seed is not None and hasattr(config.dataloader, "seed"):
         config.dataloader.seed = seed
     if options["lr"] is not None:
-        for group in config.optimizer.param_groups:
-            group.optimizer_kwargs["lr"] = options["lr"]
+        upstream.set_learning_rate(config, options["lr"])
+    if options["batch_size"] is not None:
+        upstream.set_batch_size(config, options["batch_size"])
+    if options["dataset_path"] is not None:
+        upstream.set_dataset_path(config.dataloader, options["dataset_path"])
 
 
 def _disable_graphs(config: Any, info: RankInfo) -> None:
     if info.fault_tolerant:
         reason = "a CUDA graph keeps using the gradient buffers and the process group that a sync step replaces"
-        _set(config, "training.disable_cuda_graphs", True, reason)
+        _set_all(config, upstream.WITHOUT_GRAPHS, reason)
     elif not torchtitan_compat.has_accelerator():
-        _set(config, "training.disable_cuda_graphs", True, "this node has no GPU")
+        _set_all(config, upstream.WITHOUT_GRAPHS, "this node has no GPU")
 
 
 def _adjust(config: Any, info: RankInfo) -> None:
@@ -198,9 +190,9 @@ def _adjust(config: Any, info: RankInfo) -> None:
         config.loss = config.loss.loss_fn
         logger.warning("changed loss to its unchunked form: with this schedule the final norm would get no gradient")
     if isinstance(config.loss, ChunkedLossWrapper.Config):
-        length = config.training.seq_len // max(config.parallelism.context_parallel_degree, 1)
+        length = upstream.chunked_length(config) // max(config.parallelism.context_parallel_degree, 1)
         _set(config, "loss.num_chunks", math.gcd(length, config.loss.num_chunks), "it must divide the sequence length")
-    if info.ranks > 1 and config.parallelism.spmd_backend == "spmd_types":
+    if info.ranks > 1 and getattr(config.parallelism, "spmd_backend", "") == "spmd_types":
         _set(config, "parallelism.spmd_backend", "partial_dtensor", "FSDP in torch 2.13 does not support spmd_types")
 
 
@@ -214,13 +206,13 @@ def _adjust_to_cpu(config: Any) -> None:
         raise UnavailableHere("torch supports context parallelism on GPUs only", "set context_parallel_degree to 1")
     reason = "this node has no GPU"
     _set(config, "fault_tolerance.process_group", "gloo", reason)
-    _set(config, "training.enable_cpu_offload", False, reason)
+    _set_all(config, upstream.WITHOUT_GPU, reason)
     _set(config, "checkpoint.async_mode", config.checkpoint.async_mode.removesuffix("_with_pinned_mem"), reason)
-    masked = list(config.model_spec.model.traverse((FlexAttention.Config, VarlenAttention.Config)))
-    for _, _, attention, name in masked:
-        setattr(attention, name, ScaledDotProductAttention.Config())
-    if masked:
-        logger.warning("changed inner_attention to causal SDPA, without document masks: %s", reason)
+    try:
+        if kernel := upstream.use_sdpa(config.model_spec.model):
+            logger.warning("changed inner_attention to %s: %s", kernel, reason)
+    except ValueError as failure:
+        raise UnavailableHere(str(failure), "without a GPU, use a Llama model") from None
 
 
 def _check(config: Any, info: RankInfo) -> None:
@@ -228,7 +220,7 @@ def _check(config: Any, info: RankInfo) -> None:
     training, parallelism, tolerance = config.training, config.parallelism, config.fault_tolerance
     if tolerance.semi_sync_method == "diloco":
         check_schedule(tolerance.sync_steps, tolerance.num_fragments)
-    if config.checkpoint.create_seed_checkpoint or config.comm.mode in ("fake_backend", "local_tensor"):
+    if not upstream.trains(config):
         hint = "use `python -m torchtitan.train` for that"
         raise UsageError("seed checkpoints and simulated communication do not train a model", hint)
     if not config.checkpoint.enable and (config.checkpoint.initial_load_path or config.checkpoint.initial_load_in_hf):
@@ -237,8 +229,8 @@ def _check(config: Any, info: RankInfo) -> None:
         hint = "remove checkpoint.last_save_in_hf"
         raise UsageError(f"torchtitan cannot export {config.model_spec.name} in the Hugging Face format", hint)
     try:
-        dims = ParallelDims.from_config(parallelism, info.ranks)
-    except AssertionError:
+        dims = upstream.parallel_dims(parallelism, info.ranks)
+    except ValueError:
         degrees = {name: value for name, value in dataclasses.asdict(parallelism).items() if name.endswith("_degree")}
         listed = ", ".join(f"{name}={value}" for name, value in degrees.items() if abs(value) != 1)
         hint = "parallelism applies inside one replica: set --ranks-per-node and --nodes-per-replica to match"
@@ -246,16 +238,19 @@ def _check(config: Any, info: RankInfo) -> None:
     try:
         if dims.pp_enabled and not parallelism.pipeline_parallel_schedule_csv:
             get_schedule_class(parallelism.pipeline_parallel_schedule)
-        copy.deepcopy(config.model_spec.model).update_from_config(config=config)
+        upstream.check_config(config)
     except (ValueError, NotImplementedError) as failure:
         raise UsageError(f"torchtitan cannot run this config: {failure}") from None
-    if config.validator.enable and _schedule(config) in V_SCHEDULES:
+    if upstream.validates(config) and _schedule(config) in V_SCHEDULES:
         hint = "use Interleaved1F1B or InterleavedZeroBubble, or pass --validator.no-enable"
         raise UsageError(f"torch cannot validate with the {parallelism.pipeline_parallel_schedule} schedule", hint)
-    batch = training.local_batch_size * dims.dp_replicate * dims.dp_shard * (info.replicas if tolerance.enable else 1)
-    if training.global_batch_size > 0 and training.global_batch_size % batch:
+    batch = (
+        upstream.local_batch(config) * dims.dp_replicate * dims.dp_shard * (info.replicas if tolerance.enable else 1)
+    )
+    size = getattr(training, upstream.GLOBAL_BATCH)
+    if size > 0 and size % batch:
         raise UsageError(
-            f"training.global_batch_size {training.global_batch_size} is not a multiple of {batch}, the sequences that "
+            f"training.{upstream.GLOBAL_BATCH} {size} is not a multiple of {batch}, the {upstream.BATCH_UNIT} that "
             f"{info.replicas} replicas train at once",
-            f"use --training.global_batch_size {(training.global_batch_size // batch + 1) * batch}",
+            f"use --training.{upstream.GLOBAL_BATCH} {(size // batch + 1) * batch}",
         )

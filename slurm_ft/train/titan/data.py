@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 import pickle
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -19,7 +20,8 @@ from typing import Any
 
 logger = logging.getLogger(__name__)
 
-Batch = tuple[dict[str, Any], Any]
+Batch = Any
+"""A pair of inputs and labels, or a microbatch object since torchtitan 0.4."""
 Snapshot = tuple[int, bytes]
 """The number of batches that a shard's loader has returned, and its pickled state at that point."""
 START: Snapshot = (0, b"")
@@ -57,6 +59,8 @@ class _ShardReader:
 
     def __init__(self, loader: Any, start: Snapshot) -> None:
         self.loader = loader
+        if hasattr(loader, "close"):
+            weakref.finalize(self, loader.close)  # stops its prefetching threads
         self.read, state = start
         if state:
             loader.load_state_dict(pickle.loads(state))
@@ -74,8 +78,9 @@ class _ShardReader:
                 return None
             self._recent.append(batch)
             self.read += 1
-        inputs, labels = self._recent[index - self.read]
-        return dict(inputs), labels  # the trainer replaces the values with copies on the GPU
+        batch = self._recent[index - self.read]
+        # The trainer replaces the inputs of a pair with copies on the GPU.
+        return (dict(batch[0]), batch[1]) if isinstance(batch, tuple | list) else batch
 
 
 class ReplicaLoader:
@@ -134,6 +139,9 @@ class ReplicaLoader:
         """Records that the model contains the data of these replicas up to these positions."""
         for replica, position in positions.items():
             self._committed[replica] = position
+
+    def close(self) -> None:
+        self._readers.clear()
 
     def rewind(self) -> None:
         """Returns to the committed position, after the work since then was discarded."""

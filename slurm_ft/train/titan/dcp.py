@@ -12,11 +12,10 @@ from typing import TYPE_CHECKING, Any
 import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
 
 # ruff: isort: split
-from torchtitan.components.checkpoint import CheckpointManager
-from torchtitan.components.checkpoint_utils import canonical_fqn
 from torchtitan.tools import filesystem
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch_internals import read_checkpoint_metadata
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.patches.torchtitan_bases import CheckpointManagerBase
@@ -42,7 +41,7 @@ class Checkpointer(CheckpointManagerBase):
     The caller decides when to save, since replicas are equal at sync steps only."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(CheckpointManager.Config):  # type: ignore[misc]
+    class Config(upstream.CheckpointManager.Config):  # type: ignore[misc]
         enable_ft_dataloader_checkpoints: bool = False
         """Has no effect: data positions are always saved."""
 
@@ -65,7 +64,9 @@ class Checkpointer(CheckpointManagerBase):
         if DATA in state:
             state[DATA] = {self._positions_key: pickle.dumps(trainer.dataloader.state_dict())}
         if "optimizer" in state:
-            names = {p: canonical_fqn(name) for part in trainer.model_parts for name, p in part.named_parameters()}
+            names = {
+                p: upstream.canonical_fqn(name) for part in trainer.model_parts for name, p in part.named_parameters()
+            }
             for fragment in fragments(trainer.sync):
                 for parameter, entry in fragment.outer_optimizer.state.items():
                     state[f"{MOMENTUM}.{names[parameter]}"] = entry["momentum_buffer"]
@@ -89,7 +90,7 @@ class Checkpointer(CheckpointManagerBase):
 
     @staticmethod
     def _is_position(key: str) -> bool:
-        return re.fullmatch(rf"{DATA}\.(positions_\w+|dp_rank_\d+|world_size)", key) is not None
+        return re.fullmatch(rf"{DATA}\.(positions_\w+|dp_rank_\d+|(dp_)?world_size)", key) is not None
 
     def _restore_position(self, saved: dict[str, Any], path: str) -> None:
         trainer = self._trainer
@@ -98,7 +99,7 @@ class Checkpointer(CheckpointManagerBase):
             return
         # Plain torchtitan stores the loader of each data-parallel rank. Earlier releases stored those of one replica.
         rank, ranks = trainer.data_parallel
-        world = saved.get("world_size", ranks * trainer.replicas)
+        world = saved.get("world_size") or saved.get("dp_world_size") or ranks * trainer.replicas
         if world % ranks or any(key.startswith("positions_") for key in saved):
             raise UsageError(
                 f"the data position in {path} does not fit {ranks} data-parallel ranks per replica",

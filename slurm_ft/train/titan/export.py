@@ -8,6 +8,8 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from slurm_ft.train.patches.titan import upstream
+
 logger = logging.getLogger(__name__)
 
 ASSETS = ("config.json", "generation_config.json", "tokenizer*", "special_tokens_map.json", "vocab.*", "merges.txt",
@@ -22,11 +24,11 @@ def complete(folder: Path, config: Any, tokenizer: Any) -> None:
                 shutil.copyfile(file, folder / file.name)
     shutil.rmtree(folder / "sharded", ignore_errors=True)  # the ranks' files, which torchtitan has merged
     file = folder / "config.json"
-    if type(config.model_spec.model).__qualname__ == "Llama3Model.Config":
+    if type(config.model_spec.model).__qualname__ in ("Llama3Model.Config", "FaultTolerantLlama3Model.Config"):
         settings = {"bos_token_id": tokenizer.bos_id, "eos_token_id": tokenizer.eos_id}
         settings |= json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
         # The assets may describe another size than the one that was trained.
-        settings |= _llama(config.model_spec.model)
+        settings |= _llama(config.model_spec.model, upstream.seq_len(config))
         settings.pop("rope_parameters", None)
         settings["dtype"] = settings["torch_dtype"] = config.checkpoint.export_dtype
         file.write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
@@ -34,7 +36,7 @@ def complete(folder: Path, config: Any, tokenizer: Any) -> None:
         logger.warning("%s has no config.json; add one to %s for transformers", config.hf_assets_path, folder)
 
 
-def _llama(model: Any) -> dict[str, Any]:
+def _llama(model: Any, seq_len: int) -> dict[str, Any]:
     layer = model.layers[0]
     attention, rope = layer.attention, layer.attention.rope
     scalings = {
@@ -61,14 +63,14 @@ def _llama(model: Any) -> dict[str, Any]:
         "model_type": "llama",
         "vocab_size": model.vocab_size,
         "hidden_size": model.dim,
-        "intermediate_size": layer.feed_forward.w1.out_features,
+        "intermediate_size": layer.feed_forward.w2.in_features,
         "num_hidden_layers": len(model.layers),
         "num_attention_heads": attention.n_heads,
         "num_key_value_heads": attention.n_kv_heads or attention.n_heads,
         "head_dim": attention.head_dim or model.dim // attention.n_heads,
         "rms_norm_eps": model.norm.eps,
         "tie_word_embeddings": model.enable_weight_tying,
-        "max_position_embeddings": max(rope.max_seq_len, 131072),  # torchtitan cuts Llama 3's to the training length
+        "max_position_embeddings": max(seq_len, 131072),  # torchtitan cuts Llama 3's to the training length
         "rope_theta": float(rope.theta),
         "rope_scaling": scalings[rope.scaling],
     }

@@ -9,13 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
-
-# ruff: isort: split
 import torch.distributed as dist
 from torch.utils.tensorboard import SummaryWriter
-from torchtitan.components import metrics
 
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchtitan_bases import MetricsProcessorBase
 from slurm_ft.train.shards import State
 from slurm_ft.train.titan.rank_info import RankInfo
@@ -30,7 +27,7 @@ class Metrics(MetricsProcessorBase):
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(metrics.MetricsProcessor.Config):  # type: ignore[misc]
+    class Config(upstream.metrics.MetricsProcessor.Config):  # type: ignore[misc]
         pass
 
     def build_loggers(
@@ -45,14 +42,14 @@ class Metrics(MetricsProcessorBase):
     ) -> Any:
         info = RankInfo.from_environ(os.environ)
         rank = dist.get_rank()
-        loggers = metrics.LoggerContainer()
+        loggers = upstream.metrics.LoggerContainer()
         if rank != metrics_rank and not config.save_for_all_ranks:
             return loggers
         folder = Path(dump_folder, config.save_tb_folder, f"replica_{info.replica}" if info.fault_tolerant else "")
         folder = folder / f"rank_{rank}" if config.save_for_all_ranks else folder
         if config.enable_wandb:
             try:
-                loggers.add_logger(metrics.WandBLogger(str(folder), config_dict=config_dict, tag=tag))
+                loggers.add_logger(upstream.metrics.WandBLogger(str(folder), config_dict=config_dict, tag=tag))
             except Exception as failure:  # training continues without W&B
                 logger.error("cannot start the W&B logger: %s", failure)
         if config.enable_tensorboard:
@@ -60,7 +57,7 @@ class Metrics(MetricsProcessorBase):
         return loggers
 
 
-class TensorBoard(metrics.BaseLogger):  # type: ignore[misc]
+class TensorBoard(upstream.metrics.BaseLogger):  # type: ignore[misc]
     """A TensorBoard logger in which a repeated training step replaces the values logged before, even by an earlier
     attempt."""
 

@@ -28,6 +28,9 @@ def _registries() -> dict[str, Path]:
         for folder in ("models", "experiments"):
             for file in sorted((root / folder).rglob("config_registry.py")):
                 registries[".".join(file.relative_to(root.parent).with_suffix("").parts)] = file
+        recipes = sorted(root.parent.glob("torchtitan_recipes/**/[!_]*.py"))
+        for file in sorted(recipes, key=lambda file: file.parent.name != "models"):
+            registries[".".join(file.relative_to(root.parent).with_suffix("").parts)] = file
     return registries
 
 
@@ -51,7 +54,11 @@ def find_config(name: str, module: str | None = None) -> Callable[[], Any]:
         candidates = [prefix or _registry_of(name)]
     else:
         packages = (f"torchtitan.models.{module}", f"torchtitan.experiments.{module}", module)
-        candidates = [*(f"{package}.config_registry" for package in packages), module]
+        candidates = [
+            *(f"{package}.config_registry" for package in packages),
+            f"torchtitan_recipes.models.{module}",
+            module,
+        ]
     for candidate in candidates:
         try:
             registry = importlib.import_module(candidate)

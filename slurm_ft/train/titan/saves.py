@@ -14,13 +14,10 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
-
-# ruff: isort: split
 import torch
-from torchtitan.components.checkpoint_utils import canonical_fqn
 
 from slurm_ft.errors import UsageError
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.shards import State, local_shard, parameters_of
@@ -87,12 +84,12 @@ def restore(trainer: Trainer, state: State, folder: Path, excluded: list[str]) -
 
 def _shapes(tensors: State) -> dict[str, Any]:
     """Returns the shapes by canonical name. Activation checkpointing changes names, and may differ between jobs."""
-    return {canonical_fqn(name): tensor.shape for name, tensor in tensors.items()}
+    return {upstream.canonical_fqn(name): tensor.shape for name, tensor in tensors.items()}
 
 
 def _renamed(tensors: State, like: State) -> State:
-    canonical = {canonical_fqn(name): tensor for name, tensor in tensors.items()}
-    return {name: canonical[canonical_fqn(name)] for name in like}
+    canonical = {upstream.canonical_fqn(name): tensor for name, tensor in tensors.items()}
+    return {name: canonical[upstream.canonical_fqn(name)] for name in like}
 
 
 def _groups(state: State) -> list[list[Any]]:

@@ -6,13 +6,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
-
-# ruff: isort: split
 import torch
-from torchtitan.components.checkpoint_utils import init_optim_state
 
 from slurm_ft.train import shards
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.shards import State, local_shard
 
 
@@ -30,7 +27,7 @@ def create_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
     """Allocates the optimizer's state before training, so that a peer's can be received in place."""
     if optimizer.state:
         return
-    init_optim_state(optimizer)
+    upstream.init_optim_state(optimizer)
     for state in optimizer.state.values():
         if "step" in state:  # that took a step with zero gradients, which would shift Adam's bias correction
             state["step"] *= 0
@@ -38,7 +35,7 @@ def create_optimizer_state(optimizer: torch.optim.Optimizer) -> None:
 
 def optimizer_state(optimizer: torch.optim.Optimizer) -> State:
     """Returns this rank's shards of the optimizer state, and the current hyperparameters."""
-    init_optim_state(optimizer)
+    upstream.init_optim_state(optimizer)
     groups = [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
     with torch.no_grad():
         tensors = [
@@ -50,7 +47,7 @@ def optimizer_state(optimizer: torch.optim.Optimizer) -> State:
 
 
 def load_optimizer_state(optimizer: torch.optim.Optimizer, state: State) -> None:
-    init_optim_state(optimizer)
+    upstream.init_optim_state(optimizer)
     for group, received in zip(optimizer.param_groups, state["groups"], strict=True):
         group.update(received)
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]

@@ -19,6 +19,7 @@ from torchtitan.experiments.torchft.manager import maybe_semi_sync_training
 from slurm_ft.errors import UsageError
 from slurm_ft.train import ft
 from slurm_ft.train.local_sgd import retry_failed_syncs
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.patches.torchtitan import after_backward, hook_optimizers
@@ -180,11 +181,10 @@ def _sync_every_step(trainer: Trainer, manager: SyncManager) -> None:
     """
     modules = [module for part in trainer.model_parts for module in part.modules()]
     _average_gradients(trainer, manager, [module for module in modules if isinstance(module, FSDPModule)])
-    routers = [module for module in modules if hasattr(module, "tokens_per_expert_E")]
     step = trainer.optimizers.step
 
     def step_if_committed() -> None:
-        counts = [local(router.tokens_per_expert_E) for router in routers if router.load_balance_coeff is not None]
+        counts = [local(count) for count in upstream.expert_counts(modules)]
         if counts:
             _unflatten(manager.sum_across_replicas(_flatten(counts, trainer.device)), counts)
         if manager.should_commit():

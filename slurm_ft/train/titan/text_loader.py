@@ -10,18 +10,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede torchtitan
-
-# ruff: isort: split
 import torch
-from torchtitan.components.dataloader import BaseDataLoader
 
 from slurm_ft.errors import UsageError
 from slurm_ft.text_files import read_text_file
+from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.shards import State
 
 
-class TextLoader(BaseDataLoader):  # type: ignore[misc]
+class TextLoader(upstream.BaseDataLoader):  # type: ignore[misc]
     """Yields batches that depend only on the seed, the batch number and the rank.
 
     `dataset_path` is a file or a directory of .txt files, or of .jsonl or .json files with one {"text": ...} object per
@@ -30,7 +27,7 @@ class TextLoader(BaseDataLoader):  # type: ignore[misc]
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(BaseDataLoader.Config):  # type: ignore[misc]
+    class Config(upstream.BaseDataLoader.Config):  # type: ignore[misc]
         seed: int = 42
         infinite: ClassVar[bool] = True
 
@@ -41,10 +38,12 @@ class TextLoader(BaseDataLoader):  # type: ignore[misc]
         dp_world_size: int,
         dp_rank: int,
         tokenizer: Any,
-        seq_len: int,
-        local_batch_size: int,
-        **_: Any,
+        **arguments: Any,
     ) -> None:
+        try:
+            local_batch_size, seq_len = upstream.batch_shape(arguments)
+        except ValueError as failure:
+            raise UsageError(str(failure), "set the size with --batch-size") from None
         self._seed, self._rank, self._ranks = config.seed, dp_rank, dp_world_size
         self._batch_size = local_batch_size
         tokens = read_tokens(Path(config.dataset_path or "."), tokenizer)
@@ -67,12 +66,12 @@ class TextLoader(BaseDataLoader):  # type: ignore[misc]
             self._epoch, self._order = epoch, torch.randperm(len(self._inputs), generator=generator)
         return int(self._order[index])
 
-    def batch(self, number: int) -> tuple[dict[str, torch.Tensor], torch.Tensor]:
+    def batch(self, number: int) -> Any:
         first = (number * self._ranks + self._rank) * self._batch_size
         windows = [self._window(first + row) for row in range(self._batch_size)]
-        return {"input": self._inputs[windows], "positions": self._positions.clone()}, self._labels[windows]
+        return upstream.make_batch(self._inputs[windows], self._positions.clone(), self._labels[windows])
 
-    def __iter__(self) -> Iterator[tuple[dict[str, torch.Tensor], torch.Tensor]]:
+    def __iter__(self) -> Iterator[Any]:
         while True:
             self._number += 1
             yield self.batch(self._number - 1)

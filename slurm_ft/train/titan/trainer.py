@@ -25,19 +25,18 @@ from slurm_ft.train.patches import torchtitan_compat  # must precede torchtitan
 import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule
-from torchtitan.components.dataloader import DataloaderExhaustedError
 from torchtitan.config import Configurable
 from torchtitan.distributed import utils as dist_utils
-from torchtitan.trainer import Trainer as StockTrainer
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train import lighthouse
 from slurm_ft.train.ft import TornStateError
 from slurm_ft.train.patches.datasets import patch_streaming_state
+from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.patches.titan.fields import component_class
 from slurm_ft.train.patches.torch import accept_microbatches
 from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
-from slurm_ft.train.patches.torchtitan import patch_token_buffers, wrap_metrics_log
-from slurm_ft.train.patches.torchtitan_bases import component_class
+from slurm_ft.train.patches.torchtitan import wrap_metrics_log
 from slurm_ft.train.progress import report, report_phase, report_retry
 from slurm_ft.train.titan.completion import is_finished
 from slurm_ft.train.titan.data import ReplicaLoader
@@ -58,7 +57,6 @@ STORAGE_TIMEOUT = timedelta(hours=2)
 """How long the ranks of a replica wait for the slowest one to read or write a checkpoint."""
 
 patch_streaming_state()
-patch_token_buffers()
 
 
 @dataclass(kw_only=True, slots=True)
@@ -69,21 +67,25 @@ class _ReplicaData(Configurable.Config):  # type: ignore[misc]
     replica: int
     replicas: int
 
+    @property
+    def max_num_documents(self) -> Any:
+        return self.loader.max_num_documents
+
     def to_dict(self) -> Any:
         return self.loader.to_dict()
 
     def build(self, *, dp_rank: int, dp_world_size: int, **arguments: Any) -> ReplicaLoader:
-        arguments["snapshot_every_n_steps"] = 1  # any step can be a sync step
+        arguments |= upstream.LOADER_ARGUMENTS  # any step can be a sync step
 
         def shard(index: int, shards: int) -> Any:
             rank, ranks = index * dp_world_size + dp_rank, shards * dp_world_size
             return self.loader.build(dp_rank=rank, dp_world_size=ranks, **arguments)
 
-        name = f"{component_class(self.loader).__name__}({self.loader.dataset})"
+        name = f"{component_class(self.loader).__name__}({upstream.dataset_name(self.loader)})"
         return ReplicaLoader(shard, name, self.replica, self.replicas)
 
 
-class Trainer(StockTrainer):  # type: ignore[misc]
+class Trainer(upstream.Trainer):  # type: ignore[misc]
     """torchtitan's trainer with a fault-tolerant training loop.
 
     A failed sync step is retried with the remaining replicas (local_sgd.py). If that fails too, the interval is
@@ -93,7 +95,7 @@ class Trainer(StockTrainer):  # type: ignore[misc]
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(StockTrainer.Config):  # type: ignore[misc]
+    class Config(upstream.Trainer.Config):  # type: ignore[misc]
         fault_tolerance: FTManager.Config = field(default_factory=FTManager.Config)
 
     step: int
@@ -126,12 +128,13 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         tolerance, training = config.fault_tolerance, config.training
         replica, self.replicas = (tolerance.replica_id, tolerance.group_size) if tolerance.enable else (0, 1)
         data = config.dataloader = _ReplicaData(loader=config.dataloader, replica=replica, replicas=self.replicas)
-        global_batch = training.global_batch_size
+        global_batch = getattr(training, upstream.GLOBAL_BATCH)
         if global_batch > 0:
-            training.global_batch_size //= self.replicas
-            logger.info("each replica trains %d of the global batch of %d", training.global_batch_size, global_batch)
+            setattr(training, upstream.GLOBAL_BATCH, global_batch // self.replicas)
+            logger.info("each replica trains %d of the global batch of %d", global_batch // self.replicas, global_batch)
         super().__init__(config)
-        config.dataloader, training.global_batch_size = data.loader, global_batch
+        config.dataloader = data.loader
+        setattr(training, upstream.GLOBAL_BATCH, global_batch)
         if self.parallel_dims.pp_enabled:
             accept_microbatches(self.pp_schedule)
         if not torchtitan_compat.has_accelerator():
@@ -186,7 +189,7 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         """The data-parallel rank and degree inside the replica."""
         if not self.parallel_dims.dp_enabled:
             return 0, 1
-        mesh = self.parallel_dims.get_mesh("batch")
+        mesh = self.parallel_dims.get_mesh(upstream.DATA_MESH)
         return mesh.get_local_rank(), mesh.size()
 
     # -- agreement between the ranks of the replica
@@ -213,7 +216,7 @@ class Trainer(StockTrainer):  # type: ignore[misc]
 
     def has_data(self) -> bool:
         """Returns whether all ranks have the batches of another step."""
-        if getattr(self.config.dataloader, "infinite", False):
+        if upstream.repeats(self.config.dataloader):
             return True
         return not self.on_any_rank(not self.dataloader.has(self.batches_per_step))
 
@@ -364,7 +367,7 @@ class Trainer(StockTrainer):  # type: ignore[misc]
                     self._kept_state.finish_pending()
                 else:
                     self.train_step(batches)
-            except DataloaderExhaustedError:
+            except upstream.DataloaderExhaustedError:
                 hint = "give it more data, or set dataloader.infinite"
                 raise UsageError(f"the dataset has no batch for step {self.step}", hint) from None
             except TornStateError:
@@ -545,7 +548,7 @@ class Trainer(StockTrainer):  # type: ignore[misc]
             self._validate_if_due()
 
     def _validate_if_due(self) -> None:
-        if self.config.validator.enable and any(map(self.validator.should_validate, self._last_interval)):
+        if upstream.validates(self.config) and any(map(self.validator.should_validate, self._last_interval)):
             report_phase("eval")
             self.validator.validate(self.model_parts, self.step)
             for module in self._fsdp_modules():

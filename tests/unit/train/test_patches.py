@@ -12,7 +12,7 @@ import slurm_ft.train
 from slurm_ft.train.patches import registry, status_page, torch, torchft
 
 TRAIN = Path(slurm_ft.train.__file__).parent
-PATCH_SOURCE = "\n".join(file.read_text() for file in TRAIN.glob("patches/*.py"))
+PATCH_SOURCE = "\n".join(file.read_text() for file in TRAIN.glob("patches/**/*.py"))
 PRIVATE_IN_PATCHES = set(re.findall(r'[."](_[a-z]\w*)', PATCH_SOURCE))
 
 
@@ -121,7 +121,7 @@ def inherited_private_names(subclass):
 
 
 def test_only_patches_touch_upstream_internals():
-    files = [file for file in TRAIN.rglob("*.py") if file.parent.name != "patches"]
+    files = [file for file in TRAIN.rglob("*.py") if TRAIN / "patches" not in file.parents]
     assert [f"{file.relative_to(TRAIN)}:{node.lineno}" for file in files for node in violations(file.read_text())] == []
 
 

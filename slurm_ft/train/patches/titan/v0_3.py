@@ -1,0 +1,188 @@
+"""The parts of torchtitan 0.3 that differ in 0.4. Functions raise ValueError for a config that they cannot handle."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from torchtitan.components import metrics as metrics
+from torchtitan.components.checkpoint import CheckpointManager as CheckpointManager
+from torchtitan.components.checkpoint_utils import canonical_fqn as canonical_fqn
+from torchtitan.components.checkpoint_utils import init_optim_state as init_optim_state
+from torchtitan.components.dataloader import BaseDataLoader as BaseDataLoader
+from torchtitan.components.dataloader import DataloaderExhaustedError as DataloaderExhaustedError
+from torchtitan.components.optimizer import OptimizersContainer
+from torchtitan.config import ConfigManager
+from torchtitan.distributed import ParallelDims
+from torchtitan.experiments.torchft.config.job_config import FaultTolerantModelSpec
+from torchtitan.experiments.torchft.diloco import fragment_llm
+from torchtitan.experiments.torchft.optimizer import TorchFTOptimizersContainer
+from torchtitan.models import llama3
+from torchtitan.models.common.attention import FlexAttention, ScaledDotProductAttention, VarlenAttention
+from torchtitan.tools.logging import init_logger as init_logger
+from torchtitan.trainer import Trainer as Trainer
+
+from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.titan.fields import convert
+from slurm_ft.train.patches.torchtitan import patch_token_buffers
+from slurm_ft.train.patches.wrapping import replace
+
+DATA_MESH = "batch"
+GLOBAL_BATCH, BATCH_UNIT = "global_batch_size", "sequences"
+"""The field of `training` with the size of a training step, and its unit."""
+ACTIVATION_CHECKPOINT = "activation_checkpoint"
+LOADER_ARGUMENTS = {"snapshot_every_n_steps": 1}
+"""Lets a data loader return its state after any batch."""
+
+# Values by dotted field.
+WITHOUT_GRAPHS: dict[str, Any] = {"training.disable_cuda_graphs": True}
+WITHOUT_GPU: dict[str, Any] = {"training.enable_cpu_offload": False}
+
+patch_token_buffers()
+
+
+# -- configs
+
+
+def load_config(function: Callable[..., Any], seq_len: int | None) -> Any:
+    """Returns the config of a config function, with this sequence length unless it is None."""
+    config = function()
+    if seq_len is not None and isinstance(config, Trainer.Config):
+        config.training.seq_len = seq_len
+    return config
+
+
+def debug_config(seq_len: int) -> Any:
+    """Returns the debug config of torchtitan's torchft experiment, without validation."""
+    from torchtitan.experiments.torchft.llama3.config_registry import llama3_torchft_debugmodel
+
+    config = load_config(llama3_torchft_debugmodel, seq_len)
+    config.validator.enable = False
+    return config
+
+
+def small_8b_config(seq_len: int, data: str) -> Any:
+    """Returns llama3_8b with the debug model, and the directory `data` in place of C4."""
+    from torchtitan.models.llama3.config_registry import llama3_8b
+
+    config = load_config(llama3_8b, seq_len)
+    config.model_spec = llama3.model_registry("debugmodel")
+    config.validator.steps = 8
+    config.dataloader.dataset_path = config.validator.dataloader.dataset_path = data
+    return config
+
+
+def replica_sections(config: Any, checkpoint: Callable[[Any], Any]) -> dict[str, Any]:
+    """Returns the sections that differ in the config of a replica. `checkpoint` converts that section."""
+    spec, optimizer = config.model_spec, config.optimizer
+    if type(optimizer) is TorchFTOptimizersContainer.Config:
+        optimizer = convert(OptimizersContainer.Config, optimizer)
+    return {
+        "model_spec": convert(FaultTolerantModelSpec, spec, fragment_fn=getattr(spec, "fragment_fn", fragment_llm)),
+        "optimizer": optimizer,
+        "checkpoint": checkpoint(config.checkpoint),
+    }
+
+
+def parse_overrides(config: Any, arguments: list[str]) -> Any:
+    """Returns `config` with torchtitan's command-line options applied."""
+    parser = ConfigManager()
+    with applying("config_parser"):
+        replace(parser, "_load_config", lambda args: (config, args))
+    return parser.parse_args(arguments)
+
+
+def model_config(config: Any) -> Any:
+    return config.model_spec.model
+
+
+def seq_len(config: Any) -> int:
+    return int(config.training.seq_len)
+
+
+def chunked_length(config: Any) -> int:
+    """Returns the size of the dimension that the chunked loss splits, without context parallelism."""
+    return seq_len(config)
+
+
+def local_batch(config: Any) -> int:
+    """Returns what one data-parallel rank trains in one accumulation step, in BATCH_UNIT."""
+    return int(config.training.local_batch_size)
+
+
+def set_batch_size(config: Any, sequences: int) -> None:
+    config.training.local_batch_size = sequences
+
+
+def set_learning_rate(config: Any, rate: float) -> None:
+    for group in config.optimizer.param_groups:
+        group.optimizer_kwargs["lr"] = rate
+
+
+def validates(config: Any) -> bool:
+    return bool(config.validator.enable)
+
+
+def trains(config: Any) -> bool:
+    """Returns False for a config that only writes a seed checkpoint or simulates communication."""
+    return not config.checkpoint.create_seed_checkpoint and config.comm.mode not in ("fake_backend", "local_tensor")
+
+
+def parallel_dims(parallelism: Any, ranks: int) -> Any:
+    try:
+        return ParallelDims.from_config(parallelism, ranks)
+    except AssertionError as error:
+        raise ValueError(error) from None
+
+
+def check_config(config: Any) -> None:
+    """Runs the checks that torchtitan would only make while it builds the trainer."""
+    copy.deepcopy(config.model_spec.model).update_from_config(config=config)
+
+
+def use_sdpa(model: Any) -> str:
+    """Replaces the attention kernels that need a GPU. Returns a description of the new one, or "" if there was none."""
+    masked = list(model.traverse((FlexAttention.Config, VarlenAttention.Config)))
+    for _, _, attention, name in masked:
+        setattr(attention, name, ScaledDotProductAttention.Config())
+    return "causal SDPA, without document masks" if masked else ""
+
+
+# -- data
+
+
+def set_dataset_path(loader: Any, path: str) -> None:
+    loader.dataset_path = path
+
+
+def dataset_name(loader: Any) -> str:
+    """Returns a name for the data of a loader config that stays the same when the data is moved."""
+    return str(loader.dataset)
+
+
+def repeats(loader: Any) -> bool:
+    """Returns whether the data of a loader config never ends."""
+    return bool(getattr(loader, "infinite", False))
+
+
+def batch_shape(arguments: Mapping[str, Any]) -> tuple[int, int]:
+    """Returns the number and length of a batch's sequences, given the arguments that a loader is built with."""
+    return arguments["local_batch_size"], arguments["seq_len"]
+
+
+def make_batch(inputs: Any, positions: Any, labels: Any) -> Any:
+    """Returns what a loader yields, from tensors with one row per sequence."""
+    return {"input": inputs, "positions": positions}, labels
+
+
+# -- training
+
+
+def expert_counts(modules: Iterable[Any]) -> list[Any]:
+    """Returns the counters from which the optimizer step updates the expert biases of these modules."""
+    return [
+        module.tokens_per_expert_E
+        for module in modules
+        if hasattr(module, "tokens_per_expert_E") and module.load_balance_coeff is not None
+    ]

@@ -1,0 +1,43 @@
+"""The interface of v0_3.py for torchtitan 0.4. See there for what each name means."""
+
+# ruff: noqa: F401
+from torchtitan.components.checkpointer.utils import canonical_fqn
+from torchtitan.components.data.loader import DataloaderExhaustedError
+from torchtitan.components.optim.utils import init_optim_state
+from torchtitan.observability import metrics
+from torchtitan.observability.logging import init_logger
+
+from slurm_ft.train.patches.titan.v0_4.attention import use_sdpa
+from slurm_ft.train.patches.titan.v0_4.checkpoint import CheckpointManager
+from slurm_ft.train.patches.titan.v0_4.config import (
+    ACTIVATION_CHECKPOINT,
+    BATCH_UNIT,
+    GLOBAL_BATCH,
+    WITHOUT_GPU,
+    WITHOUT_GRAPHS,
+    check_config,
+    chunked_length,
+    debug_config,
+    load_config,
+    local_batch,
+    model_config,
+    parallel_dims,
+    replica_sections,
+    seq_len,
+    set_batch_size,
+    set_learning_rate,
+    small_8b_config,
+    trains,
+    validates,
+)
+from slurm_ft.train.patches.titan.v0_4.data import (
+    LOADER_ARGUMENTS,
+    BaseDataLoader,
+    batch_shape,
+    dataset_name,
+    make_batch,
+    repeats,
+    set_dataset_path,
+)
+from slurm_ft.train.patches.titan.v0_4.overrides import parse_overrides
+from slurm_ft.train.patches.titan.v0_4.trainer import DATA_MESH, Trainer, expert_counts

@@ -99,8 +99,12 @@ def podman_prefix(
 
 
 def pyxis_options(image: str, binds: Sequence[Bind]) -> tuple[str, ...]:
-    """Returns srun's options for Pyxis. Enroot writes image names as `REGISTRY#IMAGE`, without `docker://`."""
-    name = image.removeprefix(REMOTE)
+    """Returns srun's options for Pyxis. Enroot writes image names as `REGISTRY#IMAGE`, without `docker://`.
+
+    Pyxis looks in a registry for any name that does not start with `.` or `/`, so files get an absolute path.
+    """
+    is_file = not image.startswith(REMOTE) and (image.endswith(".sqsh") or os.path.isfile(image))
+    name = str(Path(image).absolute()) if is_file else image.removeprefix(REMOTE)
     registry, slash, rest = name.partition("/")
     if image.startswith(REMOTE) and slash and ("." in registry or ":" in registry or registry == "localhost"):
         name = f"{registry}#{rest}"

@@ -274,17 +274,21 @@ class SlurmClient:
         return Done() if delivered else Unreachable(result.error_line)
 
 
+def submission_candidates(text: str) -> list[SubmittedJob]:
+    """Returns the jobs that sbatch's output may name, in order. A site's wrapper can print other numbers too."""
+    for pattern in (r"Submitted batch job ([0-9]+)(?: on cluster (\S+))?", r"([0-9]+)(?:;(\S+))?"):
+        if matches := [match for line in text.splitlines() if (match := re.fullmatch(pattern, line.strip()))]:
+            return list(dict.fromkeys(SubmittedJob(match[1], match[2] or "") for match in matches))
+    return []
+
+
 def read_submission(text: str) -> SubmittedJob:
     """Parses sbatch's output: `812345`, `812345;cluster` or `Submitted batch job 812345`, ignoring other lines.
 
     Raises LaunchError if it contains no job ID.
     """
-    for line in reversed(text.splitlines()):
-        match = re.fullmatch(r"([0-9]+)(?:;(\S+))?", line.strip()) or re.fullmatch(
-            r"Submitted batch job ([0-9]+)(?: on cluster (\S+))?", line.strip()
-        )
-        if match:
-            return SubmittedJob(match[1], match[2] or "")
+    if candidates := submission_candidates(text):
+        return candidates[0]
     raise LaunchError(
         f"sbatch printed no job ID; its output was {text.strip()!r}.",
         "check `squeue --me` before you submit again",

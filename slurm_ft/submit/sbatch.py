@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 
 from slurm_ft.errors import LaunchError, SlurmFTError, TryAgain, UsageError
-from slurm_ft.slurm.client import SlurmClient, SubmittedJob, read_submission
+from slurm_ft.slurm.client import SlurmClient, SubmittedJob, read_submission, submission_candidates
 
 ERROR_PREFIXES = re.compile(r"sbatch: (?:error|fatal):|allocation failure:|Batch job submission failed:")
 
@@ -33,8 +33,12 @@ def strip_error_prefixes(stderr: str) -> str:
 def submitted_job(output: str, name: str) -> SubmittedJob:
     """Returns the job that sbatch's `output` names. Raises LaunchError if it cannot be identified.
 
-    A site's sbatch wrapper may hide the job ID. The fallback is the user's newest job called `name`.
+    A site's sbatch wrapper may print other numbers, in which case Slurm is asked which of them is the job. It may also
+    hide the job ID. The fallback is then the user's newest job called `name`.
     """
+    candidates = submission_candidates(output)
+    if len(candidates) > 1 and (job := _identify(candidates, name)):
+        return job
     try:
         return read_submission(output)
     except LaunchError:
@@ -43,6 +47,17 @@ def submitted_job(output: str, name: str) -> SubmittedJob:
         if not job_ids:
             raise
         return SubmittedJob(str(max(job_ids)))
+
+
+def _identify(candidates: Sequence[SubmittedJob], name: str) -> SubmittedJob | None:
+    """Returns the newest candidate that is a job of this user, preferring those called `name`."""
+    names: dict[SubmittedJob, str] = {}
+    for cluster in {job.cluster for job in candidates}:
+        views = SlurmClient(cluster=cluster).my_jobs()
+        if isinstance(views, list):
+            names |= {SubmittedJob(str(view.job_id), cluster): view.name for view in views}
+    known = (job for job in candidates if job in names)
+    return max(known, key=lambda job: (names[job] == name, int(job.job_id)), default=None)
 
 
 def is_unreachable(reason: str) -> bool:

@@ -14,7 +14,7 @@ from slurm_ft.cli.spec_options import check_image
 from slurm_ft.containers import runtimes
 from slurm_ft.containers.binds import Bind, collect_binds
 from slurm_ft.containers.oci_bundle import adapt_config
-from slurm_ft.containers.runtimes import choose_runtime, prepare_container
+from slurm_ft.containers.runtimes import choose_runtime, prepare_container, pyxis_options
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError, UsageError
 from slurm_ft.launch.base import Session
@@ -183,3 +183,10 @@ def test_local_run_ignores_the_image_in_settings(tmp_path: Path, monkeypatch: py
     for name, value in job.items():
         monkeypatch.setenv(name, value)
     assert "in a container of docker://a/b: python " in dry_run("run")
+
+
+@pytest.mark.parametrize("image", ["pytorch.sqsh", "images/pytorch.sqsh", "pytorch.squashfs"])
+def test_pyxis_gets_an_absolute_path_for_a_file(image, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "pytorch.squashfs").touch()
+    assert pyxis_options(image, ())[0] == f"--container-image={tmp_path / image}"

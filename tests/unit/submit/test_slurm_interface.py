@@ -191,9 +191,11 @@ def test_sbatch_errors_are_classified() -> None:
 def test_job_is_found_by_name_if_sbatch_hides_its_id(monkeypatch: pytest.MonkeyPatch) -> None:
     jobs = ((7, "x"), (8, "x"), (9, "y"))
     output = "".join(f"{job}|{job}|PENDING|None|1||1:00|1:00|0|1|0|{name}{SEPARATOR}\n" for job, name in jobs)
-    monkeypatch.setattr("slurm_ft.submit.sbatch.SlurmClient", lambda: slurm(squeue=output))
+    monkeypatch.setattr("slurm_ft.submit.sbatch.SlurmClient", lambda cluster="": slurm(squeue=output))
     assert submitted_job("Welcome to the cluster!\n12;north\nYour quota is fine.\n", "x") == SubmittedJob("12", "north")
     assert submitted_job("", "x") == SubmittedJob("8")
+    for output in ("8\nNode hours left:\n11873\n", "11873\n8\n", "5\nSubmitted batch job 8\n11873\n"):
+        assert submitted_job(output, "x") == SubmittedJob("8")
     with pytest.raises(LaunchError, match="printed no job ID"):
         submitted_job("", "z")
 

@@ -112,16 +112,21 @@ def test_command_line_overrides_script_options_which_override_directives(folder:
     assert '"restarts": 7' in spec
 
 
-def test_run_in_skypilots_single_node_step_uses_all_nodes(folder: Folder) -> None:
+def test_run_in_skypilots_single_node_step_uses_all_nodes(
+    folder: Folder, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     """Creates the job and the job step as SkyPilot does."""
     lines = text("skypilot.yaml").partition("run: |\n")[2].replace("train.py", "train.py 3")
     (folder.place / "task.sh").write_text(textwrap.dedent(lines))
     job = folder.call("sbatch", "--parsable", "--nodes=4", "--no-kill", "--wrap=sleep infinity").strip()
     wait_until(lambda: "RUNNING" in folder.call("squeue", "--noheader", f"--jobs={job}", "--format=%T"), 20)
     folder.environ["SKYPILOT_NUM_NODES"] = "1"
+    output = tmp_path_factory.mktemp("lasting")
+    folder.environ["OUTPUT_DIR"] = str(output)
     step = (f"--jobid={job}", "--nodes=1", "--ntasks-per-node=1", "--mem=0", "--exclusive", "--kill-on-bad-exit")
     try:
         assert "3 of 3 replicas finished" in folder.call("srun", *step, "bash", "task.sh")
+        assert (output / "run" / "events.jsonl").exists() and (output / "train.py").exists()
     finally:
         folder.call("scancel", job)
 

@@ -46,6 +46,8 @@ class _RankState:
     steps_voted_on: int = 0
     votes: int = 0
     retrying: bool = False
+    unhealed: bool = False  # a restarted torchft rank that still has its initial weights
+    stale_loss: bool = False  # the next loss may come from a forward pass before the rank healed
     optimizer_steps: int = 0
     step_times: StepTimes | None = None
 
@@ -122,6 +124,7 @@ class ReportAggregator:
         elif kind == "quorum" and not (rank or self.batching):  # all ranks are in the same quorum
             self.send({"type": "quorum", **origin, "quorum_id": packet.get("quorum_id"), "step": packet.get("step")})
         elif kind == "member":
+            state.unhealed = self.attempt > 1 and not state.votes
             self.send({"type": "member", **origin, "id": packet.get("id"), "timeouts": packet.get("timeouts")})
         elif kind == "stepped":
             world, loaded, saved = packet.get("world"), packet.get("loaded"), packet.get("saved")
@@ -204,6 +207,7 @@ class ReportAggregator:
             if packet.get("donor"):
                 report["donor"] = packet["donor"]
             state.retrying = False  # the restored state has replaced the work to be retried
+            state.unhealed, state.stale_loss = False, source == "peer" and packet.get("source_step") != 0
             self.send(report)
         elif phase:
             state.phase = str(phase)
@@ -224,6 +228,8 @@ class ReportAggregator:
                 state.record_step(time.monotonic() - origin["age"])
             state.step, state.at = step, time.monotonic() - origin["age"]
             state.reported = False
+        if packet.get("loss") is not None and (state.unhealed or state.stale_loss):
+            state.stale_loss, packet = False, {**packet, "loss": None}
         for name in ("loss", "tokens"):
             if isinstance(packet.get(name), int | float):
                 setattr(state, name, packet[name])
@@ -245,6 +251,7 @@ class ReportAggregator:
         retrying, lost = state.retrying, state.steps_voted_on
         state.steps_since_commit, state.retrying = 0, False
         state.votes += 1
+        state.unhealed = state.unhealed and packet.get("committed") is not True
         if state.step is None:
             state.record_step(time.monotonic() - origin["age"])
         self._votes = max(self._votes, state.votes)

@@ -260,3 +260,19 @@ def test_non_numeric_metrics_are_dropped() -> None:
     aggregator.handle_packet(0, packet("progress", step=1, loss="[1.5, 2.5]", tokens="many"))
     aggregator.flush()
     assert (sent[0]["step"], sent[0]["loss"], sent[0]["tokens"]) == (1, None, None)
+
+
+def test_losses_computed_before_healing_are_left_out() -> None:
+    aggregator, sent = make_aggregator()
+    for item in (
+        packet("member", id="a"),
+        packet("progress", step=1, loss=6.8),
+        packet("progress", phase="healed", source="peer", source_step=40),
+        packet("commit", step=40, committed=True),
+        packet("progress", step=41, loss=6.7),
+        packet("commit", step=41, committed=True),
+        packet("progress", step=42, loss=2.5),
+    ):
+        aggregator.handle_packet(0, item)
+        aggregator.flush()
+    assert {message.get("loss") for message in sent} == {None, 2.5}

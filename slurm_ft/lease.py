@@ -53,6 +53,16 @@ class Claim:
     beat: int = 0
     ended: int | None = None
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether an agent made this claim for a head that has not started yet."""
+        return self.silence > 0 and not self.up
+
+    @property
+    def last_head(self) -> str:
+        """The node of the latest head that actually ran."""
+        return self.before if self.is_pending else self.host
+
     def to_bytes(self) -> bytes:
         return json.dumps(dataclasses.asdict(self)).encode().ljust(SIZE - 1) + b"\n"
 
@@ -141,10 +151,10 @@ class Lease:
         self._descriptor = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
 
     @staticmethod
-    def resume(folder: Path, epoch: int) -> Lease:
-        """Makes this process the holder of an epoch that an agent has claimed for it."""
+    def resume(folder: Path, epoch: int, host: str = "") -> Lease:
+        """Makes this process the holder of an epoch that an agent has claimed for it, possibly on another `host`."""
         claim = dataclasses.replace(read(folder, epoch), pid=os.getpid(), machine=machine(), up=time.time())
-        lease = Lease(folder, claim)
+        lease = Lease(folder, dataclasses.replace(claim, host=host or claim.host))
         lease.renew()
         return lease
 

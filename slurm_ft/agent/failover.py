@@ -70,6 +70,8 @@ CHECK_LEASE_AFTER = 2.0
 START_POLL_INTERVAL = 0.1
 START_TIMEOUT = 30.0
 """Seconds that a new head has to take over the agent's claim."""
+POD_START_TIMEOUT = 180.0
+"""Replaces START_TIMEOUT on Kubernetes, where a pod first has to be scheduled and mount its volumes."""
 
 
 class HeadFailover:
@@ -138,7 +140,7 @@ class HeadFailover:
 
     def _next_claim(self, current: Claim, silence: float) -> Claim:
         return Claim(current.epoch + 1, self._host, leases.machine(), os.getpid(), current.job_id, time.time(), silence,
-                     current.host)  # fmt: skip
+                     current.last_head)  # fmt: skip
 
     def _try_claim(self, claim: Claim) -> bool:
         try:
@@ -155,7 +157,7 @@ class HeadFailover:
         if self._spec.cluster == "kubernetes":
             from slurm_ft.launch.kubernetes.head_pod import head_argv as head_pod_argv
 
-            return head_pod_argv(self._paths, epoch, self._host), dict(os.environ)
+            return head_pod_argv(self._paths, epoch), dict(os.environ)
         if self._spec.cluster == "local":
             # Cleanup of this job step kills all processes that have this variable.
             return argv, {name: value for name, value in os.environ.items() if name != env.STEP}
@@ -165,12 +167,13 @@ class HeadFailover:
     async def _is_up(self, claim: Claim, process: subprocess.Popen[bytes]) -> bool:
         """Waits for the new head to take over the claim, and returns whether it did. Renews the claim meanwhile, so
         that another agent does not depose a head that starts slowly."""
-        deadline = time.monotonic() + START_TIMEOUT
+        deadline = time.monotonic() + (POD_START_TIMEOUT if self._spec.cluster == "kubernetes" else START_TIMEOUT)
         renewed = time.monotonic()
         while process.poll() is None and time.monotonic() < deadline:
             await asyncio.sleep(START_POLL_INTERVAL)
             current = await asyncio.to_thread(self._read_lease)
-            if current is not None and (current.epoch, current.pid) != (claim.epoch, claim.pid):
+            # Processes in different pods often have the same PID.
+            if current is not None and (current.up or (current.epoch, current.pid) != (claim.epoch, claim.pid)):
                 return current.epoch == claim.epoch
             if current is not None and time.monotonic() - renewed >= leases.RENEW:
                 renewed = time.monotonic()

@@ -26,8 +26,12 @@ _OPTIONS = (
                  help="Kubernetes resource name of the GPUs."),
     click.option("--service-account", metavar="NAME",
                  help="Service account that is allowed to manage pods.  [default: slurm-ft, created if missing]"),
+    click.option("--head-cpus", type=click.FloatRange(0.01, 1024), metavar="N",
+                 help="CPU request and limit of the head pod.  [default: about 0.25, limited to 2]"),
+    click.option("--head-mem", metavar="SIZE",
+                 help="Memory request and limit of the head pod.  [default: about 768M, limited to 3G]"),
 )  # fmt: skip
-KUBERNETES_ONLY = ("volumes", "namespace", "pod_template", "gpu_resource", "service_account")
+KUBERNETES_ONLY = ("volumes", "namespace", "pod_template", "gpu_resource", "service_account", "head_cpus", "head_mem")
 SLURM_ONLY = (
     "time_limit", "partition", "account", "qos", "sbatch_args", "local_run_dir", "chain", "stage", "binds",
     "container_runtime", "copies",
@@ -61,6 +65,8 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
         gpu_resource=options["gpu_resource"],
         cpus=options["cpus_per_node"] or 0,
         memory=memory_quantity(options["mem"]) if options["mem"] else "",
+        head_cpus=options["head_cpus"] or 0.0,
+        head_memory=memory_quantity(options["head_mem"]) if options["head_mem"] else "",
         template=kubernetes_job.read_template(options["pod_template"]) if options["pod_template"] else None,
     )
     request = kubernetes_job.prepare(

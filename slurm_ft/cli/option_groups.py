@@ -54,7 +54,15 @@ GROUPS = {
     "Recovery speed": ("--keeper", "--copies", "--state-transport", "--zygote", "--standby", "--stage"),
     "Output and notifications": ("--no-wait", "--parsable", "--verbose", "--tail", "--on-event"),
     "Containers": ("--image", "--bind", "--container-runtime"),
-    "Kubernetes": ("--volume", "--namespace", "--pod-template", "--gpu-resource", "--service-account"),
+    "Kubernetes": (
+        "--volume",
+        "--namespace",
+        "--pod-template",
+        "--gpu-resource",
+        "--service-account",
+        "--head-cpus",
+        "--head-mem",
+    ),
 }
 OTHER = "Other options"
 

@@ -134,7 +134,7 @@ class Controller:
             lambda event: notifier.observe(event, state(), recorder.job_id),
         ]
 
-        self._services: list[Callable[[], Coroutine[Any, Any, None]]] = [
+        self.services: list[Callable[[], Coroutine[Any, Any, None]]] = [
             partial(dispatcher.run, server),
             self._run_ticks,
             partial(poll_requests, paths, files, peers, stopper, injector.inject, supervisor.note),
@@ -157,7 +157,7 @@ class Controller:
         self.tasks.spawn(self.lease.keep_renewed(self.liveness.is_connected, wakeup.set))
         await self.startup.run(hosts, job_id, host, self.server.endpoint)
         self.stopper.install_signal_handlers()
-        for service in self._services:
+        for service in self.services:
             self.tasks.spawn(service())
         self.tasks.spawn(self.staging.run(hosts))
         while self.supervisor.state.ended is None:

@@ -74,7 +74,8 @@ class FailureDetector:
     def on_step_exit(self, replica: int, step: int, ended: Ended) -> None:
         self._peers.drop_step(replica, step)
         self._training.sample(replica, last=True)
-        extra = {"unanswered": True} if ended.unanswered else {}
+        details = {"unanswered": ended.unanswered, "evicted": ended.evicted, "node": ended.node}
+        extra = {name: value for name, value in details.items() if value}
         self._supervisor.record(Kind.STEP_EXITED, replica, step=step, code=ended.code, what=ended.what, **extra)
 
     def reset_timers(self, now: float) -> None:

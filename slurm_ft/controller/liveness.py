@@ -9,7 +9,7 @@ from slurm_ft.controller.host_probe import HostProber
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.state import RANKS_RUN, Replica
+from slurm_ft.core.state import RANKS_RUN, Replica, with_node_names
 
 RESPONSIVE_WINDOW = 4.0
 """An agent counts as responsive for this many seconds after a heartbeat."""
@@ -63,5 +63,6 @@ class LivenessMonitor:
         """Ranks on an unreachable node may be healthy, but an agent that is silent on a reachable node has failed."""
         kind = Kind.AGENT_UNREACHABLE if unreachable and replica.state in RANKS_RUN else Kind.AGENT_LOST
         problem = f"{peer.host} has been unreachable" if unreachable else f"no heartbeat from the agent on {peer.host}"
+        problem = with_node_names(problem, self._supervisor.state.nodes)
         agent = {"step": peer.step, "index": peer.index, "host": peer.host}
         self._supervisor.record(kind, peer.replica, **agent, what=f"{problem} for {silence:.0f} s", age=silence)

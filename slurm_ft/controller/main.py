@@ -23,7 +23,7 @@ from slurm_ft.controller.exits import EXIT_CRASHED
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.files import read_json
-from slurm_ft.launch.base import Launcher, Session
+from slurm_ft.launch.base import Session
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.launch.srun import SrunLauncher
 from slurm_ft.lease import Lease, LeaseHolder
@@ -61,6 +61,21 @@ def prepare(hosts: int) -> None:
     gc.set_threshold(700 + 50 * hosts, 10, 500)
 
 
+def _kubernetes_controller(
+    paths: RunPaths, spec: RunSpec, session: Session, server: AgentServer, holder: LeaseHolder
+) -> Controller:
+    # Imported here, so that a controller on Slurm starts without them.
+    from slurm_ft.controller.kubernetes import KubernetesWatch
+    from slurm_ft.launch.kubernetes.launcher import KubernetesLauncher
+
+    launcher = KubernetesLauncher(spec, session)
+    controller = Controller(paths, spec, launcher, server, session.id, holder)
+    watch = KubernetesWatch(paths, spec, launcher, controller.supervisor, controller.stopper, holder.epoch)
+    launcher.avoided_nodes, controller.standbys.is_usable = watch.avoided_nodes, watch.is_usable
+    controller.services.append(watch.run)
+    return controller
+
+
 async def _main(options: argparse.Namespace) -> int:
     paths = RunPaths(options.run_dir)
     spec = RunSpec.from_json(retry(read_json, paths.spec))
@@ -69,16 +84,11 @@ async def _main(options: argparse.Namespace) -> int:
     holder = LeaseHolder(retry(Lease.share, paths.lease, options.epoch))
     allocation = dataclasses.replace(session.allocation, options=tuple(spec.host.srun_args))
     server = AgentServer(paths, options.address, holder.epoch)
-    launcher: Launcher
     if spec.cluster == "kubernetes":
-        from slurm_ft.launch.kubernetes.launcher import KubernetesLauncher  # an optional dependency
-
-        launcher = KubernetesLauncher(spec, session)
-    elif spec.cluster == "local":
-        launcher = LocalLauncher(session.copy)
+        controller = _kubernetes_controller(paths, spec, session, server, holder)
     else:
-        launcher = SrunLauncher(allocation, session.copy)
-    controller = Controller(paths, spec, launcher, server, session.id, holder, session.copy)
+        launcher = LocalLauncher(session.copy) if spec.cluster == "local" else SrunLauncher(allocation, session.copy)
+        controller = Controller(paths, spec, launcher, server, session.id, holder, session.copy)
     code = await controller.run(list(session.hosts), session.job_id, options.host)
     if not holder.deposed_by:
         with contextlib.suppress(BrokenPipeError):  # the head has died

@@ -56,14 +56,12 @@ def supervise_run(
     warn_in: WarnIn = lambda: None,
     warning_signal: int = 0,
     slack: float = 0.0,
-    same_session: bool = False,
     *,
     spec: RunSpec | None = None,
 ) -> int:
     """Supervises the run in this folder until it ends, and returns its exit code.
 
-    With `same_session`, adopts the job steps of an earlier head. `spec` replaces the stored spec. See `Head` for
-    `warn_in`, `warning_signal` and `slack`.
+    `spec` replaces the stored spec. See `Head` for `warn_in`, `warning_signal` and `slack`.
 
     Raises UsageError if another head supervises the run, and LaunchError if the run cannot start.
     """
@@ -84,7 +82,7 @@ def supervise_run(
             f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
         ) from None
     copy = staging_dir(paths.root, spec.stage, os.environ)
-    session = Session.read(paths) if same_session else _begin_session(spec, location, copy)
+    session = _begin_session(spec, location, copy)
     retry(session.write, paths)
     paths.again.unlink(missing_ok=True)
     code = EXIT_FAILED

@@ -58,6 +58,7 @@ class Standbys:
         self._steps: dict[str, tuple[StandbyRequest, StepHandle]] = {}
         self._ready: dict[str, bytes] = {}
         self._starts = Counter[str]()
+        self.is_usable: Callable[[StandbyRequest], bool] = lambda request: True
 
     async def run(self, state: Callable[[], RunState], hold: Callable[[], str]) -> None:
         """Launches missing standby agents one at a time, while the run is in a steady state and launches are not on
@@ -100,7 +101,7 @@ class Standbys:
     def take(self, replica: Replica, step: int) -> tuple[str, StepHandle] | None:
         """Turns standby agents into the replica's new job step. Returns its name and handle, or None unless all are
         ready."""
-        if not all(host in self._ready for host in replica.hosts):
+        if not all(host in self._ready and self.is_usable(self._steps[host][0]) for host in replica.hosts):
             return None
         command: Assign = {"type": "take", "replica": replica.id, "step": step, "hosts": compress(replica.hosts)}
         log = self._steps[replica.hosts[0]][0].log

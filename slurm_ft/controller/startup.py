@@ -108,7 +108,7 @@ class Startup:
     def start_session(self, history: History, hosts: list[str], job_id: str, host: str) -> None:
         spec, previous = self.spec, history.state
         previous_start = history.started.data if history.started else {}
-        bad_hosts = previous.bad_hosts
+        bad_hosts = previous.bad_nodes
         hosts = sorted(hosts, key=bad_hosts.__contains__)  # if Slurm has allocated them again, they are the last spares
         layout = assign(hosts, spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
         self.supervisor.record(

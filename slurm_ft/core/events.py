@@ -48,6 +48,7 @@ class Kind(StrEnum):
     PARKED = "parked"
     HOST_RETURNED = "host_returned"
     HOST_REMOVED = "host_removed"
+    HOST_PLACED = "host_placed"  # Kubernetes has scheduled the pod of a logical node
     HOST_UNFIT = "host_unfit"  # a node failed its health check
     HOST_FIT = "host_fit"  # a node passes its health check again
     HOST_SLOW = "host_slow"  # a node is a straggler

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -269,6 +270,7 @@ class RunState:
         giving_up: The controller itself decided to stop, because the run cannot recover.
         quorum_lowered: The Lighthouse no longer waits for `min_replicas`.
         late_writers: Replicas that were writing a checkpoint when the first replica finished.
+        nodes: On Kubernetes, maps each logical node (`pod0`) to the node of its latest pod.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -296,6 +298,7 @@ class RunState:
     giving_up: bool = False
     quorum_lowered: bool = False
     late_writers: frozenset[int] = frozenset()
+    nodes: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def bad_hosts(self) -> frozenset[str]:
@@ -306,6 +309,11 @@ class RunState:
             if not lost.away and (lost.suspected_of is None or self.ended != EXIT_PERMANENT)
         )
         return self.faulty.union(self.unhealthy, replaced)
+
+    @property
+    def bad_nodes(self) -> frozenset[str]:
+        """`bad_hosts`, under the names that the cluster's scheduler knows."""
+        return frozenset(self.nodes.get(host, host) for host in self.bad_hosts)
 
     @property
     def good_spare(self) -> str:
@@ -330,3 +338,12 @@ class RunState:
 
     def with_replica(self, replica: Replica) -> RunState:
         return fast_replace(self, replicas=(*self.replicas[: replica.id], replica, *self.replicas[replica.id + 1 :]))
+
+
+def with_node_names(message: str, nodes: Mapping[str, str]) -> str:
+    """Adds the Kubernetes node to each logical node in a message that lacks it: `pod1` becomes `pod1 (gpu17)`."""
+    if not nodes:
+        return message
+    return re.sub(
+        r"[\w-]++(?! \()", lambda word: f"{word[0]} ({nodes[word[0]]})" if word[0] in nodes else word[0], message
+    )

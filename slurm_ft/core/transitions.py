@@ -407,6 +407,18 @@ def _host_removed(state: RunState, event: Event) -> RunState:
     return replace(state, removed=state.removed | {host}, spares=spares)
 
 
+def _host_placed(state: RunState, event: Event) -> RunState:
+    """Moves a logical node to another Kubernetes node. What was found wrong with it stays with the previous one."""
+    host, node = str(event.data["host"]), str(event.data["node"])
+    previous = state.nodes.get(host, node)
+    state = replace(state, nodes={**state.nodes, host: node})
+    if previous == node:
+        return state
+    if host in state.bad_hosts:
+        state = replace(state, faulty=state.faulty - {host} | {previous})
+    return _end_straggler(_update_health(state, event), host, event.t)
+
+
 def _weights(state: RunState, event: Event) -> RunState:
     data = event.data
     outliers = tuple((int(replica), int(rank)) for replica, rank in data.get("odd", ()))
@@ -460,6 +472,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.CHECKPOINT_STARTED: _checkpoint,
     Kind.CHECKPOINT_ENDED: _checkpoint,
     Kind.HOST_RETURNED: _host_returned,
+    Kind.HOST_PLACED: _host_placed,
     Kind.HOST_REMOVED: _host_removed,
     Kind.QUORUM_LOWERED: lambda state, _: replace(state, quorum_lowered=True),
     Kind.HOST_SLOW: _host_slow,
@@ -565,11 +578,12 @@ def _after_failure(state: RunState, before: Replica, after: Replica, event: Even
 def _track_outage(before: Replica, after: Replica, event: Event, trained: bool) -> Replica:
     """Starts or extends the replica's outage if the event is a failure of the infrastructure."""
     failure = after.failure if after.failure is not before.failure else None
-    if failure is None and event.kind is not Kind.AGENT_LOST:
+    agent_lost = event.kind is Kind.AGENT_LOST or event.data.get("evicted")
+    if failure is None and not agent_lost:
         return after
     step = event.data.get("train_step")
     outage = None if failure and _has_recovered(before, event) else before.outage
-    node_lost = event.kind is Kind.AGENT_LOST or (before.state in RANKS_RUN and after.suspects)
+    node_lost = agent_lost or (before.state in RANKS_RUN and after.suspects)
     transient = failure and (failure.launch or failure.cause in known_errors.TRANSIENT)
     if node_lost or (transient and (trained or outage)):
         if outage is None:

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import ClassVar, Protocol
 
 from slurm_ft.errors import RunFolderError
 from slurm_ft.files import read_json, write_json
@@ -140,6 +140,7 @@ class StandbyRequest:
     paths: RunPaths
     host: str
     number: str
+    PREFIX: ClassVar[str] = "sft-spare-"
 
     @property
     def hosts(self) -> tuple[str, ...]:
@@ -147,7 +148,7 @@ class StandbyRequest:
 
     @property
     def name(self) -> str:
-        return f"sft-spare-{self.number}"
+        return f"{self.PREFIX}{self.number}"
 
     @property
     def log(self) -> Path:
@@ -165,12 +166,16 @@ class Ended:
     Attributes:
         code: The exit code, -N for signal N, or None if the process was not a child of this one.
         what: A description of the exit for the user.
-        unanswered: The job step never started, because Slurm was unreachable.
+        unanswered: The job step never started, because Slurm was unreachable or no other node was free.
+        evicted: Kubernetes removed one of its pods, for example to drain a node.
+        node: The Kubernetes node of that pod.
     """
 
     code: int | None
     what: str
     unanswered: bool = False
+    evicted: bool = False
+    node: str = ""
 
 
 class StepHandle(Protocol):

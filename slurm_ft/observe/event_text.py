@@ -14,7 +14,7 @@ from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.divergence import describe_separate
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.reasons import Reason
-from slurm_ft.core.state import BY_STEP, FREE, SPARE, State
+from slurm_ft.core.state import BY_STEP, FREE, SPARE, State, with_node_names
 from slurm_ft.errors import (
     EXIT_LAUNCH,
 )
@@ -25,6 +25,9 @@ REPEAT_INTERVAL = 10.0
 
 RESTART_LEVELS = {BY_STEP: "in a new job step", SPARE: "on a spare node", FREE: "during an outage"}
 """Display names of the stored restart levels. `in place` is shown unchanged."""
+
+NODE_FAULTS = frozenset({Kind.RANK_FAILED, Kind.HOST_UNFIT, Kind.HOST_SLOW})
+"""Events whose message also names the Kubernetes node."""
 
 NO_REASON = "no reason given"
 Data = Mapping[str, Any]
@@ -43,6 +46,7 @@ class EventFormatter:
         self._printed_at: dict[tuple[Kind, int | None], float] = {}
         self._stopping: set[int | None] = set()
         self._quorum: Any = None
+        self._nodes: dict[str, str] = {}
         self._committed: set[tuple[int | None, Any]] = set()
 
     def resume(self, start: float, committed: Iterable[tuple[int, int]]) -> None:
@@ -59,6 +63,10 @@ class EventFormatter:
             self._stopping.add(event.replica)
         elif event.kind is Kind.STEP_LAUNCHED:
             self._stopping.discard(event.replica)
+        elif event.kind is Kind.HOST_PLACED:
+            self._nodes[str(event.data.get("host"))] = str(event.data.get("node"))
+        elif message and event.kind in NODE_FAULTS:
+            message = with_node_names(message, self._nodes)
         if not message or (not self._verbose and self._is_routine(event)):
             return None
         replica = "-" if event.replica is None else str(event.replica)
@@ -68,7 +76,7 @@ class EventFormatter:
         """Returns whether an event is neither a milestone nor needed to follow an incident."""
         data = event.data
         match event.kind:
-            case Kind.RANK_DONE | Kind.QUORUM:
+            case Kind.HOST_PLACED | Kind.RANK_DONE | Kind.QUORUM:
                 return True
             case Kind.STEP_LAUNCHED:
                 return data.get("step") == 1
@@ -282,6 +290,7 @@ _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.PARKED: lambda data: f"waiting for {hostlist(data.get('hosts', []))}: {data.get('why', '')}",
     Kind.DELAYED: lambda data: f"restart delayed until {_time_of_day(data.get('until'))}: {data.get('why', '')}",
     Kind.HOST_UNFIT: lambda data: f"{data.get('host', '?')} failed its health check: {data.get('what', '?')}",
+    Kind.HOST_PLACED: lambda data: f"{data.get('host', '?')} runs on {data.get('node', '?')}",
     Kind.HOST_FIT: lambda data: f"{data.get('host', '?')} passes its health check again",
     Kind.HOST_SLOW: lambda data: str(data.get("what", "")),
     Kind.HOST_STEADY: lambda data: f"{data.get('host', '?')} is no longer a straggler",

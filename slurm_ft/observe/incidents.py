@@ -17,7 +17,7 @@ from slurm_ft.core.commits import Commits
 from slurm_ft.core.events import Event, Kind, get_number
 from slurm_ft.core.progress import LONGEST_INTERVAL
 from slurm_ft.core.reasons import Reason
-from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, SPARE, Replica, RunState, State
+from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, SPARE, Replica, RunState, State, with_node_names
 from slurm_ft.core.transitions import NODE_FAILURE
 from slurm_ft.observe.event_text import RESTART_LEVELS, describe_source
 
@@ -166,6 +166,12 @@ CAUSES = {
 }
 """Display names for the values of `Incident.cause` that do not explain themselves."""
 
+KNOWN_CAUSES = (
+    *CAUSES, "agent lost", "head lost", "evicted", "hang", "out of memory", "failed", "exit 1", "exit 2",
+    "SIGABRT", "SIGBUS", "SIGFPE", "SIGHUP", "SIGILL", "SIGINT", "SIGKILL", "SIGSEGV", "SIGTERM",
+)  # fmt: skip
+"""The values of `Incident.cause`, except for unusual exit codes and signals."""
+
 OUTCOMES = {
     "open": "recovering",
     "healed": "recovered",
@@ -207,12 +213,13 @@ class IncidentTracker:
             return
         incident = self._open.get(event.replica)
         if incident is not None:
+            _correct_cause(incident, event, after)
             self._advance(incident, event, t, commit)
         if event.kind is Kind.INJECTED and not event.data.get("error"):
             self._injected_at[event.replica] = t
         previous, current = before.replicas[event.replica], after.replicas[event.replica]
         if current.failure is not None and current.failure is not previous.failure:
-            self._begin(event, current)
+            self._begin(event, current, after)
         elif current.state in FINAL and previous.state not in FINAL:
             self._close(event.replica, *_outcome_of(current))
 
@@ -238,9 +245,7 @@ class IncidentTracker:
         if event.kind is Kind.HEAD_STARTED and silence:
             self._close(HEAD, "failed again", "")
             host = str(data.get("before", ""))
-            incident = Incident(
-                HEAD, event.epoch, t - silence, f"the head node {host} was lost", "head lost", host=host
-            )
+            incident = Incident(HEAD, event.epoch, t - silence, f"the head on {host} was lost", "head lost", host=host)
             incident.rung = f"to {data.get('host', '?')}"
             incident.record_stage("detected", t)
             incident.record_stage("head", t + (get_number(data, "up") or 0.0))
@@ -290,7 +295,7 @@ class IncidentTracker:
         self._recent.clear()
         self._closed.clear()
 
-    def _begin(self, event: Event, replica: Replica) -> None:
+    def _begin(self, event: Event, replica: Replica, state: RunState) -> None:
         self._close(replica.id, "failed again", "")
         failure = replica.failure
         assert failure is not None
@@ -299,10 +304,10 @@ class IncidentTracker:
             replica=replica.id,
             attempt=replica.attempt,
             failed=failure.t,
-            what=failure.what,
+            what=with_node_names(failure.what, state.nodes),
             cause=_cause(event, failure.launch),
             rank=failure.rank if event.kind is Kind.RANK_FAILED else None,
-            host=failure.host,
+            host=_failed_node(event, replica, state),
             injected=event.data.get("injected") is True or injected,
             log=failure.log,
             traceback=failure.traceback,
@@ -337,10 +342,6 @@ class IncidentTracker:
 
     def _advance(self, incident: Incident, event: Event, t: float, commit: Commits | None) -> None:
         kind, data = event.kind, event.data
-        lost = _lost_host(event)
-        if lost and incident.rank is not None and incident.relaunched_attempt is None:
-            # A rank on another node failed first, but the lost node is the root cause.
-            incident.rank, incident.host, incident.cause, incident.what = None, lost, "host lost", f"{lost} was lost"
         if kind is Kind.HOST_REPLACED:
             incident.rung = SPARE if data.get("bad") != data.get("spare") else ""  # equal if its own node returned
         elif kind is Kind.STEP_LAUNCHED:
@@ -367,6 +368,29 @@ class IncidentTracker:
                 self._close(incident.replica, "healed", "")
 
 
+def _failed_node(event: Event, replica: Replica, state: RunState) -> str:
+    """Returns the node of a replica's new failure, under the name that an administrator would drain, or ""."""
+    assert replica.failure is not None
+    host = replica.failure.host or str(event.data.get("node", ""))
+    if event.kind is Kind.STEP_ENDING and not replica.failure.launch:
+        host = next((name for name, slow in state.slow.items() if slow.until is None and name in replica.hosts), "")
+    elif not host and len(replica.hosts) == 1 and not replica.failure.launch:
+        host = state.nodes.get(replica.hosts[0], "")
+    return state.nodes.get(host, host)
+
+
+def _correct_cause(incident: Incident, event: Event, state: RunState) -> None:
+    """Makes a lost node or an eviction the root cause, if a rank on another node failed first because of it."""
+    if incident.rank is None or incident.relaunched_attempt is not None:
+        return
+    if event.data.get("evicted"):
+        incident.rank, incident.cause = None, "evicted"
+        incident.host, incident.what = str(event.data.get("node", "")), str(event.data.get("what", ""))
+    elif lost := _lost_host(event):
+        node = state.nodes.get(lost, lost)
+        incident.rank, incident.host, incident.cause, incident.what = None, node, "host lost", f"{node} was lost"
+
+
 def _lost_host(event: Event) -> str:
     """Returns the node that the event reports as lost, or ""."""
     if event.kind is Kind.AGENT_LOST:
@@ -391,7 +415,7 @@ def _cause(event: Event, launch: bool) -> str:
     if event.kind is Kind.AGENT_LOST:
         return "agent lost"
     if event.kind is Kind.STEP_EXITED:
-        return "step ended"
+        return "evicted" if data.get("evicted") else "step ended"
     if event.kind is Kind.STEP_ENDING:
         return "no start" if launch else "slow host"
     if data.get("hung"):

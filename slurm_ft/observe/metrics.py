@@ -22,7 +22,7 @@ from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.files import read_json
 from slurm_ft.observe import ledger, liveness, runs, status
 from slurm_ft.observe.goodput import measure
-from slurm_ft.observe.incidents import Incident
+from slurm_ft.observe.incidents import KNOWN_CAUSES, Incident
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.paths import RunPaths
@@ -179,8 +179,10 @@ def _of_training(snapshot: Snapshot, ledger: Ledger) -> Iterator[Sample]:
 
 
 def _of_incidents(incidents: Sequence[Incident]) -> Iterator[Sample]:
-    for cause, count in sorted(Counter(incident.cause for incident in incidents).items()):
-        yield Sample("slurm_ft_incidents_total", {"cause": cause}, count)
+    # Prometheus sees no increase in a series whose first value is 1, so the known causes start at 0.
+    causes = Counter(incident.cause for incident in incidents)
+    for cause in sorted({*KNOWN_CAUSES, *causes}):
+        yield Sample("slurm_ft_incidents_total", {"cause": cause}, causes[cause])
     levels = Counter(incident.restart_level for incident in incidents if incident.relaunched_attempt is not None)
     yield from (
         Sample("slurm_ft_restarts_total", {"rung": level}, levels[level]) for level in (IN_PLACE, BY_STEP, SPARE)

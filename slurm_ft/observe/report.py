@@ -207,6 +207,8 @@ def incident_lines(incident: Incident, survivors: bool) -> list[str]:
     state = [f"      state from: {text.clean(incident.source_description)}"] if incident.source else []
     if incident.replica == VOTES:
         return [line, f"      {text.clean(incident.what)}"]
+    if incident.host and incident.rank is None:
+        state.insert(0, f"      node: {text.clean(incident.host)}")
     if not survivors:
         return [line, *state]
     lost = f"up to {text.plural(incident.lost, 'training step')} each" if incident.lost else "0 training steps"

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import copy
 import functools
 import io
 import json
+import math
 import re
 import secrets
 import tarfile
@@ -30,27 +32,30 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError, UsageError
 from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
 from slurm_ft.launch.kubernetes.entry import SECRET_DIR
+from slurm_ft.launch.kubernetes.head_pod import job_result
 from slurm_ft.launch.kubernetes.manifests import (
     APP_NAME,
     HEAD,
     HEAD_FILE,
-    KILLED_EXIT_CODES,
     PACKAGE_FILE,
     POD_FILE,
     REQUIREMENTS_FILE,
     RUN,
+    SECRET_UID,
     SPEC_FILE,
     STEP,
     Manifest,
     PodOptions,
     agent_pod,
-    base_pod,
+    container,
     head_job,
+    head_pod,
     object_name,
     rbac_manifests,
     secret,
+    set_owner_uid,
 )
-from slurm_ft.launch.kubernetes.status import describe_head_failure, exit_status, pending_reason
+from slurm_ft.launch.kubernetes.status import describe_head_failure, exit_status, is_suspended, pending_reason
 from slurm_ft.launch.kubernetes.template import find_type_error, without_nulls
 from slurm_ft.paths import RunPaths
 from slurm_ft.text_files import read_text_file
@@ -59,6 +64,10 @@ HEAD_SCRIPT = "kubernetes_head.sh"
 LAUNCH_TIMEOUT = 900.0
 """Seconds for a job step's agents to connect. A node may have to pull a large image first."""
 POLL_INTERVAL = 1.0
+GRACE_MARGIN = 30.0
+"""Seconds that a terminating pod gets beyond the time to save a checkpoint and stop the ranks."""
+EXIT_ON_SIGTERM = "trap 'exit 143' TERM"
+"""The first line of the head's script. As PID 1, the shell would ignore the signal."""
 FINAL_CONDITIONS = {"Complete", "Failed"}
 """The condition types of a finished Job."""
 
@@ -104,19 +113,22 @@ def prepare(
     policy = replace(spec.policy, launch_timeout=LAUNCH_TIMEOUT, orphan_timeout=2 * LAUNCH_TIMEOUT, requeue=False)
     spec = replace(spec, policy=policy)
     install_dir = folder.parent / ".slurm-ft" / __version__
-    script = "\n".join([*setup, files_of("slurm_ft").joinpath("submit", HEAD_SCRIPT).read_text()])
+    script = "\n".join([EXIT_ON_SIGTERM, *setup, files_of("slurm_ft").joinpath("submit", HEAD_SCRIPT).read_text()])
+    options = replace(options, hosts=spec.hosts, grace=math.ceil(policy.save_within + policy.stop_grace + GRACE_MARGIN))
+    head_args = [str(folder), run, tail, *(["--verbose"] if verbose else [])]
+    replacement = head_pod(options, run, account or APP_NAME)
+    container(replacement)["args"] = head_args
     files = {
         SPEC_FILE: json.dumps(spec.to_json()).encode(),
         POD_FILE: json.dumps(agent_pod(options, run, account or APP_NAME)).encode(),
-        HEAD_FILE: json.dumps(base_pod(options, run, account or APP_NAME)).encode(),
+        HEAD_FILE: json.dumps(replacement).encode(),
         HEAD_SCRIPT: script.encode(),
         PACKAGE_FILE: package_archive(),
         REQUIREMENTS_FILE: requirements().encode(),
         **generate_keys(),
     }
     encoded = {name: base64.b64encode(content).decode() for name, content in files.items()}
-    argv = ["/bin/sh", f"{SECRET_DIR}/{HEAD_SCRIPT}", __version__, str(install_dir), str(folder), run, tail]
-    argv += ["--verbose"] if verbose else []
+    argv = ["/bin/sh", f"{SECRET_DIR}/{HEAD_SCRIPT}", __version__, str(install_dir), *head_args]
     job = head_job(options, run, account or APP_NAME, argv)
     return Request(run, str(folder), job, secret(run, encoded), account)
 
@@ -158,14 +170,15 @@ def _import_yaml() -> Any:
 def package_archive() -> bytes:
     """Returns this slurm-ft package as a tar.gz.
 
-    Native libraries are omitted, since the image's platform may differ.
+    Native libraries are omitted, since the image's platform may differ. So are the test clusters, because a Secret
+    holds at most 1 MiB.
     """
     packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w:gz") as archive:
+    with tarfile.open(fileobj=packed, mode="w:gz", format=tarfile.GNU_FORMAT) as archive:
         archive.add(
             Path(slurm_ft.__file__).parent,
             "slurm_ft",
-            filter=lambda item: None if re.search(r"__pycache__|\.so$", item.name) else item,
+            filter=lambda item: None if re.search(r"__pycache__|\.so$|^slurm_ft/testing", item.name) else item,
         )
     return packed.getvalue()
 
@@ -186,16 +199,19 @@ def generate_keys() -> dict[str, bytes]:
 
 
 def submit(request: Request, api: Api) -> None:
-    """Creates the run's objects, and deletes the Job again if the Secret fails. Raises Refused or Busy."""
+    """Creates the run's objects, and deletes them again if that fails. Raises Refused or Busy."""
     if not request.account:
         _create_rbac(api)
-    job = api.create(request.job)
-    owner = {"apiVersion": "batch/v1", "kind": "Job", "name": request.run, "uid": job["metadata"]["uid"]}
-    manifest = {**request.secret, "metadata": {**request.secret["metadata"], "ownerReferences": [owner]}}
+    job = copy.deepcopy(request.job)
+    set_owner_uid(job["spec"]["template"], SECRET_UID, api.create(request.secret)["metadata"]["uid"])
     try:
-        api.create(manifest)  # the head pod stays pending until the Secret exists
-    except SlurmFTError:
-        api.delete("Job", request.run)
+        uid = api.create(job)["metadata"]["uid"]
+        owner = {"apiVersion": "batch/v1", "kind": "Job", "name": request.run, "uid": uid}
+        api.patch("Secret", request.run, {"metadata": {"ownerReferences": [owner]}})
+    except (SlurmFTError, KeyboardInterrupt):
+        for kind in ("Job", "Secret"):
+            with contextlib.suppress(SlurmFTError):
+                api.delete(kind, request.run)
         raise
 
 
@@ -205,12 +221,22 @@ def _create_rbac(api: Api) -> None:
         try:
             api.create(manifest)
         except Refused as error:
+            if error.status == 409 and manifest["kind"] == "Role":
+                _extend_role(api, manifest)
             if error.status == 409 or (error.status == 403 and _exists(api, manifest)):
                 continue
             if error.status != 403:
                 raise
             hint = "ask the namespace's administrator to apply the output of `--dry-run`, or pass --service-account"
             raise Refused(error.status, error.message, hint) from None
+
+
+def _extend_role(api: Api, role: Manifest) -> None:
+    """Adds the rules that the Role of an earlier release lacks. If that is not allowed, the run warns about them."""
+    with contextlib.suppress(Refused):
+        rules = (api.get("Role", APP_NAME) or {}).get("rules") or []
+        if missing := [rule for rule in role["rules"] if rule not in rules]:
+            api.patch("Role", APP_NAME, {"rules": rules + missing})
 
 
 def _exists(api: Api, manifest: Manifest) -> bool:
@@ -221,7 +247,7 @@ def _exists(api: Api, manifest: Manifest) -> bool:
 
 
 def follow(api: Api, run: str, show: Callable[[str], None], warn: Callable[[str], None]) -> int:
-    """Shows the head pods' output until the Job finishes, and returns the run's exit code."""
+    """Shows the head pods' output until the run ends, and returns the run's exit code."""
     last_warning = ""
     shown: dict[str, int] = {}
 
@@ -233,34 +259,38 @@ def follow(api: Api, run: str, show: Callable[[str], None], warn: Callable[[str]
 
     while True:
         try:
+            job = api.get("Job", run)  # first, so that the pods are at least as recent as its conditions
             pods, _ = api.pods(f"{RUN}={run},{STEP}={HEAD}")
             for pod in sorted(pods, key=lambda item: item["metadata"]["creationTimestamp"]):
                 if message := pending_reason(pod):
                     warn_once(message)
                 elif pod["status"].get("phase", "Pending") != "Pending":
                     _show_log(api, pod["metadata"]["name"], shown, show)
-            if not pods:
+            if is_suspended(job):
+                warn_once(f"the Job {run} is suspended; the run continues when it is resumed")
+            elif not pods:
                 warn_once(_head_creation_error(api, run))
-            job = api.get("Job", run)
             if job is None:
                 raise SlurmFTError(f"the Job {run} was deleted, which ended the run")
-            conditions = {item["type"] for item in job["status"].get("conditions") or () if item["status"] == "True"}
-            if conditions & FINAL_CONDITIONS:
-                codes = [ended[0] for pod in pods if (ended := exit_status(pod)) and ended[0] not in KILLED_EXIT_CODES]
-                if "Complete" not in conditions:
-                    warn(_describe_failure(job, pods, api.namespace))
-                return codes[-1] if codes else int("Complete" not in conditions)
+            if result := _result(job, pods):
+                code, cause = result
+                if code:  # the log may be empty, because the head can be killed before it prints anything
+                    warn(f"the Job {run} has failed: {cause}; log: `kubectl -n {api.namespace} logs job/{run}`")
+                return code
         except Busy as error:
             warn_once(error.message)
         time.sleep(POLL_INTERVAL)
 
 
-def _describe_failure(job: Manifest, pods: Sequence[Any], namespace: str) -> str:
-    """Explains why a Job failed. Its log may be empty, because the head can be killed before it prints anything."""
-    name = job["metadata"]["name"]
-    causes = [ended[1] for pod in pods if (ended := exit_status(pod))]
-    causes = causes or [item.get("message") or item["type"] for item in job["status"]["conditions"]]
-    return f"the Job {name} has failed: {causes[-1]}; log: `kubectl -n {namespace} logs job/{name}`"
+def _result(job: Manifest, heads: Sequence[Manifest]) -> tuple[int, str] | None:
+    """Returns the exit code and its cause, or None if the Job goes on. Does not wait for the head's sidecars."""
+    if result := job_result(heads):
+        return result
+    for condition in job["status"].get("conditions") or ():
+        if condition["type"] in FINAL_CONDITIONS and condition["status"] == "True":
+            causes = [ended[1] for pod in heads if (ended := exit_status(pod)) and ended[0]]
+            return int(condition["type"] != "Complete"), causes[-1] if causes else condition.get("message", "")
+    return None
 
 
 def _head_creation_error(api: Api, run: str) -> str:
@@ -273,7 +303,13 @@ def _head_creation_error(api: Api, run: str) -> str:
 
 def _show_log(api: Api, pod: str, shown: dict[str, int], show: Callable[[str], None]) -> None:
     """Streams a pod's log until the pod exits, skipping the lines that were already shown."""
-    for number, line in enumerate(api.log(pod, follow=True), 1):
-        if number > shown.get(pod, 0):
-            shown[pod] = number
-            show(line.decode(errors="replace"))
+    try:
+        for number, line in enumerate(api.log(pod, follow=True), 1):
+            if number > shown.get(pod, 0):
+                shown[pod] = number
+                show(line.decode(errors="replace"))
+    except FileNotFoundError:  # the pod has just been deleted
+        return
+    except Refused as error:
+        if error.status != 400:  # 400: its container never started, or is already removed
+            raise

@@ -13,21 +13,24 @@ import pytest
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.event_log import read_expanded
+from slurm_ft.launch.kubernetes.affinity import prefer_node
 from slurm_ft.testing.images import CHECKOUT, IMAGE
 from slurm_ft.testing.kubecluster import KubeCluster
 from tests.waiting import wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "user_steps.py"
+COUNTER = Path(__file__).with_name("counter.py")
 
 
 class Job:
     """A submitted run and its events."""
 
-    def __init__(self, cluster: KubeCluster, *options: str) -> None:
-        self._cluster = cluster
-        program = cluster.runs / PROGRAM.name
-        shutil.copy(PROGRAM, program)
+    def __init__(self, cluster: KubeCluster, *options: str, source: Path = PROGRAM, run_dir: str = "") -> None:
+        self._cluster, self._run_dir = cluster, run_dir
+        program = cluster.runs / source.name
+        shutil.copy(source, program)
+        options += (f"--run-dir=/runs/{run_dir}",) if run_dir else ()
         argv = ["submit", "--cluster=kubernetes", f"--image={IMAGE}", "--volume=runs:/runs", "--parsable", *options]
         self.name = self.slurm_ft(*argv, "--", "python", f"/runs/{program.name}", "100000", "10,10,10", "/runs").strip()
 
@@ -40,7 +43,7 @@ class Job:
 
     @property
     def folder(self) -> Path:
-        return self._cluster.runs / self.name
+        return self._cluster.runs / (self._run_dir or self.name)
 
     def events(self, kind: Kind, replica: int | None = None) -> list[Event]:
         log = self.folder / "events.jsonl"
@@ -70,8 +73,8 @@ def submit(kubernetes: KubeCluster, tmp_path: Path) -> Iterator[Callable[..., Jo
     """Submits runs. Those of a failed test are copied to `tmp_path` (tests/diagnostics.py)."""
     jobs: list[Job] = []
 
-    def start(*options: str) -> Job:
-        jobs.append(Job(kubernetes, *options))
+    def start(*options: str, **more) -> Job:
+        jobs.append(Job(kubernetes, *options, **more))
         return jobs[-1]
 
     yield start
@@ -113,8 +116,9 @@ def test_run_survives_the_loss_of_the_heads_node(kubernetes: KubeCluster, submit
     node = head["spec"]["nodeName"]  # type: ignore[index]
     kubernetes.kill_node(node)
     try:
-        failover = job.until(Kind.HEAD_STARTED, None, lambda event: event.data["before"] == "head")
+        failover = job.until(Kind.HEAD_STARTED, None, lambda event: event.data["before"] == node)
         job.until(Kind.COMMIT, None, lambda event: event.t > failover.t)
+        assert f"node: {node}" in job.slurm_ft("report", str(job.folder))
         job.slurm_ft("stop", str(job.folder))
         wait_until(lambda: job.status().get("failed"), 120, "the Job ends despite the lost node")
     finally:
@@ -134,3 +138,49 @@ def test_an_image_without_slurm_ft_gets_it_and_keeps_its_own_packages(
     submit(f"--pod-template={tmp_path / 'pod.yaml'}").until(Kind.COMMIT, 0)
     (program,) = kubernetes.runs.glob(".slurm-ft/*/bin/slurm-ft")
     assert "slurm-ft" in subprocess.run([program, "--version"], capture_output=True, text=True, check=True).stdout
+
+
+def kubectl(cluster: KubeCluster, *argv: str) -> None:
+    subprocess.run(["kubectl", *argv], env=cluster.environ, check=True, timeout=300)
+
+
+def test_run_resumes_after_a_drain_a_suspension_and_a_second_submit(kubernetes, submit):
+    job = submit(source=COUNTER, run_dir="$(HOME)-$(JOB_UID)")
+
+    def wait_for_attempt(number):
+        wait_until(lambda: len(job.events(Kind.PROGRESSED)) == number, 120, f"attempt {number} trains")
+
+    wait_for_attempt(1)
+    node = job.until(Kind.HOST_PLACED, None).data["node"]
+    try:
+        kubectl(kubernetes, "drain", node, "--delete-emptydir-data", "--pod-selector=slurm-ft/host=pod0")
+        wait_for_attempt(2)
+    finally:
+        kubectl(kubernetes, "uncordon", node)
+    assert job.events(Kind.STEP_EXITED)[0].data["node"] == node != job.events(Kind.HOST_PLACED)[-1].data["node"]
+
+    kubectl(kubernetes, "patch", "job", job.name, '--patch={"spec": {"suspend": true}}')
+    wait_until(lambda: not job.pods(), 120, "the suspended Job has released its pods")
+    kubectl(kubernetes, "patch", "job", job.name, '--patch={"spec": {"suspend": false}}')
+    wait_for_attempt(3)
+
+    job.slurm_ft("stop", str(job.folder))
+    wait_until(lambda: job.status().get("failed"), 120, "the stopped Job has ended")
+    (job.folder / "finish").touch()
+    second = submit(source=COUNTER, run_dir=job.folder.name)
+    wait_until(lambda: second.status().get("succeeded"), 120, "the second Job has finished")
+    saved = [event.data["step"] for event in job.events(Kind.SAVE_ENDED)]
+    assert len(saved) == 3 and list(map(int, (job.folder / "starts").read_text().split())) == [0, *saved]
+
+
+def test_spare_avoids_the_bad_node_and_a_sidecar_does_not_keep_the_job(kubernetes, submit, tmp_path):
+    sidecar = {"name": "exporter", "image": IMAGE, "command": ["sleep", "infinity"]}
+    template = {"kind": "Pod", "spec": {"containers": [{}, sidecar]}}
+    prefer_node(template, "node1")
+    (tmp_path / "pod.yaml").write_text(json.dumps(template))
+    (tmp_path / "empty.py").touch()
+    options = f"--pod-template={tmp_path / 'pod.yaml'}", "--spares=1", "--health-check=test $RUN_NODE_NAME != node1"
+    job = submit(*options, source=tmp_path / "empty.py")
+    wait_until(lambda: job.status().get("succeeded"), 120, "the Job has finished", lambda: "failed" in job.status())
+    placed = [(event.data["host"], event.data["node"]) for event in job.events(Kind.HOST_PLACED)]
+    assert placed[:2] == [("pod0", "node1"), ("pod1", "node2")]

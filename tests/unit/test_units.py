@@ -13,7 +13,7 @@ from slurm_ft.plan.rates import read_table
 from slurm_ft.slurm.units import sbatch_memory, sbatch_time
 from slurm_ft.units import parse_duration, parse_rate, parse_size
 
-VALID = {
+VALID: dict = {
     parse_duration: {"90": 90, "1e3": 1000, "250ms": 0.25, "15m": 900, "15 min": 900, "1h 30m": 5400, "1.5H": 5400,
                      "2 weeks": 1209600, "30:00": 1800, "1:30:00": 5400, "7-00:00:00": 604800, "1-12": 129600},
     parse_size: {"80GB": 80e9, "80gb": 80e9, "1.5 TB": 1.5e12, "2GiB": 2**31, "2G": 2**31, "2Gi": 2**31, "7B": 7},

@@ -9,6 +9,8 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import random
+import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
@@ -29,6 +31,8 @@ KINDS = {
 RETRYABLE_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
 """HTTP statuses after which the same request may succeed."""
 REQUEST_TIMEOUT = 30.0
+CONFLICT_DELAYS = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 4.0)
+"""Mean seconds between retries of a create request that conflicted with another update of the namespace's quota."""
 PAGE_SIZE = 500
 WATCH_SECONDS = 300
 """Seconds after which a watch is renewed, so that a silently dropped connection is detected."""
@@ -38,10 +42,10 @@ POD_NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespa
 class Refused(UsageError):
     """The API server rejected a request with the HTTP status `status`."""
 
-    def __init__(self, status: int, message: str, hint: str) -> None:
+    def __init__(self, status: int, message: str, hint: str, is_quota_exceeded: bool = False) -> None:
         super().__init__(message, hint)
         self.status = status
-        self.is_quota_exceeded = status == 403 and "quota" in message
+        self.is_quota_exceeded = status == 403 and is_quota_exceeded
 
 
 class Busy(TryAgain):
@@ -50,6 +54,10 @@ class Busy(TryAgain):
     def __init__(self, message: str, retry_after: float = 0.0) -> None:
         super().__init__(message, "try again in a minute")
         self.retry_after = retry_after
+
+
+class Conflict(Busy):
+    """A request lost a race, usually for the namespace's quota, and had no effect."""
 
 
 class WatchExpired(Exception):
@@ -79,8 +87,11 @@ class Api:
 
     def create(self, manifest: Manifest) -> Manifest:
         """Creates an object and returns the server's version. Raises Refused with status 409 if it exists."""
-        created: Manifest = self._json("POST", manifest["kind"], "create", body=manifest)
-        return created
+        for delay in CONFLICT_DELAYS:
+            with contextlib.suppress(Conflict):
+                return dict(self._json("POST", manifest["kind"], "create", body=manifest))
+            time.sleep(random.uniform(0.5, 1.5) * delay)
+        return dict(self._json("POST", manifest["kind"], "create", body=manifest))
 
     def get(self, kind: str, name: str) -> Manifest | None:
         """Returns the object, or None if it does not exist."""
@@ -207,16 +218,20 @@ class Api:
 
     def _raise_for_status(self, response: Any, error_body: bytes, action: str, name: str) -> NoReturn:
         try:
-            message = str(json.loads(error_body).get("message", ""))
+            status = json.loads(error_body)
+            message, reason = str(status.get("message", "")), status.get("reason")
         except (ValueError, AttributeError):
-            message = error_body.decode(errors="replace")
+            message, reason = error_body.decode(errors="replace"), None
+        if (response.status == 409 and reason != "AlreadyExists") or "status unknown for quota" in message:
+            raise Conflict(f"cannot {action} yet: {shorten(message)}")
         if response.status in RETRYABLE_STATUSES:
             retry_after = response.headers.get("Retry-After", "")
             description = f"the Kubernetes API server is temporarily unavailable: {shorten(message)}"
             raise Busy(description, float(retry_after) if retry_after.isdigit() else 0.0)
         if response.status == 404 and name:
             raise FileNotFoundError(message)
-        raise Refused(response.status, *describe_refusal(response.status, message, action, self.namespace))
+        description, hint = describe_refusal(response.status, message, action, self.namespace)
+        raise Refused(response.status, description, hint, "exceeded quota" in message)
 
 
 def default_namespace() -> str:

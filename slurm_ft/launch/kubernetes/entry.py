@@ -2,7 +2,8 @@
 
 It exits when the first command does, which ends the pod. In an agent pod, output goes to both the pod log and LOG in
 the run folder, and SIGTERM is forwarded to the first command. In a head pod LOG is empty, and SIGTERM ends the pod
-immediately: training continues, and a new head takes over. This file imports only the standard library.
+without stopping the run, so that a new head takes over. In both, termination.py runs first and may delay the signal.
+This file imports only the standard library.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ SECRET_DIR = "/etc/slurm-ft"
 KEYS_DIR = "/dev/shm/slurm-ft-keys"
 """Holds private copies of the run's keys, because Kubernetes makes root the owner of a Secret's files."""
 FLUSH_TIMEOUT = 1.0
+KEEP_RUNNING = 3
+"""The exit code with which termination.py makes the pod ignore SIGTERM."""
 
 
 def copy_keys() -> None:
@@ -57,6 +60,7 @@ def tee_output(source: int, path: str) -> None:
 
 
 def main() -> int:
+    signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))  # PID 1 ignores it by default
     path, first, *others = sys.argv[1], *split_commands(sys.argv[2:])
     copy_keys()
     out, copier = None, None
@@ -70,16 +74,21 @@ def main() -> int:
     if out is not None:
         os.close(out)
 
+    hooks: list[subprocess.Popen[bytes]] = []
+
     def on_term(number: int, _: object) -> None:
-        if not path:
-            os._exit(128 + number)
-        process.send_signal(number)
+        if not hooks:
+            hooks.append(subprocess.Popen([sys.executable, "-m", "slurm_ft.launch.kubernetes.termination"]))
 
     signal.signal(signal.SIGTERM, on_term)
     while True:  # as PID 1, this process also reaps the pod's orphans
         pid, status = os.wait()
         if pid == process.pid:
             break
+        if hooks and pid == hooks[0].pid and os.waitstatus_to_exitcode(status) != KEEP_RUNNING:
+            if not path:
+                return 128 + signal.SIGTERM
+            os.kill(process.pid, signal.SIGTERM)
     if copier is not None:
         copier.join(FLUSH_TIMEOUT)
     code = os.waitstatus_to_exitcode(status)

@@ -1,4 +1,4 @@
-"""Starts a replacement head in a new pod: `python -m slurm_ft.launch.kubernetes.head_pod RUN-DIR RUN EPOCH HOST`.
+"""Starts a replacement head in a new pod: `python -m slurm_ft.launch.kubernetes.head_pod RUN-DIR EPOCH`.
 
 An agent runs this during a failover (agent/failover.py). The process waits until the pod exits. Killing the process
 leaves the pod running.
@@ -6,54 +6,82 @@ leaves the pod running.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import time
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from slurm_ft import lease as leases
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.files import read_json
-from slurm_ft.launch.base import Session
-from slurm_ft.launch.kubernetes.api import Api
+from slurm_ft.launch.kubernetes.affinity import exclude_nodes, prefer_node
+from slurm_ft.launch.kubernetes.api import Api, Busy
 from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
-from slurm_ft.launch.kubernetes.manifests import HEAD, HEAD_FILE, RUN, STEP, owner, step_pod
-from slurm_ft.launch.kubernetes.status import exit_status
+from slurm_ft.launch.kubernetes.manifests import (
+    EPOCH,
+    HEAD,
+    HEAD_FILE,
+    KILLED_EXIT_CODES,
+    NODE_NAME,
+    RUN,
+    STEP,
+    Manifest,
+    container,
+    step_pod,
+)
+from slurm_ft.launch.kubernetes.status import exit_status, has_exit_code
 from slurm_ft.paths import RunPaths
 
 POLL_INTERVAL = 2.0
 
 
-def head_argv(paths: RunPaths, epoch: int, host: str) -> list[str]:
-    run = Session.read(paths).job_id
-    return [sys.executable, "-m", __name__, str(paths.root), run, str(epoch), host]
+def head_argv(paths: RunPaths, epoch: int) -> list[str]:
+    return [sys.executable, "-m", __name__, str(paths.root), str(epoch)]
 
 
-def finish_job(api: Api, run: str) -> None:
-    """Waits until a head pod of the run's Job has exited, so that the Job records the run's result.
+def finish_job(api: Api, run: str, wait: bool) -> None:
+    """Lets the Job start a head that records the run's result or resumes it. With `wait`, waits for that result.
 
     The Job does not replace a pod that is stuck terminating on a lost node, so such pods are force-deleted.
     """
     while True:
-        pods, _ = api.pods(f"{RUN}={run},{STEP}={HEAD}")
-        job_pods = [pod for pod in pods if pod["metadata"].get("finalizers")]  # only a Job's pods have finalizers
-        live = [pod["metadata"] for pod in job_pods if exit_status(pod) is None]
-        if job_pods and not live:
-            return
-        for metadata in live:
-            if "deletionTimestamp" in metadata:
-                api.delete("Pod", metadata["name"], 0)
-                api.patch("Pod", metadata["name"], {"metadata": {"finalizers": None}})
+        with contextlib.suppress(Busy):
+            pods, _ = api.pods(f"{RUN}={run},{STEP}={HEAD}")
+            for pod in pods:
+                if "deletionTimestamp" in pod["metadata"] and exit_status(pod) is None:
+                    api.delete("Pod", pod["metadata"]["name"], 0)
+                    api.patch("Pod", pod["metadata"]["name"], {"metadata": {"finalizers": None}})
+            if not wait or job_result(pods) is not None:
+                return
         time.sleep(POLL_INTERVAL)
 
 
-def main() -> None:
-    run_dir, run, epoch, host = sys.argv[1:5]
+def job_result(heads: Iterable[Manifest]) -> tuple[int, str] | None:
+    """Returns the exit status of the head pod that ends the Job, or None if there is none yet."""
+    exits = (exit_status(pod) for pod in heads if EPOCH not in pod["metadata"]["labels"] and has_exit_code(pod))
+    return next((ended for ended in exits if ended and ended[0] not in KILLED_EXIT_CODES), None)
+
+
+def replacement_pod(template: Manifest, claim: leases.Claim, environ: Mapping[str, str]) -> Manifest:
+    """Returns the head pod for an agent's claim. The template's `args` are those of the Job's head."""
     argv = [sys.executable, ENTRY, "", "--", sys.executable, "-m", "slurm_ft.submit.kubernetes"]
-    argv += [run_dir, run, "", epoch, host]
-    name = f"{run}-head-{epoch}"
+    argv += [*container(template)["args"], str(claim.epoch)]
+    pod = step_pod(template, f"{claim.job_id}-head-{claim.epoch}", HEAD, claim.host, argv, environ)
+    pod["metadata"]["labels"][EPOCH] = str(claim.epoch)
+    # The agent's node is up and has the image. The last head's node may be dead without the scheduler knowing.
+    prefer_node(pod, environ[NODE_NAME])
+    exclude_nodes(pod, {claim.before} - {environ[NODE_NAME], ""})
+    return pod
+
+
+def main() -> None:
+    claim = leases.read(RunPaths(sys.argv[1]).lease, int(sys.argv[2]))
     try:
         api = Api()
-        api.create(step_pod(read_json(Path(SECRET_DIR, HEAD_FILE)), name, HEAD, host, argv, owner(run, os.environ)))
+        created = api.create(replacement_pod(read_json(Path(SECRET_DIR, HEAD_FILE)), claim, os.environ))
+        name = created["metadata"]["name"]
         while (pod := api.get("Pod", name)) is not None and exit_status(pod) is None:
             time.sleep(POLL_INTERVAL)
     except SlurmFTError as error:

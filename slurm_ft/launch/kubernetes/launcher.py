@@ -5,15 +5,17 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.files import read_json
-from slurm_ft.launch.base import Allocation, Request, Session
+from slurm_ft.launch.base import Allocation, Request, Session, StepRequest
 from slurm_ft.launch.keeper import KeeperRequest
+from slurm_ft.launch.kubernetes.affinity import avoid_nodes, exclude_nodes
 from slurm_ft.launch.kubernetes.api import Api
 from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
-from slurm_ft.launch.kubernetes.manifests import POD_FILE, RUN, Manifest, owner, step_pod
+from slurm_ft.launch.kubernetes.manifests import POD_FILE, RUN, Manifest, step_pod
 from slurm_ft.launch.kubernetes.pods import PodCache
 from slurm_ft.launch.kubernetes.step import KubernetesStep
 
@@ -33,30 +35,39 @@ class KubernetesLauncher:
     can_probe_hosts = False  # a pod's address disappears with it, and the API server reports its exit
 
     def __init__(self, spec: RunSpec, session: Session) -> None:
-        self._spec, self._run = spec, session.job_id
-        self._api = Api()
+        self._spec, self.run = spec, session.job_id
+        self.api = Api()
         self._template = read_json(Path(SECRET_DIR, POD_FILE))
-        self._pods = PodCache(self._api, f"{RUN}={self._run}")
+        self.pods = PodCache(self.api, f"{RUN}={self.run}")
         self.note: Callable[[str], None] = print
+        self.avoided_nodes: Callable[[], frozenset[str]] = frozenset
+        self._without_room: set[tuple[str, ...]] = set()  # job steps, by their hosts, that found no other node
 
     def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
         """Returns no job steps: pods cannot share memory, so each agent pod runs its own keeper."""
         return []
 
     def launch(self, request: Request) -> KubernetesStep:
-        return KubernetesStep(self._api, self._pods, self._manifests(request), self.note, new=True)
+        """Creates the pods off the avoided nodes. As on Slurm, a replica gets such a node if there is no other."""
+        manifests, nodes = self._manifests(request), self.avoided_nodes()
+        strict = request.hosts not in self._without_room
+        self._without_room.discard(request.hosts)
+        for manifest in manifests:
+            (exclude_nodes if strict else avoid_nodes)(manifest, nodes)
+        may_relax = nodes and strict and isinstance(request, StepRequest)
+        on_no_room = partial(self._without_room.add, request.hosts) if may_relax else None
+        return KubernetesStep(self.api, self.pods, manifests, self.note, new=True, on_no_room=on_no_room)
 
     def health_check_command(self, host: str, command: str) -> None:
         """Returns None: a spare's GPUs belong to its standby agent, which runs the health check itself."""
 
     def adopt(self, request: Request, pid: int) -> KubernetesStep:
-        return KubernetesStep(self._api, self._pods, self._manifests(request), self.note, new=False)
+        return KubernetesStep(self.api, self.pods, self._manifests(request), self.note, new=False)
 
     def _manifests(self, request: Request) -> list[Manifest]:
-        job = owner(self._run, os.environ)
         return [
-            step_pod(self._template, name, request.name, host, self._command(request, host), job)
-            for host, name in pod_names(self._run, request).items()
+            step_pod(self._template, name, request.name, host, self._command(request, host), os.environ)
+            for host, name in pod_names(self.run, request).items()
         ]
 
     def _command(self, request: Request, host: str) -> list[str]:

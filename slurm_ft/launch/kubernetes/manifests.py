@@ -26,8 +26,14 @@ RUN, STEP, HOST = "slurm-ft/run", "slurm-ft/step", "slurm-ft/host"
 """The keys of the labels that identify a pod's run, job step and logical node."""
 HEAD = "head"
 """The value of the STEP label on head pods."""
-JOB_UID = "JOB_UID"
-"""The environment variable with the UID of the Job that owns the run's pods."""
+EPOCH = "slurm-ft/epoch"
+"""The key of the label with the lease epoch of a replacement head. The Job's own pods do not have it."""
+MAY_EXIT = "slurm-ft/may-exit"
+"""The key of the label that the controller puts on an evicted pod once it no longer needs the pod's ranks."""
+JOB_UID, SECRET_UID = "JOB_UID", "RUN_SECRET_UID"
+"""The environment variables with the UIDs of the Job and the Secret, which own the run's pods."""
+POD_NAME, NODE_NAME = "RUN_POD_NAME", "RUN_NODE_NAME"
+"""The environment variables with the names of the pod and its node."""
 POD_FILE, HEAD_FILE, SPEC_FILE, PACKAGE_FILE, REQUIREMENTS_FILE = (
     "pod.json",
     "head.json",
@@ -37,8 +43,7 @@ POD_FILE, HEAD_FILE, SPEC_FILE, PACKAGE_FILE, REQUIREMENTS_FILE = (
 )
 KILLED_EXIT_CODES = (137, 143)
 """Exit codes of a killed or evicted head, which the Job replaces. Any other exit code ends the Job."""
-STOP_SECONDS = 45
-"""Seconds between SIGTERM and SIGKILL for a pod. It exceeds the default of `Policy.stop_grace`."""
+BASIC_RESOURCES = ("cpu", "memory", "ephemeral-storage")
 BACKOFF_LIMIT = 1_000
 MAX_NAME_LENGTH = 35
 """How many characters of a run's name go into pod names, which are limited to 63."""
@@ -46,7 +51,10 @@ MAX_NAME_LENGTH = 35
 
 @dataclass(frozen=True)
 class PodOptions:
-    """The user's choices for pods: image, (claim, mount path) pairs, resource limits and pod template."""
+    """The user's choices for pods: image, (claim, mount path) pairs, resource limits and pod template.
+
+    `grace` is the seconds between SIGTERM and SIGKILL, and `hosts` the number of agent pods that the head supervises.
+    """
 
     image: str = ""
     volumes: tuple[tuple[str, str], ...] = ()
@@ -55,6 +63,10 @@ class PodOptions:
     cpus: int = 0
     memory: str = ""
     template: Mapping[str, Any] | None = None
+    head_cpus: float = 0.0
+    head_memory: str = ""
+    grace: int = 120
+    hosts: int = 1
 
 
 def object_name(text: str) -> str:
@@ -90,7 +102,9 @@ def base_pod(options: PodOptions, run: str, account: str) -> Manifest:
     spec = pod.setdefault("spec", {})
     if spec.get("shareProcessNamespace"):
         raise UsageError("the pod template sets shareProcessNamespace", "remove it: slurm-ft must run as PID 1")
-    spec |= {"restartPolicy": "Never", "terminationGracePeriodSeconds": STOP_SECONDS, "enableServiceLinks": False}
+    spec |= {"restartPolicy": "Never", "enableServiceLinks": False}
+    grace = spec.get("terminationGracePeriodSeconds")
+    spec["terminationGracePeriodSeconds"] = max(options.grace, grace if isinstance(grace, int) else 0)
     spec |= {"serviceAccountName": account, "automountServiceAccountToken": True}
     main = container(pod)
     if options.image:
@@ -103,10 +117,16 @@ def base_pod(options: PodOptions, run: str, account: str) -> Manifest:
         _mount(pod, "slurm-ft-shm", {"emptyDir": {"medium": "Memory"}}, "/dev/shm")
     for number, (claim, path) in enumerate(options.volumes):
         _mount(pod, f"slurm-ft-{number}", {"persistentVolumeClaim": {"claimName": claim}}, path)
-    _set_default_env(main, env.ADDRESS, {"valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}})
+    for name, path in ((env.ADDRESS, "status.podIP"), (POD_NAME, "metadata.name"), (NODE_NAME, "spec.nodeName")):
+        _set_default_env(main, name, {"valueFrom": {"fieldRef": {"fieldPath": path}}})
     if level := os.environ.get(env.LOG_LEVEL):  # pods do not inherit the environment
-        _set_default_env(main, env.LOG_LEVEL, {"value": level})
+        _set_default_env(main, env.LOG_LEVEL, {"value": literal(level)})
     return pod
+
+
+def literal(text: str) -> str:
+    """Escapes text for a container's command or environment, where Kubernetes expands `$(NAME)` and `$$`."""
+    return text.replace("$", "$$")
 
 
 def container(pod: Manifest) -> Manifest:
@@ -140,31 +160,84 @@ def agent_pod(options: PodOptions, run: str, account: str) -> Manifest:
     return pod
 
 
-def owner(job: str, environ: Mapping[str, str]) -> dict[str, str]:
-    """Returns the name and UID of the run's Job for an ownerReference, or {} if the UID is unknown."""
-    uid = environ.get(JOB_UID, "")
-    return {"name": job, "uid": uid} if uid else {}
+def head_pod(options: PodOptions, run: str, account: str) -> Manifest:
+    """Returns the manifest that all head pods share: the template without its devices and its other containers.
+
+    Those containers would keep the Job from finishing. Init containers stay, because they may prepare a volume.
+    """
+    pod = base_pod(options, run, account)
+    spec, main = pod["spec"], container(pod)
+    spec["containers"] = [main]
+    spec.pop("resources", None)
+    spec.pop("resourceClaims", None)
+    devices = {options.gpu_resource} if options.gpus else set()
+    for item in (main, *spec.get("initContainers", ())):
+        devices |= _remove_devices(item.get("resources", {}))
+    for volume in spec["volumes"]:
+        if str(volume.get("emptyDir", {}).get("medium")).startswith("HugePages"):  # invalid without their resource
+            volume["emptyDir"] = {}
+    # Clusters add these tolerations only to pods that request the device, but the template may select such nodes.
+    spec.setdefault("tolerations", []).extend(
+        {"key": name, "operator": "Exists", "effect": "NoSchedule"} for name in sorted(devices)
+    )
+    main["resources"] = _head_resources(options)
+    return pod
+
+
+def _remove_devices(resources: Manifest) -> set[str]:
+    """Reduces a container's resources to BASIC_RESOURCES, and returns the names of the others."""
+    resources.pop("claims", None)
+    devices = set()
+    for amounts in (resources.get("limits", {}), resources.get("requests", {})):
+        for name in amounts.keys() - BASIC_RESOURCES:
+            devices.add(name)
+            del amounts[name]
+    return devices
+
+
+def _head_resources(options: PodOptions) -> Manifest:
+    """Returns both requests and limits, because a quota on either rejects pods that lack them."""
+    mebibytes = 768 + 2 * options.hosts
+    requests = {"cpu": f"{min(250 + 2 * options.hosts, 2000)}m", "memory": f"{mebibytes}Mi"}
+    limits = {"cpu": "2", "memory": f"{4 * mebibytes}Mi"}
+    given = {name: str(value) for name, value in (("cpu", options.head_cpus), ("memory", options.head_memory)) if value}
+    return {"requests": requests | given, "limits": limits | given}
+
+
+def set_owner_uid(pod: Manifest, variable: str, uid: str) -> None:
+    """Passes JOB_UID or SECRET_UID to a pod, for the pods that it creates in turn."""
+    _set_default_env(container(pod), variable, {"value": uid})
 
 
 def step_pod(
-    template: Mapping[str, Any], name: str, step: str, host: str, argv: Sequence[str], job: Mapping[str, str]
+    template: Mapping[str, Any], name: str, step: str, host: str, argv: Sequence[str], environ: Mapping[str, str]
 ) -> Manifest:
-    """Returns the pod for one node of a job step. Deleting the run's `job` deletes the pod."""
+    """Returns the pod for one node of a job step. `environ` has the UIDs of its owners.
+
+    `kubectl drain` evicts only pods that have a controller. That cannot be the Job, which disowns pods that it did not
+    create, so it is the Secret. Deleting the Job deletes the Secret, and then the pod.
+    """
     pod: Manifest = copy.deepcopy(dict(template))
     metadata = pod["metadata"]
     metadata["name"] = name
     metadata["labels"] = {**metadata["labels"], STEP: step, HOST: host}
-    if job:
-        metadata["ownerReferences"] = [{"apiVersion": "batch/v1", "kind": "Job", **job}]
-        _set_default_env(container(pod), JOB_UID, {"value": job["uid"]})
-    container(pod)["command"] = list(argv)
+    owners: dict[str, Manifest] = {
+        JOB_UID: {"apiVersion": "batch/v1", "kind": "Job"},
+        SECRET_UID: {"apiVersion": "v1", "kind": "Secret", "controller": True},
+    }
+    metadata["ownerReferences"] = []
+    for variable, owner in owners.items():
+        if uid := environ.get(variable):
+            metadata["ownerReferences"].append({**owner, "name": metadata["labels"][RUN], "uid": uid})
+            set_owner_uid(pod, variable, uid)
+    container(pod)["command"] = [literal(argument) for argument in argv]
     container(pod).pop("args", None)
     return pod
 
 
 def head_job(options: PodOptions, run: str, account: str, argv: Sequence[str]) -> Manifest:
     """Returns the Job that runs the head and restarts it until the run ends."""
-    pod = base_pod(options, run, account)
+    pod = head_pod(options, run, account)
     pod["metadata"]["labels"][STEP] = HEAD
     pod["spec"].setdefault("tolerations", []).extend(
         {"key": f"node.kubernetes.io/{taint}", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5}
@@ -173,7 +246,7 @@ def head_job(options: PodOptions, run: str, account: str, argv: Sequence[str]) -
     main = container(pod)
     label = "metadata.labels['batch.kubernetes.io/controller-uid']"
     _set_default_env(main, JOB_UID, {"valueFrom": {"fieldRef": {"fieldPath": label}}})
-    main["command"] = list(argv)
+    main["command"] = [literal(argument) for argument in argv]
     main.pop("args", None)
     final_exit_codes = {"containerName": APP_NAME, "operator": "NotIn", "values": list(KILLED_EXIT_CODES)}
     return {
@@ -194,11 +267,12 @@ def head_job(options: PodOptions, run: str, account: str, argv: Sequence[str]) -
 
 
 def rbac_manifests(namespace: str) -> list[Manifest]:
-    """Returns the RBAC objects that let a controller manage pods and read their logs in `namespace`."""
+    """Returns the RBAC objects that let a controller manage pods, read their logs and read Jobs in `namespace`."""
     common = {"metadata": {"name": APP_NAME, "namespace": namespace}}
     rules = [
         {"apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list", "watch", "create", "patch", "delete"]},
         {"apiGroups": [""], "resources": ["pods/log"], "verbs": ["get"]},
+        {"apiGroups": ["batch"], "resources": ["jobs"], "verbs": ["get"]},
     ]
     role = {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": APP_NAME}
     subjects = [{"kind": "ServiceAccount", "name": APP_NAME, "namespace": namespace}]

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.launch.kubernetes.api import Api, Busy, WatchExpired
@@ -35,6 +35,11 @@ class PodCache:
         self._watchers: dict[str, Callable[[], None]] = {}
         self._listed = asyncio.Event()
         threading.Thread(target=self._follow, name="pods", daemon=True).start()
+
+    @property
+    def current(self) -> Mapping[str, Manifest]:
+        """The known pods by name. Empty until the first list response."""
+        return self._pods
 
     async def get(self, name: str) -> Manifest | None:
         """Returns the pod, or None if it does not exist."""

@@ -27,7 +27,7 @@ def pending_reason(pod: Pod) -> str:
     for condition in status.get("conditions") or ():
         if condition["type"] == "PodScheduled" and condition["status"] == "False":
             return _unscheduled_reason(name, condition.get("message", ""), condition.get("reason", ""))
-    for container in status.get("containerStatuses") or ():
+    for container in (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())):
         waiting = container.get("state", {}).get("waiting") or {}
         reason, message = waiting.get("reason", ""), shorten(waiting.get("message", ""))
         if reason in IMAGE_ERRORS:
@@ -53,20 +53,56 @@ def shorten(text: str, limit: int = 250) -> str:
     return line if len(line) <= limit else f"{line[: limit - 3]}..."
 
 
+def node_of(pod: Pod) -> str:
+    """Returns the name of the pod's node, or '' if it is not scheduled yet."""
+    return str(pod.get("spec", {}).get("nodeName", ""))
+
+
+def is_suspended(job: Mapping[str, Any] | None) -> bool:
+    return bool(job and job.get("spec", {}).get("suspend"))
+
+
+def is_unschedulable(pod: Pod) -> bool:
+    return _condition(pod, "PodScheduled").get("reason") == "Unschedulable"
+
+
+def is_evicted(pod: Pod) -> bool:
+    """Returns whether a drain, a preemption or a taint removes the pod. The kubelet's evictions do not count, because
+    the program may have caused them, for example by filling the disk."""
+    condition = _condition(pod, "DisruptionTarget")
+    return condition.get("status") == "True" and condition.get("reason") != "TerminationByKubelet"
+
+
+def _condition(pod: Pod, kind: str) -> Mapping[str, Any]:
+    return next((item for item in pod.get("status", {}).get("conditions") or () if item["type"] == kind), {})
+
+
 def exit_status(pod: Pod) -> tuple[int, str] | None:
-    """Returns the slurm-ft container's exit code and a description, or None if the pod has not finished."""
+    """Returns the slurm-ft container's exit code and a description, or None if it has not exited.
+
+    The pod's phase is only the fallback, because it stays Running for as long as a sidecar runs.
+    """
     status = pod.get("status", {})
-    if status.get("phase") not in ("Succeeded", "Failed"):
-        return None
-    where = f" on {node}" if (node := pod.get("spec", {}).get("nodeName")) else ""
+    where = f" on {node}" if (node := node_of(pod)) else ""
     name = f"pod {pod['metadata']['name']}{where}"
-    containers = status.get("containerStatuses") or [{}]
-    main = next((container for container in containers if container.get("name") == APP_NAME), containers[0])
-    if ended := main.get("state", {}).get("terminated"):
+    if ended := _terminated(pod):
         code, reason = int(ended.get("exitCode", 1)), ended.get("reason", "")
         why = "" if reason in ("", "Error", "Completed") else f" ({reason})"
         return code, f"{name} exited with code {code}{why}{_status_suffix(status)}"
+    if status.get("phase") not in ("Succeeded", "Failed"):
+        return None
     return (0 if status["phase"] == "Succeeded" else 1), f"{name} has ended{_status_suffix(status)}"
+
+
+def has_exit_code(pod: Pod) -> bool:
+    """Returns False if the slurm-ft container is running, or the pod ended without the kubelet reporting its exit."""
+    return bool(_terminated(pod))
+
+
+def _terminated(pod: Pod) -> Mapping[str, Any]:
+    containers = pod.get("status", {}).get("containerStatuses") or [{}]
+    main = next((container for container in containers if container.get("name") == APP_NAME), containers[0])
+    return main.get("state", {}).get("terminated") or {}
 
 
 def _status_suffix(status: Mapping[str, Any]) -> str:
@@ -93,7 +129,9 @@ def describe_refusal(status: int, message: str, action: str, namespace: str) -> 
             f"the quota of namespace {namespace} is full: {match[1] if match else detail}",
             f"`kubectl describe quota -n {namespace}` shows it",
         )
-    if status == 403:
+    if status == 403 and "failed quota" in message:
+        return f"the quota of namespace {namespace} rejects the pod: {detail}", "pass --cpus-per-node and --mem"
+    if status == 403 and " cannot " in message:  # RBAC's wording; admission plugins also answer with 403
         verb, _, kind = action.partition(" ")
         return (
             f"no permission to {action} in namespace {namespace}",

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import time
 from collections.abc import Callable, Mapping, Sequence
 
 from slurm_ft.errors import EXIT_LAUNCH
@@ -11,12 +13,14 @@ from slurm_ft.launch.base import Ended
 from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
 from slurm_ft.launch.kubernetes.manifests import Manifest
 from slurm_ft.launch.kubernetes.pods import RETRY_DELAY, PodCache
-from slurm_ft.launch.kubernetes.status import exit_status, pending_reason
+from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_unschedulable, node_of, pending_reason
 
 QUOTA_RETRY_DELAY = 10.0
 """Seconds before retrying a pod that the namespace's quota rejected."""
 DELETE_TIMEOUT = 5.0
 """Seconds to wait for deleted pods to exit before assuming that their node is lost."""
+EXCLUSION_TIMEOUT = 60.0
+"""Seconds that a pod may be unschedulable before the run's excluded nodes get another try."""
 
 
 class KubernetesStep:
@@ -25,8 +29,17 @@ class KubernetesStep:
     pid = 0
 
     def __init__(
-        self, api: Api, pods: PodCache, manifests: Sequence[Manifest], note: Callable[[str], None], new: bool
+        self,
+        api: Api,
+        pods: PodCache,
+        manifests: Sequence[Manifest],
+        note: Callable[[str], None],
+        new: bool,
+        on_no_room: Callable[[], None] | None = None,
     ) -> None:
+        """If `on_no_room` is given, it is called and the job step ends when a pod stays unschedulable."""
+        self._on_no_room, self._unschedulable_since = on_no_room, math.inf
+        self._eviction: Ended | None = None
         self._api, self._pods, self._note = api, pods, note
         self._manifests = {str(manifest["metadata"]["name"]): manifest for manifest in manifests}
         self._changed = asyncio.Event()
@@ -42,12 +55,23 @@ class KubernetesStep:
         while ended is None:
             self._changed.clear()
             pods = {name: await self._pods.get(name) for name in self._manifests}
-            ended = step_result(pods, self._cancelled)
+            self._eviction = self._eviction or _eviction(pods)  # remembered, because the pod is about to disappear
+            ended = step_result(pods, self._cancelled) or self._check_room(pods)
             if ended is None:
                 self._report(next(filter(None, (pending_reason(pod) for pod in pods.values() if pod)), ""))
-                await self._changed.wait()
+                await self._pause(RETRY_DELAY if self._unschedulable_since < math.inf else None)
         await self._clean_up()
-        return ended
+        return self._eviction or ended
+
+    def _check_room(self, pods: Mapping[str, Manifest | None]) -> Ended | None:
+        if self._on_no_room is None or not any(pod and is_unschedulable(pod) for pod in pods.values()):
+            self._unschedulable_since = math.inf
+            return None
+        self._unschedulable_since = min(self._unschedulable_since, time.monotonic())
+        if time.monotonic() - self._unschedulable_since < EXCLUSION_TIMEOUT:
+            return None
+        self._on_no_room()
+        return Ended(None, "no other node has room, so the excluded nodes get another try", unanswered=True)
 
     async def terminate(self) -> None:
         self._cancelled = True
@@ -82,24 +106,30 @@ class KubernetesStep:
         for manifest in self._manifests.values():
             while not self._cancelled:
                 try:
-                    self._pods.record_created(await asyncio.to_thread(self._api.create, manifest))
+                    self._pods.record_created(await asyncio.to_thread(self._create, manifest))
                     break
                 except Busy as error:
                     self._report(error.message)
                     await self._pause(max(RETRY_DELAY, error.retry_after))
                 except Refused as error:
-                    if error.status == 409:  # an earlier request created the pod, but its response was lost
-                        existing = await asyncio.to_thread(self._api.get, "Pod", manifest["metadata"]["name"])
-                        if existing is not None:
-                            self._pods.record_created(existing)
-                        break
                     if not error.is_quota_exceeded:
                         return Ended(EXIT_LAUNCH, error.message)
                     self._report(error.message)
                     await self._pause(QUOTA_RETRY_DELAY)
         return Ended(None, "the job step was cancelled") if self._cancelled else None
 
-    async def _pause(self, seconds: float) -> None:
+    def _create(self, manifest: Manifest) -> Manifest:
+        """Creates a pod, or returns it if an earlier request created it but lost the response."""
+        try:
+            return self._api.create(manifest)
+        except Refused as error:
+            if error.status != 409:
+                raise
+            if existing := self._api.get("Pod", manifest["metadata"]["name"]):
+                return existing
+            raise Busy(error.message) from None
+
+    async def _pause(self, seconds: float | None) -> None:
         """Sleeps for `seconds`, or until a pod changes or the job step is killed."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._changed.wait(), seconds)
@@ -129,6 +159,13 @@ class KubernetesStep:
         for name in self._manifests:
             with contextlib.suppress(Busy, Refused):
                 await asyncio.to_thread(self._api.delete, "Pod", name, grace)
+
+
+def _eviction(pods: Mapping[str, Manifest | None]) -> Ended | None:
+    for name, pod in pods.items():
+        if pod and is_evicted(pod):
+            return Ended(None, f"pod {name} was evicted from {node_of(pod)}", evicted=True, node=node_of(pod))
+    return None
 
 
 def step_result(pods: Mapping[str, Manifest | None], cancelled: bool) -> Ended | None:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+from slurm_ft.launch.kubernetes.affinity import PREFERRED, REQUIRED
+
 SCHEMA: dict[str, Any] = {
     "metadata": {"labels": {}},
     "spec": {
-        "volumes": [{}],
+        "volumes": [{"emptyDir": {}}],
         "tolerations": [{}],
-        "containers": [{"env": [{}], "volumeMounts": [{}], "resources": {"limits": {}}}],
+        "affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [{"matchFields": [{}]}]}, PREFERRED: [{}]}},
+        "initContainers": [{"resources": {"limits": {}, "requests": {}}}],
+        "containers": [{"env": [{}], "volumeMounts": [{}], "resources": {"limits": {}, "requests": {}}}],
     },
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
 import os
 import re
@@ -22,9 +23,15 @@ from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError, UsageError
 from slurm_ft.launch.base import Ended, StepRequest
 from slurm_ft.launch.kubernetes import pods
+from slurm_ft.launch.kubernetes.affinity import REQUIRED, exclude_nodes
 from slurm_ft.launch.kubernetes.api import Api, Busy, default_namespace
+from slurm_ft.launch.kubernetes.head_pod import replacement_pod
 from slurm_ft.launch.kubernetes.launcher import pod_names
 from slurm_ft.launch.kubernetes.manifests import (
+    HEAD_FILE,
+    JOB_UID,
+    NODE_NAME,
+    SECRET_UID,
     Manifest,
     PodOptions,
     agent_pod,
@@ -32,11 +39,13 @@ from slurm_ft.launch.kubernetes.manifests import (
     head_job,
     memory_quantity,
     parse_volume,
+    rbac_manifests,
     step_pod,
 )
 from slurm_ft.launch.kubernetes.pods import PodCache
 from slurm_ft.launch.kubernetes.status import describe_refusal, exit_status, pending_reason
 from slurm_ft.launch.kubernetes.step import KubernetesStep, step_result
+from slurm_ft.lease import Claim
 from slurm_ft.paths import RunPaths
 from slurm_ft.submit.kubernetes_job import follow, prepare, read_template, submit
 from tests.kubernetes_api import PODS, KubernetesApi
@@ -51,8 +60,10 @@ RELEASES = ("1.31", "1.34", "1.37")
 def test_every_manifest_is_valid(release: str) -> None:
     validate = pytest.importorskip("kubernetes_validate").validate
     request = prepare(SPEC, OPTIONS, "runs", None)
-    job = {"name": request.run, "uid": "0b4c"}
+    job = {JOB_UID: "0b4c", SECRET_UID: "77aa"}
     pod = step_pod(agent_pod(OPTIONS, request.run, "slurm-ft"), "llama-r0-s1", "sft-r0-s1", "pod0", ["agent"], job)
+    exclude_nodes(pod, {"gpu1", "gpu2"})
+    assert [owner["kind"] for owner in pod["metadata"]["ownerReferences"] if owner.get("controller")] == ["Secret"]
     for manifest in [*request.manifests("team"), pod]:
         validate(manifest, release, strict=True)
 
@@ -82,8 +93,14 @@ def test_pod_combines_template_and_options() -> None:
 
 
 def test_a_head_needs_no_gpu_and_a_finished_run_ends_its_job() -> None:
-    job = head_job(OPTIONS, "llama-1", "slurm-ft", ["head"])
-    assert "resources" not in container(job["spec"]["template"])
+    gpus = {"resources": {"limits": {"nvidia.com/gpu": 8, "rdma/ib": 1}}}
+    template = json.loads(json.dumps({"spec": {"containers": [gpus, {"name": "exporter"}], "initContainers": [gpus]}}))
+    job = head_job(replace(OPTIONS, template=template, head_memory="2Gi"), "llama-1", "slurm-ft", ["head"])
+    spec = job["spec"]["template"]["spec"]
+    assert [item["resources"] for item in spec["containers"] + spec["initContainers"]] == [
+        {"requests": {"cpu": "252m", "memory": "2Gi"}, "limits": {"cpu": "2", "memory": "2Gi"}},
+        {"limits": {}},
+    ]
     rule = job["spec"]["podFailurePolicy"]["rules"][0]
     assert rule["action"] == "FailJob" and rule["onExitCodes"]["values"] == [137, 143]
 
@@ -173,7 +190,8 @@ def test_pending_reason(pod: Manifest, expected: str) -> None:
 
 def test_exit_status() -> None:
     assert exit_status(_pod(phase="Running")) is None
-    assert exit_status(_exited(0)) == (0, "pod p on gpu7 exited with code 0")
+    with_sidecar = _pod(phase="Running", containerStatuses=_exited(0)["status"]["containerStatuses"])
+    assert exit_status(_exited(0)) == exit_status(with_sidecar) == (0, "pod p on gpu7 exited with code 0")
     assert exit_status(_exited(137, reason="OOMKilled")) == (137, "pod p on gpu7 exited with code 137 (OOMKilled)")
     evicted = _pod(phase="Failed", reason="Evicted", message="The node was low on resource: memory.")
     assert exit_status(evicted) == (1, "pod p on gpu7 has ended: Evicted: The node was low on resource: memory.")
@@ -432,3 +450,60 @@ def test_missing_namespace_gets_a_hint(cluster: KubernetesApi) -> None:
     with pytest.raises(UsageError) as caught:
         submit(prepare(SPEC, OPTIONS, "runs", None), Api("nowhere"))
     assert caught.value.hint == "check that the namespace `nowhere` exists"
+
+
+def test_quota_conflict_is_retried(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    message = 'Operation cannot be fulfilled on resourcequotas "q": the object has been modified'
+    conflicts, post = [(409, {}, {"reason": "Conflict", "message": message})] * 3, cluster._post
+    monkeypatch.setattr(cluster, "_post", lambda *request: conflicts.pop() if conflicts else post(*request))
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.api.CONFLICT_DELAYS", (0.0,))
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.RETRY_DELAY", 0.01)
+
+    async def scenario() -> None:
+        result = asyncio.ensure_future(_step("a").wait())
+        await until(lambda: cluster.objects or result.done())
+        cluster.become("a", "succeeded")
+        assert (await result).code == 0
+
+    run(scenario())
+
+
+def test_step_without_room_gives_up_its_exclusions(cluster: KubernetesApi, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.EXCLUSION_TIMEOUT", 0.02)
+    monkeypatch.setattr("slurm_ft.launch.kubernetes.step.RETRY_DELAY", 0.01)
+
+    async def scenario() -> None:
+        api, relaxed = Api(), asyncio.Event()
+        step = KubernetesStep(api, PodCache(api, ""), [_manifest("a")], print, True, relaxed.set)
+        await until(lambda: cluster.objects)
+        cluster.become("a", "unschedulable")
+        assert (await step.wait()).unanswered and relaxed.is_set() and not cluster.objects
+
+    run(scenario())
+
+
+def test_exclusion_applies_to_every_alternative_of_the_template() -> None:
+    terms: list[Manifest] = [{"matchExpressions": ["zone a"]}, {"matchExpressions": ["zone b"]}]
+    exclude_nodes({"spec": {"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": terms}}}}}, ["gpu1"])
+    exclusion = {"key": "metadata.name", "operator": "NotIn", "values": ["gpu1"]}
+    assert [term["matchFields"] for term in terms] == [[exclusion], [exclusion]]
+
+
+def test_replacement_head_has_the_same_literal_arguments() -> None:
+    request = prepare(SPEC, OPTIONS, "runs", "/runs/$(HOME)$$", tail="0/1", verbose=True)
+    template = json.loads(base64.b64decode(request.secret["data"][HEAD_FILE]))
+    pod = replacement_pod(template, Claim(2, "pod0", job_id=request.run), {NODE_NAME: "gpu1"})
+    expected = ["/runs/$$(HOME)$$$$", request.run, "0/1", "--verbose"]
+    assert container(request.job["spec"]["template"])["command"][-4:] == container(pod)["command"][-5:-1] == expected
+
+
+def test_secret_is_below_the_size_limit() -> None:
+    files = prepare(SPEC, OPTIONS, "runs", None).secret["data"].values()
+    assert sum(len(base64.b64decode(text)) for text in files) < 2**20 - 30_000, "leave room for a pod template"
+
+
+def test_role_of_an_earlier_release_is_extended(cluster: KubernetesApi) -> None:
+    api, role = Api(), rbac_manifests("default")[1]
+    api.create({**role, "rules": role["rules"][:2]})
+    submit(prepare(SPEC, OPTIONS, "runs", None), api)
+    assert api.get("Role", "slurm-ft")["rules"] == role["rules"]

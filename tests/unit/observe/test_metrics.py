@@ -51,6 +51,7 @@ def test_metrics_of_a_recovered_run(tmp_path: Path) -> None:
     assert (actual["training_step",], actual["training_loss",], actual["committed_steps_total",]) == (20, 3.0, 20)
     assert actual["training_tokens_total",] == 3 * 20 * 1024
     assert actual["incidents_total", "SIGKILL"] == actual["restarts_total", "in place"] == 1
+    assert actual["incidents_total", "SIGSEGV"] == actual["incidents_total", "hang"] == 0
     assert actual["restarts_total", "by step"] == actual["restarts_total", "spare"] == 0
     assert actual["recovery_seconds_count",] == actual["recovery_seconds_bucket", "5.0"] == 1
     assert actual["recovery_seconds_bucket", "2.0"] == 0 and 2 < actual["recovery_seconds_sum",] < 5
@@ -217,7 +218,7 @@ def test_dashboard_queries_only_exported_metrics() -> None:
     parts = {re.sub(r"_(bucket|sum|count)$", "", name) if name not in METRICS else name for name in queried}
     assert parts <= METRICS.keys()
     unseen = METRICS.keys() - parts
-    assert unseen == {"slurm_ft_run_info", "slurm_ft_committed_steps_total"}, "the first one fills the list of runs"
+    assert unseen == {"slurm_ft_committed_steps_total"}
     assert {item["name"] for item in DASHBOARD["templating"]["list"]} == {"datasource", "run"}
     assert all(panel["datasource"]["uid"] == "${datasource}" for panel in DASHBOARD["panels"] if "targets" in panel)
 
@@ -299,3 +300,19 @@ def test_prometheus_evaluates_all_dashboard_queries(tmp_path: Path, endpoint: st
     finally:
         server.terminate()
         server.wait(30)
+
+
+def test_incident_panel_shows_the_first_failure_of_any_cause(tmp_path: Path) -> None:
+    (expression,) = (item for item in EXPRESSIONS if "incidents_total" in item)
+    causes = {"SIGKILL": "0x7 1", "exit 42": "_x8 1", "hang": "0x8", "SIGBUS": "3x8"}
+    series = {f'slurm_ft_incidents_total{{run="r",cause="{cause}"}}': counts for cause, counts in causes.items()}
+    series['slurm_ft_run_info{run="r"}'] = "1x8"
+    query = {
+        "expr": f"count by (cause) (({for_run(expression, 'r')}) > 0)",
+        "eval_time": "2m",
+        "exp_samples": [{"labels": f'{{cause="{cause}"}}', "value": 1} for cause in ("SIGKILL", "exit 42")],
+    }
+    inputs = [{"series": name, "values": counts} for name, counts in series.items()]
+    test = {"interval": "15s", "input_series": inputs, "promql_expr_test": [query]}
+    (tmp_path / "test.yml").write_text(json.dumps({"tests": [test]}))
+    subprocess.run([program("promtool"), "test", "rules", tmp_path / "test.yml"], check=True, timeout=60)

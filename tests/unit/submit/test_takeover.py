@@ -130,7 +130,7 @@ def history(*, commits: bool = True) -> list[Event]:
 def test_failover_is_an_incident_with_a_timeline() -> None:
     ledger = Ledger(history())
     (incident,) = ledger.incidents.all
-    assert (incident.replica, incident.label, incident.what) == (HEAD, "head", "the head node node1 was lost")
+    assert (incident.replica, incident.label, incident.what) == (HEAD, "head", "the head on node1 was lost")
     assert incident.failed == 100.0
     assert incident.stages == {"detected": 10.0, "head": 10.5, "controller": 12.0, "adopted": 12.5, "committed": 13.0}
     assert incident.outcome == "healed"

@@ -1,0 +1,139 @@
+"""Keeps a run in step with Kubernetes: records each pod's node, and responds to evictions and a suspended Job."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.stopping import Stopper
+from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.state import STEP_EXISTS, Replica, State
+from slurm_ft.errors import EXIT_TRY_AGAIN
+from slurm_ft.launch.base import StandbyRequest, StepRequest
+from slurm_ft.launch.kubernetes.api import Busy, Refused
+from slurm_ft.launch.kubernetes.launcher import KubernetesLauncher, pod_names
+from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, MAY_EXIT, STEP, Manifest
+from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_suspended, node_of
+from slurm_ft.paths import RunPaths
+
+POD_INTERVAL = 0.25
+"""Seconds between scans of the pod cache, which need no API request."""
+JOB_INTERVAL = 2.0
+REFUSED_INTERVAL = 600.0
+
+
+class KubernetesWatch:
+    """A service of the controller whose lease has the number `epoch`."""
+
+    def __init__(
+        self,
+        paths: RunPaths,
+        spec: RunSpec,
+        launcher: KubernetesLauncher,
+        supervisor: Supervisor,
+        stopper: Stopper,
+        epoch: int,
+    ) -> None:
+        self._paths, self._spec, self._launcher, self._api = paths, spec, launcher, launcher.api
+        self._supervisor, self._stopper, self._epoch = supervisor, stopper, epoch
+        self._saved_for: set[str] = set()  # evicted pods for which a checkpoint was requested
+
+    async def run(self) -> None:
+        await asyncio.gather(self._watch_job(), self._watch_pods())
+
+    def avoided_nodes(self) -> frozenset[str]:
+        """Returns the nodes that new pods must stay off.
+
+        This includes nodes that have just gone silent, because the scheduler uses a dead node for another minute.
+        """
+        state = self._supervisor.state
+        silent = (host for r in state.replicas if r.failure and not r.failure.launch for host in r.suspects)
+        return state.bad_nodes | {state.nodes[host] for host in (*state.lost, *silent) if host in state.nodes}
+
+    def is_usable(self, standby: StandbyRequest) -> bool:
+        """Returns False for a standby that is being deleted, or whose node was found bad after it started."""
+        pod = self._launcher.pods.current.get(pod_names(self._launcher.run, standby)[standby.host])
+        return pod is not None and not _is_terminating(pod) and node_of(pod) not in self.avoided_nodes()
+
+    async def _watch_job(self) -> None:
+        while not self._supervisor.state.stop:
+            try:
+                if is_suspended(await asyncio.to_thread(self._api.get, "Job", self._launcher.run)):
+                    self._stopper.stop("the Job was suspended", EXIT_TRY_AGAIN)
+            except Busy as error:
+                await asyncio.sleep(error.retry_after)
+            except Refused as error:
+                self._supervisor.note(f"suspending the Job will not stop this run: {error.message}; {error.hint}")
+                await asyncio.sleep(REFUSED_INTERVAL)
+            await asyncio.sleep(JOB_INTERVAL)
+
+    async def _watch_pods(self) -> None:
+        while True:
+            with contextlib.suppress(Busy, Refused):  # the next scan repeats the request
+                await self.scan()
+            await asyncio.sleep(POD_INTERVAL)
+
+    async def scan(self) -> None:
+        """Records new placements, deletes obsolete pods, and releases evicted ones."""
+        pods, owners, avoided = dict(self._launcher.pods.current), self._owners(), self.avoided_nodes()
+        obsolete = [name for name, pod in pods.items() if name not in owners and self._is_obsolete(pod, avoided)]
+        for name, pod in pods.items():
+            host, node, state = pod["metadata"]["labels"].get(HOST), node_of(pod), self._supervisor.state
+            is_spare = _is_standby(pod) and host in state.spares and not _is_terminating(pod) and name not in obsolete
+            if node and (name in owners or is_spare) and state.nodes.get(host) != node:
+                self._supervisor.record(Kind.HOST_PLACED, host=host, node=node, pod=name)
+        evicted = {name: pod for name, pod in pods.items() if is_evicted(pod)}
+        released = self._prepare_evictions(evicted, owners) if evicted else []
+        for name in obsolete:
+            await asyncio.to_thread(self._api.delete, "Pod", name, 1)
+        for name in released:
+            await asyncio.to_thread(self._api.patch, "Pod", name, {"metadata": {"labels": {MAY_EXIT: "true"}}})
+
+    def _owners(self) -> dict[str, Replica]:
+        """Maps the pods of the current job steps to their replicas."""
+        return {
+            name: r
+            for r in self._supervisor.state.replicas
+            if r.state in STEP_EXISTS
+            for name in pod_names(
+                self._launcher.run, StepRequest(self._paths, r.id, r.step, r.hosts, r.step_name)
+            ).values()
+        }
+
+    def _is_obsolete(self, pod: Manifest, avoided: frozenset[str]) -> bool:
+        """Returns True for a head that has lost the lease, and for a standby that no replica will use."""
+        labels = pod["metadata"]["labels"]
+        if _is_terminating(pod) or exit_status(pod) is not None:
+            return False
+        if EPOCH in labels:
+            return int(labels[EPOCH]) < self._epoch
+        if not _is_standby(pod):
+            return False
+        # A standby that was not ready in time holds the GPUs that the replica's own pod needs.
+        launched = (host for r in self._supervisor.state.replicas if r.state in STEP_EXISTS for host in r.hosts)
+        return node_of(pod) in avoided or (self._spec.replica.standby != "all" and labels[HOST] in launched)
+
+    def _prepare_evictions(self, evicted: Mapping[str, Manifest], owners: Mapping[str, Replica]) -> list[str]:
+        """Requests a checkpoint if no peer could heal the evicted replicas. Returns the pods that may exit now."""
+        state, program = self._supervisor.state, self._spec.replica
+        waiting = [name for name, pod in evicted.items() if MAY_EXIT not in pod["metadata"]["labels"]]
+        affected = {owners[name].id for name in evicted if name in owners}
+        has_donor = state.collective and any(r.state is State.TRAINING and r.id not in affected for r in state.replicas)
+        # A program that exits after its save signal would appear to have finished.
+        can_save = not program.save_signal or program.periodic_signal
+        training = {name for name in waiting if name in owners and owners[name].state is State.TRAINING}
+        if can_save and not has_donor and (new := training - self._saved_for):
+            self._saved_for |= new
+            self._stopper.save(f"pod {min(new)} is being evicted", self._spec.policy.save_within)
+        return [name for name in waiting if name not in training or self._supervisor.state.save is None]
+
+
+def _is_standby(pod: Manifest) -> bool:
+    return str(pod["metadata"]["labels"].get(STEP, "")).startswith(StandbyRequest.PREFIX)
+
+
+def _is_terminating(pod: Manifest) -> bool:
+    return "deletionTimestamp" in pod["metadata"]

@@ -1,0 +1,119 @@
+"""What the controller does about the nodes, evictions and leftover pods of a run on Kubernetes."""
+
+import asyncio
+import itertools
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from slurm_ft.controller.kubernetes import KubernetesWatch
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.save_requests import save_request
+from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import ReplicaSpec, RunSpec
+from slurm_ft.core.state import State
+from slurm_ft.launch.base import StandbyRequest
+from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, STEP
+from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.report import incident_lines
+from slurm_ft.paths import RunPaths
+
+PATHS = RunPaths("/runs/a")
+EVICTED = {"conditions": [{"type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI"}]}
+
+
+class Run:
+    """Two training replicas, on gpu0 and gpu1, and the spare pod2."""
+
+    def __init__(self):
+        spec, self.events, self.pods, self.api = RunSpec("a", ReplicaSpec(("x",))), [], {}, Mock()
+        effects = Mock(launch=lambda *_: (0, ""), hold=lambda: "")
+        self.supervisor = Supervisor(spec.policy, effects, self.events.append, itertools.count(1.0).__next__)
+        self.record = self.supervisor.record
+        launcher = SimpleNamespace(api=self.api, run="a", pods=SimpleNamespace(current=self.pods))
+        self.watch = KubernetesWatch(PATHS, spec, launcher, self.supervisor, self, epoch=3)
+        self.record(Kind.RUN_STARTED, replicas=[["pod0"], ["pod1"]], spares=["pod2"], ranks_per_host=1)
+        for replica in range(2):
+            self.train(replica, f"gpu{replica}")
+
+    def save(self, why, timeout):
+        self.record(Kind.SAVE_REQUESTED, **save_request(self.supervisor.state, why, timeout))
+
+    def add_pod(self, name, host, node, **labels):
+        metadata = {"name": f"a-{name}", "labels": {STEP: f"sft-{name}", HOST: host, **labels}}
+        self.pods[f"a-{name}"] = {"metadata": metadata, "spec": {"nodeName": node}}
+        self.scan()
+
+    def train(self, replica, node):
+        self.supervisor.act()
+        current = self.supervisor.state.replicas[replica]
+        self.add_pod(f"r{replica}-s{current.step}", current.hosts[0], node)
+        self.record(Kind.AGENT_JOINED, replica, index=0, port=1)
+        self.supervisor.act()
+        self.record(Kind.PROGRESSED, replica)
+
+    def scan(self):
+        asyncio.run(self.watch.scan())
+
+    def names(self, verb):
+        return {call.args[1] for call in getattr(self.api, verb).call_args_list}
+
+
+def test_lost_node_is_named_and_avoided():
+    run = Run()
+    run.record(Kind.AGENT_LOST, 1, host="pod1", what="pod1 is silent")
+    assert run.watch.avoided_nodes() == {"gpu1"}
+    (incident,) = Ledger(run.events).incidents.all
+    assert (incident.host, incident.what) == ("gpu1", "pod1 (gpu1) is silent")
+    assert "gpu1" in "".join(incident_lines(incident, False))
+
+
+def test_straggler_is_named_and_its_standby_is_not_used():
+    run, standby = Run(), StandbyRequest(PATHS, "pod2", "x")
+    run.add_pod("spare-x", "pod2", "gpu1")
+    assert run.watch.is_usable(standby) and not run.names("delete")
+    run.record(Kind.HOST_SLOW, host="pod1", what="slow")
+    run.record(Kind.STEP_ENDING, 1, then="PENDING", why="slow")
+    run.record(Kind.STEP_EXITED, 1)
+    run.record(Kind.HOST_REPLACED, 1, bad="pod1", spare="pod2")
+    run.scan()
+    assert not run.watch.is_usable(standby) and run.names("delete") == {"a-spare-x"}
+    assert [(item.cause, item.host) for item in Ledger(run.events).incidents.all] == [("slow host", "gpu1")]
+
+
+def test_bad_node_stays_avoided_after_its_pod_has_moved():
+    run = Run()
+    run.record(Kind.HOST_UNFIT, host="pod0", what="no GPU")
+    run.record(Kind.STEP_EXITED, 0)
+    run.train(0, "gpu7")
+    assert run.watch.avoided_nodes() == run.supervisor.state.bad_nodes == {"gpu0"}
+
+
+@pytest.mark.parametrize("has_peer", [True, False])
+def test_eviction_waits_for_a_checkpoint_unless_a_peer_has_the_state(has_peer):
+    run = Run()
+    if has_peer:
+        run.record(Kind.QUORUM, 0)
+    run.pods["a-r0-s1"]["status"] = EVICTED
+    run.scan()
+    assert bool(run.names("patch")) == (run.supervisor.state.save is None) == has_peer
+    run.record(Kind.SAVE_ENDED)
+    run.scan()
+    assert run.names("patch") == {"a-r0-s1"}
+
+
+def test_rolling_drain_costs_no_restart_budget():
+    run = Run()
+    for number in range(16):
+        run.record(Kind.STEP_EXITED, 0, evicted=True, node=f"old{number}")
+        run.train(0, f"new{number}")
+    assert run.supervisor.state.replicas[0].state is State.TRAINING and run.supervisor.state.spares == ("pod2",)
+    assert Ledger(run.events).incidents.all[-1].host == "old15"
+
+
+def test_heads_of_earlier_epochs_are_deleted():
+    run = Run()
+    for epoch in "234":
+        run.add_pod(f"head-{epoch}", "pod0", "gpu5", **{EPOCH: epoch})
+    assert run.names("delete") == {"a-head-2"} and run.supervisor.state.nodes["pod0"] == "gpu0"

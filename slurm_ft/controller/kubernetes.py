@@ -127,7 +127,9 @@ class KubernetesWatch:
         training = {name for name in waiting if name in owners and owners[name].state is State.TRAINING}
         if can_save and not has_donor and (new := training - self._saved_for):
             self._saved_for |= new
-            self._stopper.save(f"pod {min(new)} is being evicted", self._spec.policy.save_within)
+            grace = evicted[min(new)]["spec"].get("terminationGracePeriodSeconds", 0)
+            timeout = max(self._spec.policy.save_within, grace - self._spec.policy.stop_grace)
+            self._stopper.save(f"pod {min(new)} is being evicted", timeout)
         return [name for name in waiting if name not in training or self._supervisor.state.save is None]
 
 

@@ -44,6 +44,8 @@ POD_FILE, HEAD_FILE, SPEC_FILE, PACKAGE_FILE, REQUIREMENTS_FILE = (
 KILLED_EXIT_CODES = (137, 143)
 """Exit codes of a killed or evicted head, which the Job replaces. Any other exit code ends the Job."""
 BASIC_RESOURCES = ("cpu", "memory", "ephemeral-storage")
+LONG_GRACE = 1800
+"""Seconds that cover the wait for a sync step and the checkpoint of a large model."""
 BACKOFF_LIMIT = 1_000
 MAX_NAME_LENGTH = 35
 """How many characters of a run's name go into pod names, which are limited to 63."""
@@ -53,7 +55,7 @@ MAX_NAME_LENGTH = 35
 class PodOptions:
     """The user's choices for pods: image, (claim, mount path) pairs, resource limits and pod template.
 
-    `grace` is the seconds between SIGTERM and SIGKILL, and `hosts` the number of agent pods that the head supervises.
+    `grace` is the shortest grace period in seconds, and `hosts` the number of agent pods that the head supervises.
     """
 
     image: str = ""
@@ -103,8 +105,7 @@ def base_pod(options: PodOptions, run: str, account: str) -> Manifest:
     if spec.get("shareProcessNamespace"):
         raise UsageError("the pod template sets shareProcessNamespace", "remove it: slurm-ft must run as PID 1")
     spec |= {"restartPolicy": "Never", "enableServiceLinks": False}
-    grace = spec.get("terminationGracePeriodSeconds")
-    spec["terminationGracePeriodSeconds"] = max(options.grace, grace if isinstance(grace, int) else 0)
+    spec["terminationGracePeriodSeconds"] = _grace_period(spec, options.grace)
     spec |= {"serviceAccountName": account, "automountServiceAccountToken": True}
     main = container(pod)
     if options.image:
@@ -122,6 +123,17 @@ def base_pod(options: PodOptions, run: str, account: str) -> Manifest:
     if level := os.environ.get(env.LOG_LEVEL):  # pods do not inherit the environment
         _set_default_env(main, env.LOG_LEVEL, {"value": literal(level)})
     return pod
+
+
+def _grace_period(spec: Manifest, minimum: int) -> int:
+    """Returns the seconds between SIGTERM and SIGKILL.
+
+    slurm-ft exits as soon as it has saved, so a long period costs nothing, unless a sidecar ignores SIGTERM.
+    """
+    native_sidecars = any(item.get("restartPolicy") == "Always" for item in spec.get("initContainers", ()))
+    default = 0 if native_sidecars or len(spec.get("containers") or ()) > 1 else LONG_GRACE
+    given = spec.get("terminationGracePeriodSeconds")
+    return max(minimum, given if isinstance(given, int) else default)
 
 
 def literal(text: str) -> str:

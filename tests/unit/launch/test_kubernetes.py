@@ -507,3 +507,11 @@ def test_role_of_an_earlier_release_is_extended(cluster: KubernetesApi) -> None:
     api.create({**role, "rules": role["rules"][:2]})
     submit(prepare(SPEC, OPTIONS, "runs", None), api)
     assert api.get("Role", "slurm-ft")["rules"] == role["rules"]
+
+
+@pytest.mark.parametrize(
+    ("spec", "seconds"), [({}, 1800), ({"containers": [{}, {}]}, 120), ({"terminationGracePeriodSeconds": 600}, 600)]
+)
+def test_grace_period(spec: Manifest, seconds: int) -> None:
+    pod = agent_pod(replace(OPTIONS, template={"spec": spec}), "a", "slurm-ft")
+    assert pod["spec"]["terminationGracePeriodSeconds"] == seconds

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
+import time
 from collections.abc import Mapping
 
 from slurm_ft.controller.loop import Supervisor
@@ -39,7 +41,7 @@ class KubernetesWatch:
     ) -> None:
         self._paths, self._spec, self._launcher, self._api = paths, spec, launcher, launcher.api
         self._supervisor, self._stopper, self._epoch = supervisor, stopper, epoch
-        self._saved_for: set[str] = set()  # evicted pods for which a checkpoint was requested
+        self._saved_for: dict[str, float] = {}  # when a checkpoint was requested for each evicted pod
 
     async def run(self) -> None:
         await asyncio.gather(self._watch_job(), self._watch_pods())
@@ -125,12 +127,18 @@ class KubernetesWatch:
         # A program that exits after its save signal would appear to have finished.
         can_save = not program.save_signal or program.periodic_signal
         training = {name for name in waiting if name in owners and owners[name].state is State.TRAINING}
-        if can_save and not has_donor and (new := training - self._saved_for):
-            self._saved_for |= new
+        if can_save and not has_donor and (new := training - self._saved_for.keys()):
+            self._saved_for |= dict.fromkeys(new, time.monotonic())
             grace = evicted[min(new)]["spec"].get("terminationGracePeriodSeconds", 0)
             timeout = max(self._spec.policy.save_within, grace - self._spec.policy.stop_grace)
             self._stopper.save(f"pod {min(new)} is being evicted", timeout)
-        return [name for name in waiting if name not in training or self._supervisor.state.save is None]
+        return [name for name in waiting if name not in training or not self._is_saving(name, owners[name])]
+
+    def _is_saving(self, pod: str, replica: Replica) -> bool:
+        """A program that saves on a signal cannot confirm its checkpoint, so it gets all of `save_within`."""
+        state, waited = self._supervisor.state, time.monotonic() - self._saved_for.get(pod, -math.inf)
+        unconfirmed = bool(self._spec.replica.save_signal) and waited < self._spec.policy.save_within
+        return unconfirmed or state.save is not None or state.is_writing(replica)
 
 
 def _is_standby(pod: Manifest) -> bool:

@@ -265,7 +265,7 @@ def follow(api: Api, run: str, show: Callable[[str], None], warn: Callable[[str]
                 if message := pending_reason(pod):
                     warn_once(message)
                 elif pod["status"].get("phase", "Pending") != "Pending":
-                    _show_log(api, pod["metadata"]["name"], shown, show)
+                    _show_log(api, pod, shown, show)
             if is_suspended(job):
                 warn_once(f"the Job {run} is suspended; the run continues when it is resumed")
             elif not pods:
@@ -301,13 +301,17 @@ def _head_creation_error(api: Api, run: str) -> str:
     return ""
 
 
-def _show_log(api: Api, pod: str, shown: dict[str, int], show: Callable[[str], None]) -> None:
+def _show_log(api: Api, pod: Manifest, shown: dict[str, int], show: Callable[[str], None]) -> None:
     """Streams a pod's log until the pod exits, skipping the lines that were already shown."""
+    name = pod["metadata"]["name"]
     try:
-        for number, line in enumerate(api.log(pod, follow=True), 1):
-            if number > shown.get(pod, 0):
-                shown[pod] = number
+        for number, line in enumerate(api.log(name, follow=True), 1):
+            if number > shown.get(name, 0):
+                shown[name] = number
                 show(line.decode(errors="replace"))
+    except Busy:  # an earlier head on a lost node must not hide the current one
+        if "deletionTimestamp" not in pod["metadata"] and exit_status(pod) is None:
+            raise
     except FileNotFoundError:  # the pod has just been deleted
         return
     except Refused as error:

@@ -82,6 +82,7 @@ nav:
       - glossary.md
   - Design:
       - how-it-works.md
+      - healing.md
       - weights.md
       - performance.md
       - native.md

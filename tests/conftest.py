@@ -55,6 +55,7 @@ SLOW = (
     "cluster/test_training.py",
     "centre/",
     "local/test_bench.py",
+    "local/test_catch_up.py",
     "local/test_failover.py",
     "local/test_faults.py",
     "local/test_keeper.py",
@@ -72,7 +73,7 @@ SLOW = (
 
 GROUPS = {
     # These create bridges and remove stale ones, which is not safe concurrently.
-    "network": ("kubernetes/", "cluster/test_network.py", "cluster/test_keeper_copies.py"),
+    "network": ("kubernetes/", "cluster/test_network.py", "cluster/test_keeper_copies.py", "cluster/test_rehearsal.py"),
     "native": ("native/",),
     "centre": ("centre/",),
 }

@@ -25,6 +25,9 @@ SCENARIOS = [
     "a_donor_cannot_run_code_here",
     "damaged_skeletons_are_errors",
     "dtensors_arrive",
+    "moving_transfer_outlasts_the_timeout",
+    "heal_corrects_a_striped_prefetch",
+    "local_tensors_are_left_out",
 ]
 THROUGH_STAGES = [
     "any_state_arrives",

@@ -20,7 +20,7 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from slurm_ft.train.transport import PeerGone, PeerTransport, Refused, TransportError
+from slurm_ft.train.transport import Fetch, PeerGone, PeerTransport, Refused, TransportError
 from slurm_ft.train.transport import chunks as transport_chunks
 from slurm_ft.train.transport.chunks import ChunkedTensors, byte_view
 from slurm_ft.train.transport.skeleton import flatten, unflatten
@@ -276,6 +276,46 @@ def stale_chunks_are_fetched_again() -> None:
     donor = make(chunk_bytes=1000)
     donor.send_checkpoint([1], 4, big_state(4), LONG)
     assert same(receiver.recv_checkpoint(0, donor.metadata(), 4, LONG), big_state(4))
+
+
+def throttle(seconds: float) -> None:
+    take = Fetch._take_chunk
+    Fetch._take_chunk = lambda *arguments: (time.sleep(seconds), take(*arguments))
+
+
+def moving_transfer_outlasts_the_timeout() -> None:
+    donor = make(chunk_bytes=1000)
+    donor.send_checkpoint([1], 2, big_state(2), LONG)
+    throttle(0.25)  # 13 chunks
+    assert same(make(connections=1).recv_checkpoint(0, donor.metadata(), 2, timedelta(seconds=2)), big_state(2))
+
+
+def heal_corrects_a_striped_prefetch() -> None:
+    """One donor is dead, and another one holds other values."""
+    right, wrong, dead = (make(chunk_bytes=200) for _ in range(3))
+    right.offer("state", 2, big_state(2))
+    wrong.offer("state", 2, big_state(3))
+    dead.shutdown()
+    own = big_state(9)
+    receiver = make(into=lambda: own, connections=1)
+    throttle(0.04)
+    receiver.prefetch([donor.metadata() for donor in (right, wrong, dead)], "state", 2, own)
+    assert receiver.torn
+    differing = sum(4 * int((own["user"][name] != big_state(2)["user"][name]).sum()) for name in "wb")
+    right.send_checkpoint([1], 2, big_state(2), LONG)
+    assert same(receiver.recv_checkpoint(0, right.metadata(), 2, LONG), big_state(2))
+    assert 0 < receiver.bytes_received == differing < 12308 and not receiver.torn
+
+
+def local_tensors_are_left_out() -> None:
+    donor, sent, own = make(), big_state(2), big_state(9)
+    donor.local_tensors = lambda: [sent["user"]["w"]]
+    donor.send_checkpoint([1], 2, sent, LONG)
+    receiver = make(into=lambda: own)
+    receiver.has_local_state = True
+    expected = {"user": {"w": big_state(9)["user"]["w"], "b": sent["user"]["b"]}, "step": 2}
+    assert same(receiver.recv_checkpoint(0, donor.metadata(), 2, LONG), expected)
+    assert same(make().recv_checkpoint(0, donor.metadata(), 2, LONG), sent)
 
 
 class Cutter:

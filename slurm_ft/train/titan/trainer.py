@@ -425,7 +425,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         heals = self.heal_count()
         healed, self.heals_seen = heals > self.heals_seen, heals
         # After a heal, the step is the donor's, but the loss belongs to the replaced weights.
-        report(self.step, None if healed else self._last_loss, self._tokens(), "train")
+        report(self.step, None if healed or self._late else self._last_loss, self._tokens(), "train")
 
     def _sync_if_last(self) -> None:
         """Synchronizes early if the training steps or the data end inside an interval."""

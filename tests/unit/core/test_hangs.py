@@ -252,3 +252,8 @@ def test_rank_that_outlives_the_others_times_out() -> None:
     assert "exited with code 0" in message
     detector.started(0)
     assert list(detector.find(two, RunProgress(), 20.0 + late, 20.0 + late)) == []
+
+
+def test_replica_that_waits_for_the_next_quorum_does_not_hang() -> None:
+    times = {0: step_times(*STEADY), 1: step_times(*STEADY, *range(11, 50))}
+    assert hanging(times, frozenset({0, 1}), NOBODY, False, 50.0, hang_after=30.0, waiting=frozenset({0})) == {}

@@ -1,0 +1,45 @@
+"""The limit on a collective's time without progress, and the traffic that counts as progress."""
+
+import socket
+
+import pytest
+
+from slurm_ft.train.connections import bytes_moved, open_connections
+
+watchdog = pytest.importorskip("slurm_ft.train.watchdog")
+
+
+def test_limit_is_patient_until_the_first_commit_and_forgets_compilation():
+    limit = watchdog.StallLimit(60)
+    assert not limit.is_exceeded(500, step_seconds=0)
+    limit.on_vote(committed=True)
+    assert (limit.seconds(step_seconds=5), limit.seconds(step_seconds=30)) == (60, 90)
+
+
+def test_limit_grows_until_a_slow_collective_commits():
+    limit = watchdog.StallLimit(60)
+    limit.on_vote(committed=True)
+    assert limit.is_exceeded(61, step_seconds=1)
+    limit.on_vote(committed=False)
+    assert not limit.is_exceeded(100, step_seconds=1)
+    limit.on_vote(committed=True)
+    assert limit.seconds(step_seconds=1) == 300
+
+
+def test_one_hang_does_not_raise_the_limit_for_good():
+    limit = watchdog.StallLimit(60)
+    limit.on_vote(committed=True)
+    assert limit.is_exceeded(61, step_seconds=1)
+    limit.on_vote(committed=False)
+    limit.on_vote(committed=True)
+    assert limit.seconds(step_seconds=1) == 60
+
+
+def test_traffic_of_a_connection_is_counted():
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as sender:
+        with server.accept()[0] as receiver:
+            inodes = [inode for inode, descriptor in open_connections().items() if descriptor == receiver.fileno()]
+            before = bytes_moved(inodes)
+            sender.sendall(bytes(5000))
+            receiver.recv(5000, socket.MSG_WAITALL)
+            assert bytes_moved(inodes) - before == 5000

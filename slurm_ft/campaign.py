@@ -65,6 +65,7 @@ def run_campaign(
             if (remaining := fault.at - (clock() - start)) <= 0:
                 break
             wait(min(POLL_SECONDS, remaining))
+        ranks = max([ranks, *(replica.ranks for replica in watch.ledger.state.replicas)])  # a launcher may add ranks
         target = choose_target(fault, healthy_replicas(watch), ranks, hosts)
         if target is None:
             on_result(InjectionResult(fault, error="the last healthy replica is spared"))

@@ -17,6 +17,8 @@ JOB = "SLURM_FT_JOB"
 JOB_NAME = "SLURM_FT_JOB_NAME"
 BOOTSTRAP = "SLURM_FT_BOOTSTRAP"
 STEP = "SLURM_FT_STEP"
+TASK = "SLURM_FT_TASK"
+BASH_ENV = "SLURM_FT_BASH_ENV"
 MIN_REPLICAS = "SLURM_FT_MIN_REPLICAS"
 MAJORITY = "SLURM_FT_MAJORITY"
 KEEPER = "SLURM_FT_KEEPER"
@@ -95,6 +97,8 @@ VARIABLES = (
     Variable(HOST, "agent", "the node's name; identifies leftover processes, and is also set for health checks"),
     Variable(SOCKET, "agent", "the socket on which slurm_ft.train.progress reports to the agent"),
     Variable(BOOTSTRAP, "agent", "the rank bootstrap, for wrapper scripts: python $SLURM_FT_BOOTSTRAP x.py"),
+    Variable(TASK, "agent", "connects a launcher such as torchrun to the agent; unset it to run one unmodified"),
+    Variable(BASH_ENV, "agent", "your BASH_ENV, which slurm-ft's own startup file for wrapper scripts sources"),
     Variable(JOB, "agent", "the run's job ID, so the srun wrapper can detect jobs that a rank submits"),
     Variable(JOB_NAME, "launcher", "the original SLURM_JOB_NAME, which srun overwrites with the job step's name"),
     Variable(STEP, "launcher", "identifies the processes of a local job step for cleanup"),

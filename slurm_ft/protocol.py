@@ -127,6 +127,18 @@ class Transfer(_RankReport):
     address: str | None  # the rank's own
 
 
+class LauncherStarted(_Report):
+    """The user's launcher, such as torchrun, is starting a node's ranks."""
+
+    type: Literal["launcher"]
+    attempt: int
+    index: int
+    name: str
+    stage: int  # counts a script's successive launchers from 1; 0 if slurm-ft could not attach to it
+    ranks_per_host: int
+    warnings: list[str]
+
+
 class Stepped(_RankReport):
     """A rank's optimizer has started to step."""
 
@@ -231,7 +243,7 @@ class CheckpointReport(_Report):
 
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
-    | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer
+    | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 
@@ -477,6 +489,51 @@ class RankFault(TypedDict):
 
 
 RankCommand = Abort | RankSave | RankConfirmed | RankFault
+
+
+# --- Between an agent and the user's launcher -------------------------------------------------------------------------
+
+
+class LaunchRequest(TypedDict):
+    """A launcher wants to start `processes` ranks on its node. `task` is the rank whose command it is part of."""
+
+    type: Literal["launch"]
+    task: int
+    attempt: int
+    pid: int
+    name: str
+    processes: int
+    nodes: tuple[int, int]  # the fewest and the most that its options allow
+    ignored: list[str]
+
+
+class LaunchedRank(TypedDict):
+    rank: int
+    log: str
+    cpus: list[int]  # empty to inherit the launcher's
+    identity: dict[str, str]
+    defaults: dict[str, tuple[str, str]]  # variables to set to the second value if they still have the first
+
+
+class LaunchReply(TypedDict):
+    log: str  # the task's
+    ranks: list[LaunchedRank]
+
+
+class RankSpawned(TypedDict):
+    type: Literal["spawned"]
+    rank: int
+    pid: int
+
+
+class RankExited(TypedDict):
+    type: Literal["exited"]
+    rank: int
+    code: int
+    at: float
+
+
+LauncherPacket = LaunchRequest | RankSpawned | RankExited
 
 
 # --- Monarch workers, which use the same channel ---------------------------------------------------------------------

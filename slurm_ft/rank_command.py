@@ -2,17 +2,34 @@
 
 titan ARGS            runs the torchtitan adapter, `python -m slurm_ft.train.titan ARGS`
 python ... x.py       runs in the same interpreter, wrapped in train/bootstrap.py
-anything else         runs unchanged: it is supervised, but not instrumented
+anything else         runs unchanged, with a hook (agent/hook) that attaches to torchrun, accelerate and deepspeed
+
+This module needs only the standard library.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 BOOTSTRAP = str(Path(__file__).with_name("train") / "bootstrap.py")
 ZYGOTE = str(Path(__file__).with_name("agent") / "zygote.py")
+HOOK_DIR = str(Path(__file__).with_name("agent") / "hook")
+BASH_HOOK = f"{HOOK_DIR}/bash_env.sh"
+
+SUPPORTED_LAUNCHERS = frozenset({"torchrun", "accelerate", "deepspeed"})
+PER_NODE_LAUNCHERS = SUPPORTED_LAUNCHERS | {"composer"}
+"""Launchers that start only local processes, so running one on each node is valid."""
+MULTI_NODE_LAUNCHERS = frozenset({"srun", "mpirun", "mpiexec", "orterun"})
+
+LAUNCHER_MODULES = {
+    "torch.distributed.run": "torchrun",
+    "torch.distributed.launch": "torchrun",
+    "accelerate.commands.launch": "accelerate",
+    "deepspeed.launcher.runner": "deepspeed",
+    "composer.cli.launcher": "composer",
+}
 
 _PYTHON = re.compile(r"python(3(\.\d+)?)?t?")
 _FLAGS_WITH_VALUE = frozenset("WX")
@@ -63,10 +80,53 @@ def split_program_flag(command: Sequence[str]) -> tuple[str, ...]:
     return (*command[:index], *separated, *command[index + 1 :])
 
 
+def detect_launcher(command: Sequence[str]) -> str:
+    """Returns the name of the launcher that the command runs, or '' if it runs another program."""
+    name = Path(command[0]).name if command else ""
+    if is_python(name):
+        command = list(split_program_flag(command))
+        program = command[program_index(command) or len(command) :]
+        if program[:1] != ["-m"]:
+            return detect_launcher(program)  # as in `python /env/bin/torchrun`
+        module = "".join(program[1:2])
+        if module == "accelerate.commands.accelerate_cli":
+            return detect_launcher(["accelerate", *program[2:]])
+        return LAUNCHER_MODULES.get(module, "")
+    if name == "accelerate" and list(command[1:2]) != ["launch"]:
+        return ""
+    name = {"accelerate-launch": "accelerate", "ds": "deepspeed"}.get(name, name)
+    return name if name in PER_NODE_LAUNCHERS | MULTI_NODE_LAUNCHERS else ""
+
+
+def needs_launcher_hook(command: Sequence[str]) -> bool:
+    """Returns whether the command is a launcher, or a program such as a shell that may start one."""
+    return command[0] != "titan" and (not is_python(command[0]) or detect_launcher(command) in SUPPORTED_LAUNCHERS)
+
+
+def with_launcher_hook(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the environment with the variables that make Python and bash load the hook."""
+    result = {**environ, "PYTHONPATH": ":".join(filter(None, [HOOK_DIR, environ.get("PYTHONPATH")]))}
+    if environ.get("BASH_ENV", BASH_HOOK) != BASH_HOOK:
+        result["SLURM_FT_BASH_ENV"] = environ["BASH_ENV"]
+    return {**result, "BASH_ENV": BASH_HOOK}
+
+
+def without_launcher_hook(environ: Mapping[str, str]) -> dict[str, str]:
+    """Undoes `with_launcher_hook`, keeping what a wrapper script has changed since."""
+    result = {name: value for name, value in environ.items() if name not in ("SLURM_FT_TASK", "PYTHONPATH")}
+    if paths := [path for path in environ.get("PYTHONPATH", HOOK_DIR).split(":") if path != HOOK_DIR]:
+        result["PYTHONPATH"] = ":".join(paths)
+    if result.get("BASH_ENV") == BASH_HOOK:
+        del result["BASH_ENV"]
+    if "SLURM_FT_BASH_ENV" in result:
+        result.setdefault("BASH_ENV", result.pop("SLURM_FT_BASH_ENV"))
+    return result
+
+
 def rank_argv(command: Sequence[str], python: str, bootstrap: str = BOOTSTRAP) -> tuple[str, ...]:
     """Returns the argv of a rank. `python` is the interpreter to use for `titan`."""
     command = split_program_flag(expand_titan(command, python))
-    index = program_index(command) if is_python(command[0]) else None
+    index = None if needs_launcher_hook(command) else program_index(command)
     if index is None:
         return tuple(command)
     return (*command[:index], bootstrap, *command[index:])

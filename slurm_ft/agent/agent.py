@@ -11,23 +11,25 @@ import asyncio
 import contextlib
 import os
 import signal
+import socket
 import sys
 import time
 from collections.abc import Coroutine
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from slurm_ft import env
 from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.checkpoints import HostWrites
 from slurm_ft.agent.failover import HeadFailover
+from slurm_ft.agent.launched import LaunchedRanks
 from slurm_ft.agent.leftovers import Cleaner
 from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
 from slurm_ft.agent.network import free_port
 from slurm_ft.agent.outbox import Outbox
 from slurm_ft.agent.planner import Planner, RankPlan
 from slurm_ft.agent.rank_socket import RankSocket
-from slurm_ft.agent.ranks import Exit, Ranks
+from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.save_requests import SaveRequests
 from slurm_ft.agent.stacks import dump_stacks
 from slurm_ft.channel import AgentClient
@@ -44,7 +46,7 @@ from slurm_ft.oom import OomWatch
 from slurm_ft.paths import RunPaths
 from slurm_ft.peer_stream import address_towards
 from slurm_ft.postmortem import read_rank_failure
-from slurm_ft.processes import has_signal_handler, open_log
+from slurm_ft.processes import has_signal_handler
 from slurm_ft.protocol import (
     AgentIdentity,
     Cleared,
@@ -52,6 +54,8 @@ from slurm_ft.protocol import (
     Confirmed,
     Heartbeat,
     Inject,
+    LauncherStarted,
+    LaunchRequest,
     Packet,
     Progress,
     RankDone,
@@ -59,6 +63,7 @@ from slurm_ft.protocol import (
     Report,
     Start,
 )
+from slurm_ft.rank_command import needs_launcher_hook
 from slurm_ft.slurm import job_signals
 from slurm_ft.storage import retry
 from slurm_ft.train.progress import STACKS_SIGNAL
@@ -94,7 +99,11 @@ class Agent:
         self._index = hosts.index(host)
         self._identity: AgentIdentity = {"replica": replica, "step": step, "index": self._index, "host": host}
         self._client = AgentClient(self._paths, f"{replica}.{self._index}.{step}.{os.getpid()}".encode())
-        self._socket = RankSocket(self._on_packet)
+        self._socket = RankSocket(self._on_packet, self._on_launch_request)
+        self._launched: LaunchedRanks | None = None
+        self._local_ranks: list[int] = []  # this node's ranks in this attempt
+        # Whether a launcher may change the number of ranks per node, and so their numbers.
+        self._resizable = self._spec.replica.ranks_per_host == 1 and needs_launcher_hook(self._spec.replica.command)
         self._proxy = LighthouseProxy(self._paths.lighthouse)
         self._lighthouse = ""
         self._gpus: list[str] = []  # bus IDs of the job step's GPUs; device indexes differ between nodes
@@ -242,8 +251,26 @@ class Agent:
         if message["type"] == "progress":
             self._outbox.flush()
             self._client.send(message)
+        elif self._resizable:  # the controller cannot tell the node from the rank's number
+            self._outbox.send(cast(Report, {**message, "index": self._index}))
         else:
             self._outbox.send(message)
+
+    def _on_launch_request(self, connection: socket.socket, request: LaunchRequest) -> None:
+        if self._launched is None:
+            connection.close()
+        else:
+            self._spawn(self._launched.serve(connection, request))
+
+    def _on_launcher_started(self, report: LauncherStarted) -> None:
+        if report["stage"] and self._resizable:
+            self._saves.savers.clear()
+            self._set_rank_count(report["ranks_per_host"])
+        self._report(report)
+
+    def _set_rank_count(self, count: int) -> None:
+        self._local_ranks[:] = range(self._index * count, (self._index + 1) * count)  # shared with self._writes
+        self._aggregator.first_rank = self._local_ranks[0]
 
     def _on_rank_exit(self, rank_exit: Exit) -> None:
         self._socket.drain(rank_exit.rank)
@@ -265,7 +292,7 @@ class Agent:
         if rank_exit.code == 0:
             return {"type": "rank_done", "attempt": attempt, "rank": rank_exit.rank}
         log = self._paths.rank_log(self._replica, attempt, rank_exit.rank)
-        local = rank_exit.rank - self._index * self._spec.replica.ranks_per_host
+        local = rank_exit.rank - self._aggregator.first_rank
         killed = rank_exit.code in (-signal.SIGKILL, 128 + signal.SIGKILL) and rank_exit.rank not in self._injected
         oom_reason = self._oom.describe_kill() if killed else ""
         description = f"rank {rank_exit.rank} was killed {oom_reason}" if oom_reason else rank_exit.description
@@ -346,7 +373,8 @@ class Agent:
             self._heartbeat_due.clear()
             self._aggregator.flush()
             self._outbox.flush()
-            ranks = len(self._ranks.numbers) if self._start_done.is_set() else None
+            countable = self._start_done.is_set() and not (self._resizable and self._ranks)
+            ranks = len(self._ranks.numbers) if countable else None
             heartbeat: Heartbeat = {
                 "type": "alive",
                 "attempt": self._attempt,
@@ -450,19 +478,23 @@ class Agent:
         self._heartbeat_interval = float(message.get("every", 1.0))
         self._client.batching = "every" in message
         batch = self._outbox.add_commits if "every" in message else None
-        self._aggregator = ReportAggregator(
-            attempt, self._report, batch, self._heartbeat_interval, self._index * self._spec.replica.ranks_per_host
-        )
+        self._aggregator = ReportAggregator(attempt, self._report, batch, self._heartbeat_interval)
+        self._set_rank_count(self._spec.replica.ranks_per_host)
         self._aggregator.transfers = bool(message.get("transfers"))
-        count = self._spec.replica.ranks_per_host
-        ranks = range(self._index * count, (self._index + 1) * count)
         # A controller of an earlier release would never acknowledge these messages.
         send = self._report if message.get("checkpoints") else lambda message: None
-        self._writes = HostWrites(attempt, ranks, self._saves.savers, send)
+        self._writes = HostWrites(attempt, self._local_ranks, self._saves.savers, send)
         self._start_done.clear()
         self._rendezvous = message["first_host"], message["port"]
         use_keeper, fencing = bool(message.get("kept", True)), bool(message.get("fencing"))
-        self._spawn(self._start_ranks(attempt, self._planner.plans(attempt, *self._rendezvous, use_keeper, fencing)))
+        settings = attempt, *self._rendezvous, use_keeper, fencing
+        plans, replan = self._planner.plans(*settings), partial(self._planner.launched_plans, *settings)
+        self._launched = LaunchedRanks(
+            attempt, self._index, self._ranks, plans, replan, self._files, self._on_launcher_started
+        )
+        if attempt == 1 and self._global_index == 0:
+            self._spawn(self._launched.watch_for_unpatched())
+        self._spawn(self._start_ranks(attempt, plans))
 
     async def _start_ranks(self, attempt: int, plans: list[RankPlan]) -> None:
         """Starts the ranks once their log files can be opened.
@@ -471,7 +503,7 @@ class Agent:
         ranks start without logs.
         """
         with contextlib.suppress(OSError):
-            await self._files.do(lambda: [open_log(plan.log).close() for plan in plans])
+            await self._files.do(partial(create_logs, plans))
         if self._ranks:  # left from an attempt that the previous controller did not record before it died
             await self._ranks.clear(self._spec.policy.kill_grace)
         summary = await self._cleaner.sweep(attempt) if self._cleared != attempt - 1 else ""

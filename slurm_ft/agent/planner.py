@@ -10,7 +10,7 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from slurm_ft import config, env, lease
@@ -25,7 +25,7 @@ from slurm_ft.core.spec import RunSpec, parse_cpus
 from slurm_ft.gpu_visibility import apply_visibility, step_mask, visibility
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.paths import RunPaths
-from slurm_ft.rank_command import rank_argv
+from slurm_ft.rank_command import HOOK_DIR, detect_launcher, needs_launcher_hook, rank_argv, with_launcher_hook
 from slurm_ft.staging.layout import StagedEnvironment
 
 
@@ -39,6 +39,10 @@ class RankPlan:
     environment: Mapping[str, str]
     log: Path
     cpus: frozenset[int]
+    pinned: bool = False
+    """Whether the user or the site chose the CPUs."""
+    log_link: Path | None = None
+    """The rank's usual log path, if that is only a link to `log`."""
 
 
 @dataclass(frozen=True)
@@ -87,12 +91,52 @@ class Planner:
         The replica's ranks rendezvous at `first_host:port`. If `use_keeper` is False, they do not resume from the
         keeper's state.
         """
+        plans = self._plans(attempt, first_host, port, use_keeper, fencing)
+        return [self._with_hook(plan) for plan in plans] if needs_launcher_hook(self.spec.replica.command) else plans
+
+    def launched_plans(
+        self, attempt: int, first_host: str, port: int, use_keeper: bool, fencing: bool, count: int
+    ) -> list[RankPlan]:
+        """Like `plans`, for the `count` ranks that the user's launcher starts on each node."""
+        overrides = {name: value for name, value in self.spec.replica.environment.items() if name != "WORLD_SIZE"}
+        replica = replace(self.spec.replica, ranks_per_host=count, environment=overrides)
+        host = replace(self.spec.host, rank_cpus="")  # the ranks inherit their task's CPUs
+        planner = replace(self, spec=replace(self.spec, replica=replica, host=host))
+        return planner._plans(attempt, first_host, port, use_keeper, fencing)
+
+    def _with_hook(self, plan: RankPlan) -> RankPlan:
+        """Prepares a command that may start a launcher."""
+        replica = self.spec.replica
+        environment = {**plan.environment, env.TASK: f"{plan.rank}{self.socket}"}
+        if not replica.image:  # in a container, the zygote does this
+            environment = with_launcher_hook(environment)
+        if re.search(r"\b(apptainer|singularity) ", " ".join(replica.command)):
+            package, names = Path(HOOK_DIR).parents[1], ("APPTAINER_MOUNT", "SINGULARITY_MOUNT")
+            mounts = [environment[name] for name in names if environment.get(name)][:1]
+            environment |= dict.fromkeys(names, "\n".join([*mounts, f"type=bind,src={package},dst={package},ro"]))
+        if self.index == 0 or replica.ranks_per_host > 1:
+            return replace(plan, environment=environment)
+        # A launcher would renumber the ranks, after which this rank's number and log belong to another node.
+        log = plan.log.with_name(f"node_{self.index}.log")
+        return replace(plan, environment=environment, log=log, log_link=plan.log)
+
+    def _leaves_threads_to_launcher(self) -> bool:
+        """Returns whether to omit the default of OMP_NUM_THREADS. DeepSpeed's CPU optimizer needs all cores."""
+        replica = self.spec.replica
+        if "OMP_NUM_THREADS" in {*os.environ, *replica.environment} or replica.ranks_per_host > 1:
+            return False
+        owns_node = self.spec.cluster != "local"
+        return needs_launcher_hook(replica.command) and (owns_node or bool(detect_launcher(replica.command)))
+
+    def _plans(self, attempt: int, first_host: str, port: int, use_keeper: bool, fencing: bool) -> list[RankPlan]:
         replica = self.spec.replica
         devices = [visibility(os.environ, local_rank, replica.ranks_per_host, self.platform).device
                    for local_rank in range(replica.ranks_per_host)]  # fmt: skip
         gpu_cpus = parse_cpus(self.spec.host.gpu_cpus)
         numbers = gpu_numbers(step_mask(os.environ, self.platform), self.gpus, len(gpu_cpus))
         cpus = rank_cpus(sorted(os.sched_getaffinity(0)), devices, gpu_cpus, numbers)
+        if masks := parse_cpus(self.spec.host.rank_cpus):
+            cpus = [masks[n % len(masks)] & os.sched_getaffinity(0) or split for n, split in enumerate(cpus)]
         argv = rank_argv(self._staged.command(replica.command), sys.executable)
         plans = []
         for local_rank in range(replica.ranks_per_host):
@@ -104,7 +148,7 @@ class Planner:
             # The user's own Lighthouse may also serve replicas outside this run.
             if fencing and self.lighthouse and environment.get(env.LIGHTHOUSE) == self.lighthouse:
                 environment[env.MAJORITY] = str(self.spec.replicas // 2 + 1)
-            plans.append(RankPlan(rank, local_rank, argv, environment, log, cpus[local_rank]))
+            plans.append(RankPlan(rank, local_rank, argv, environment, log, cpus[local_rank], bool(gpu_cpus)))
         return plans
 
     @functools.cached_property
@@ -158,4 +202,6 @@ class Planner:
         visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
         environ, no_proxy_hosts = apply_visibility(os.environ, visible), [*self.hosts, first_host]
         environment = self._staged.environment(rank_environment(environ, context, replica.environment, no_proxy_hosts))
+        if self._leaves_threads_to_launcher():
+            del environment["OMP_NUM_THREADS"]
         return drop_host_variables(environment, replica.environment) if replica.image else environment

@@ -6,7 +6,7 @@ import ast
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from slurm_ft.rank_command import is_python, program_index
+from slurm_ft.rank_command import needs_launcher_hook, program_index
 from slurm_ft.train import titan
 
 FORK_SAFE_PACKAGES = frozenset({"torch", "torchft", "numpy", "datasets", "tokenizers"})
@@ -30,7 +30,7 @@ def modules_to_preload(command: Sequence[str], gpu: bool) -> tuple[str, ...]:
     """
     if command[0] == "titan":
         return titan.PRELOAD if gpu else titan.PRELOAD_WITHOUT_GPU
-    index = program_index(command) if is_python(command[0]) else None
+    index = None if needs_launcher_hook(command) else program_index(command)
     if index is None or command[index].startswith("-"):
         return ()
     try:

@@ -12,8 +12,9 @@ import select
 import socket
 import struct
 from collections.abc import Callable
+from typing import cast
 
-from slurm_ft.protocol import Packet, RankCommand
+from slurm_ft.protocol import LaunchRequest, Packet, RankCommand
 from slurm_ft.train.progress import MAX_QUEUED_PACKETS, PACKET_BYTES
 
 
@@ -25,7 +26,13 @@ class RankSocket:
     connection with that number, which is the rank itself.
     """
 
-    def __init__(self, on_packet: Callable[[int, Packet], None]) -> None:
+    def __init__(
+        self,
+        on_packet: Callable[[int, Packet], None],
+        on_launcher: Callable[[socket.socket, LaunchRequest], None] = lambda connection, _: connection.close(),
+    ) -> None:
+        """`on_launcher` takes over the connection of a launcher such as torchrun."""
+        self._on_launcher = on_launcher
         self.name = f"@slurm-ft-{secrets.token_hex(12)}"
         self._on_packet = on_packet
         self._connections: dict[int, list[socket.socket]] = {}  # by rank, oldest first
@@ -61,6 +68,9 @@ class RankSocket:
         elif hello:
             sender["rank"] = packet["rank"]
             self._connections.setdefault(sender["rank"], []).append(connection)
+        elif packet.get("type") == "launch":
+            asyncio.get_running_loop().remove_reader(connection)
+            self._on_launcher(connection, cast(LaunchRequest, packet))
         elif packet.get("type") == "crashed":
             asyncio.get_running_loop().call_later(
                 packet["grace"], self._deliver_if_connected, connection, sender["rank"], packet

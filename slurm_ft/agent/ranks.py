@@ -3,6 +3,9 @@
 A rank is either spawned directly or forked from the zygote. It leads its own process group and dies with its parent
 (PR_SET_PDEATHSIG), so a killed agent leaves no ranks behind. When a rank exits, its process group is killed to remove
 data loader workers. That happens before the rank is reaped, while its PID cannot have been reused.
+
+If such a process, a *task*, runs a launcher, the launcher's children are the ranks instead (launched.py). Their
+failures are reported at once, and their success when the task has exited too.
 """
 
 from __future__ import annotations
@@ -53,6 +56,8 @@ class _Rank:
         self.pid = 0
         self.started = time.monotonic()
         self.reported = False
+        self.task: _Rank | None = None  # set if a launcher has started this rank
+        self.launched: Sequence[int] = ()  # the ranks of this task's latest launcher
         self.handle: ProcessHandle | None = None
         if process is not None:
             self.attach(process.pid)
@@ -76,6 +81,14 @@ NOT_STARTED = 127
 """The exit code of a rank whose program was not found, as in a shell."""
 
 
+def create_logs(plans: Sequence[RankPlan]) -> None:
+    for plan in plans:
+        open_log(plan.log).close()
+        if plan.log_link:
+            with contextlib.suppress(FileExistsError):  # a launcher on another node has given this number to a rank
+                plan.log_link.symlink_to(plan.log.name)
+
+
 def record_start_failure(plan: RankPlan, message: str) -> None:
     """Writes the reason why a rank could not start to its log and its error file."""
     with contextlib.suppress(OSError), open_log(plan.log) as log:
@@ -94,6 +107,7 @@ class Ranks:
     def __init__(self, on_exit: Callable[[Exit], None], zygote_spec: ZygoteSpec | None = None) -> None:
         self.on_exit = on_exit
         self._ranks: dict[int, _Rank] = {}
+        self._launched: dict[int, _Rank] = {}
         self._empty = asyncio.Event()
         self._empty.set()
         self._clearing = False
@@ -101,16 +115,27 @@ class Ranks:
         self._zygote = self._start_zygote()
 
     def __bool__(self) -> bool:
-        return bool(self._ranks)
+        return bool(self._ranks or self._launched)
+
+    @property
+    def clearing(self) -> bool:
+        return self._clearing
+
+    def _current(self) -> dict[int, _Rank]:
+        """Returns the process of each rank. A task counts only while it has no launched ranks."""
+        return {n: task for n, task in self._ranks.items() if not self._children(task)} | self._launched
+
+    def _children(self, task: _Rank) -> list[_Rank]:
+        return [rank for rank in self._launched.values() if rank.task is task]
 
     @property
     def numbers(self) -> list[int]:
-        return sorted(self._ranks)
+        return sorted(self._current())
 
     @property
     def pids(self) -> dict[int, int]:
         """The PID of each rank, omitting those that have not been forked yet."""
-        return {number: rank.pid for number, rank in self._ranks.items() if rank.pid}
+        return {number: rank.pid for number, rank in self._current().items() if rank.pid}
 
     def _start_zygote(self) -> ZygoteClient | None:
         if self._zygote_spec is None:
@@ -169,20 +194,80 @@ class Ranks:
     def _remove(self, rank: _Rank, code: int, at: float) -> None:
         if rank.handle is not None:
             rank.handle.close()
-        del self._ranks[rank.plan.rank]
-        if not self._ranks:
+        del (self._launched if rank.task else self._ranks)[rank.plan.rank]
+        if not self:
             self._empty.set()
-        self._report(rank, code, at)
+        if rank.task and self._clearing and not self._children(rank.task):
+            self._terminate(rank.task)
+        children = self._children(rank)
+        for child in children:
+            child.signal(signal.SIGKILL)
+        if code or not (rank.task or children):
+            self._report(rank, code, at)
+
+    def _task(self, plan: RankPlan) -> _Rank | None:
+        """Returns the process that was started with this plan, unless it has exited."""
+        return next((task for task in self._ranks.values() if task.plan is plan), None)
+
+    def is_running(self, task: RankPlan) -> bool:
+        return self._task(task) is not None
+
+    def expand(self, plan: RankPlan, numbers: Sequence[int]) -> bool:
+        """Records that a task's launcher is about to start these ranks. Returns False if the task is ending."""
+        task = self._task(plan)
+        if task is None or self._clearing:
+            return False
+        task.launched = numbers
+        return True
+
+    def adopt(self, task: RankPlan, plan: RankPlan, pid: int) -> None:
+        """Adds a rank that a task's launcher has started. Raises ProcessLookupError if the task has exited."""
+        rank = _Rank(plan)
+        rank.task = self._task(task)
+        if rank.task is None:
+            raise ProcessLookupError
+        rank.started = rank.task.started
+        rank.attach(pid)
+        self._launched[plan.rank] = rank
+        if self._clearing:
+            rank.signal(signal.SIGTERM)
+
+    def on_launched_exit(self, plan: RankPlan, code: int, at: float) -> None:
+        self._remove(self._launched[plan.rank], code, at)
+
+    def lose_launcher(self, task: RankPlan) -> None:
+        """Watches for the exit of a dead launcher's ranks, which it can no longer report."""
+        for rank in [rank for rank in self._launched.values() if rank.task and rank.task.plan is task]:
+            if rank.signal(signal.SIGKILL):
+                asyncio.get_running_loop().add_reader(rank, self._on_orphan_exit, rank)
+            else:
+                self._remove(rank, -signal.SIGKILL, time.monotonic())
+
+    def fail_task(self, plan: RankPlan, code: int) -> None:
+        """Reports a running task as failed. `clear` kills it later."""
+        if task := self._task(plan):
+            self._report(task, code, time.monotonic())
+
+    def _terminate(self, rank: _Rank) -> None:
+        """Sends SIGTERM, and SIGCONT so that a stopped process handles it."""
+        for signum in (signal.SIGTERM, signal.SIGCONT):
+            if not rank.launched:
+                rank.signal(signum)
+            elif rank.pid and self._task(rank.plan):  # include the launcher, for which a shell's trap would wait
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(rank.pid, signum)
 
     def crashed(self, number: int, code: int, at: float) -> None:
         """Reports a rank whose main thread failed at time `at` as exited. `clear` kills its process later."""
-        if (rank := self._ranks.get(number)) and rank.started < at:
+        if (rank := self._current().get(number)) and rank.started < at:
             self._report(rank, code, at)
 
     def _report(self, rank: _Rank, code: int, at: float) -> None:
         if not self._clearing and not rank.reported:
             rank.reported = True
-            self.on_exit(Exit(rank.plan.rank, code, at))
+            numbers = rank.launched or [rank.plan.rank]
+            for number in numbers[:1] if code else numbers:
+                self.on_exit(Exit(number, code, at))
 
     def _on_forked(self, number: int, pid: int) -> None:
         self._ranks[number].attach(pid)
@@ -220,7 +305,7 @@ class Ranks:
 
     def signal(self, signum: int, rank: int | None = None) -> bool:
         """Sends a signal to one rank, or to all by default. Returns whether any rank received it."""
-        sent = [item.signal(signum) for n, item in self._ranks.items() if rank in (None, n)]
+        sent = [item.signal(signum) for n, item in self._current().items() if rank in (None, n)]
         return any(sent)
 
     def interrupt(self, signum: int, rank: int) -> None:
@@ -229,7 +314,7 @@ class Ranks:
         After SIGCONT, whichever thread wakes first takes a signal sent to the process. faulthandler would then read the
         main thread's stack while it changes, and can crash.
         """
-        item = self._ranks.get(rank)
+        item = self._current().get(rank)
         if item is not None and item.signal(0):
             if not signal_main_thread(item.pid, signum):
                 item.signal(signum)
@@ -239,15 +324,15 @@ class Ranks:
         """Stops all ranks with SIGTERM, then SIGKILL after `grace` seconds, and waits for them. Does not call
         `on_exit`."""
         self._clearing = True
-        if not self._ranks:
+        if not self:
             return
-        self.signal(signal.SIGTERM)
-        # A stopped process handles SIGTERM only after SIGCONT.
-        self.signal(signal.SIGCONT)
+        for rank in self._current().values():
+            self._terminate(rank)
         try:
             await asyncio.wait_for(self._empty.wait(), grace)
         except TimeoutError:
-            self.signal(signal.SIGKILL)
+            for rank in [*self._launched.values(), *self._ranks.values()]:
+                rank.signal(signal.SIGKILL)
             if self._zygote is not None and any(rank.handle is None for rank in self._ranks.values()):
                 self._zygote.kill()  # it is still importing, and would fork the requested ranks later
             await self._empty.wait()

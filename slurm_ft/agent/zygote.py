@@ -183,6 +183,9 @@ def main() -> None:
         request = _Zygote(agent).serve()
         if request is not None:
             _set_up_rank(request)
+            if "SLURM_FT_TASK" in os.environ:  # only here is the image's PYTHONPATH known
+                path = os.path.join(os.path.dirname(os.path.dirname(bootstrap_path)), "rank_command.py")
+                os.environ.update(_load("_slurm_ft_rank_command", path).with_launcher_hook(os.environ))
             _exec_program(program)
         return
     bootstrap = _load("_slurm_ft_bootstrap", bootstrap_path)

@@ -14,6 +14,7 @@ import click
 from slurm_ft import config, env
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli.common import Configured, is_explicit
+from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.option_groups import GroupedCommand
 from slurm_ft.cli.spec_options import SETTINGS, check_program, folder_name, make_spec, spec_options
 from slurm_ft.containers.runtimes import PYTHON
@@ -61,14 +62,14 @@ def parse_options(argv: Sequence[str], origin: str) -> dict[str, Any]:
     return {name: value for name, value in context.params.items() if name != "command" and is_explicit(name, context)}
 
 
-def _merge_script_options(options: dict[str, Any]) -> dict[str, Any]:
+def _given_options(options: dict[str, Any]) -> dict[str, Any]:
     """Merges options by precedence: `slurm-ft submit SCRIPT`, then this command line, then `# SLURM_FT` lines."""
     explicit = {name: value for name, value in options.items() if is_explicit(name)}
     os.environ.update(job_script_environ(os.environ))
     lines = parse_options(job_script_args(os.environ), "# SLURM_FT lines")
     overrides = parse_options(shlex.split(os.environ.get(env.OPTIONS, "")), f"${env.OPTIONS}")
     environment = [*lines.get("environment", ()), *explicit.get("environment", ()), *overrides.get("environment", ())]
-    return options | lines | explicit | overrides | {"environment": environment}
+    return lines | explicit | overrides | {"environment": environment}
 
 
 class RunCommand(Configured, GroupedCommand):
@@ -87,7 +88,10 @@ class RunCommand(Configured, GroupedCommand):
 def run_command(**options: Any) -> None:
     """Run COMMAND once per rank in this allocation, restarting replicas that fail.
 
-    By default each node is one replica. Options can also be set by lines such as `# SLURM_FT --replicas=4` at the top
+    COMMAND may be your usual launch line: srun, torchrun, accelerate launch or deepspeed, with its options. That line
+    then sets the nodes and ranks of the replica.
+
+    Otherwise each node is one replica. Options can also be set by lines such as `# SLURM_FT --replicas=4` at the top
     of the sbatch script; the command line overrides them.
     """
     if env.SOCKET in os.environ:
@@ -95,13 +99,15 @@ def run_command(**options: Any) -> None:
             f"this is rank {os.environ.get('RANK', '?')} of a run already; `slurm-ft run` cannot be nested",
             "pass the training program itself to `slurm-ft run --`, or submit the script that has `slurm-ft run` in it",
         )
-    options = _merge_script_options(options)
+    given = _given_options(options)
+    options |= given
     local = options["cluster"] == "local"
     options["signal_is_warning"] = not options["save_signal"]
     options["save_signal"] = options["save_signal"] or ("" if local else job_signals.checkpoint_signal(os.environ))
     location = None if local else allocation_placement(os.environ)
     if not options["name"] and not local and os.environ.get("SLURM_JOB_NAME"):
         options["name"] = folder_name(without_suffix(os.environ["SLURM_JOB_NAME"]))
+    apply_launch_options(options, len(location.hosts) if location else None, given)
     spec = _spec(options, location)
     check_program(spec.replica, sys.executable)
     check_launcher(spec.replica)
@@ -129,7 +135,7 @@ def run_command(**options: Any) -> None:
             click.echo(f"note: this job has used {root} already; this is a new run, without its checkpoints", err=True)
         elif not options["run_dir"]:
             warn_if_name_reused(runs, spec.name)
-    sys.exit(_supervise(paths, spec, location, options["tail"], local, options["verbose"]))
+    sys.exit(_supervise(paths, spec, location, options))
 
 
 def _spec(options: dict[str, Any], location: HeadLocation | None) -> RunSpec:
@@ -144,8 +150,9 @@ def _spec(options: dict[str, Any], location: HeadLocation | None) -> RunSpec:
     return make_spec(options, options["cluster"], replicas, ranks)
 
 
-def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, tail: str, local: bool, verbose: bool) -> int:
+def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: dict[str, Any]) -> int:
     """Supervises the run until it ends, and returns its exit code."""
+    local = spec.cluster == "local"
     if not local and (reason := skip_reason(paths, os.environ)):
         click.echo(reason, err=True)
         return 0
@@ -156,7 +163,7 @@ def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, tail: str
         for warning in job_warnings(os.environ):
             click.echo(f"warning: {warning}", err=True)
     click.echo(f"run folder: {paths.root}", err=True)
-    with stream_to_job_log(paths, tail, verbose):
+    with stream_to_job_log(paths, options["tail"], options["verbose"], options.get("output", "")):
         code = supervise_run(
             paths, location, *(() if local else time_limit_alarm(spec.policy, location.job_id)), spec=spec
         )

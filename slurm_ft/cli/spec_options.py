@@ -14,6 +14,7 @@ from typing import Any
 import click
 
 from slurm_ft import config, env
+from slurm_ft.agent.launchers import strip_launcher
 from slurm_ft.cli.common import DRY_RUN_HELP, RUNS_HELP, VERBOSE_HELP, F, is_explicit
 from slurm_ft.core.spec import (
     CONTAINER_RUNTIMES,
@@ -28,7 +29,7 @@ from slurm_ft.core.spec import (
 from slurm_ft.env import KEEPER_MODES
 from slurm_ft.errors import SpecError, UsageError
 from slurm_ft.option_types import DURATION, POSITIVE_DURATION
-from slurm_ft.rank_command import expand_titan, is_python, program_index, split_program_flag
+from slurm_ft.rank_command import detect_launcher, expand_titan, is_python, program_index, split_program_flag
 
 _DEFAULTS = Policy()
 LOCAL_ORPHAN_TIMEOUT = 120.0
@@ -44,7 +45,8 @@ _OPTIONS = (
     click.option("--min-replicas", type=int, default=1, show_default=True,
                  help="Minimum number of healthy replicas needed to keep training."),
     click.option("--nodes-per-replica", type=int, default=1, show_default=True, help="Number of nodes per replica."),
-    click.option("--ranks-per-node", type=int, help="Training processes per node.  [default: one per GPU, or 1]"),
+    click.option("--ranks-per-node", type=int, help="Training processes per node.  "
+                                                   "[default: set by srun or the launcher, else one per GPU, or 1]"),
     click.option("--spares", type=int, default=0, show_default=True, help="Number of idle spare nodes that replace "
                                                                           "failed nodes."),
     click.option("--restarts-in-place", type=int, default=_DEFAULTS.in_place.restarts, show_default=True,
@@ -135,10 +137,14 @@ def _host_spec(options: Mapping[str, Any], cluster: str) -> HostSpec:
     settings = config.settings(os.environ, Path.cwd())
     if cluster != "slurm":
         typed = {name: options[name] for name in (*HOST_SETTINGS, "container_runtime") if is_explicit(name)}
-        return HostSpec(**typed, spare_check=settings.single["spare_check"].value)
+        return HostSpec(
+            **typed, rank_cpus=options.get("rank_cpus", ""), spare_check=settings.single["spare_check"].value
+        )
     return HostSpec(
         gpu_cpus=options["gpu_cpus"],
-        srun_args=settings.get_list("srun_args"),
+        srun_args=(*settings.get_list("srun_args"), *options.get("srun_args", ())),
+        rank_cpus=options.get("rank_cpus", ""),
+        container_args=tuple(options.get("container_args", ())),
         scratch=settings.single["scratch"].value if "scratch" in settings.single else "",
         health_check=options["health_check"],
         spare_check=settings.single["spare_check"].value,
@@ -225,6 +231,7 @@ def default_name(command: Sequence[str]) -> str:
     """Derives a run name from the command's script, module or program."""
     if not command:
         return "run"
+    command = (strip_launcher(command) if detect_launcher(command) else ()) or command
     command = split_program_flag(command)
     name = command[0]
     index = program_index(command) if is_python(name) else None

@@ -18,6 +18,7 @@ from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run
 from slurm_ft.cli.common import Configured, is_explicit
 from slurm_ft.cli.kubernetes import KUBERNETES_ONLY, kubernetes_options, submit_to_kubernetes
+from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.option_groups import GroupedCommand
 from slurm_ft.cli.spec_options import check_image, check_program, make_spec, spec_options
 from slurm_ft.cli.submit_follow import follow_run
@@ -104,6 +105,8 @@ def submit_command(**options: Any) -> None:
     asks first.
     """
     script = scripts.find(options["command"])
+    if script is None:
+        apply_launch_options(options)
     if options["cluster"] == "kubernetes":
         submit_to_kubernetes(options)
         return

@@ -21,7 +21,8 @@ from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.paths import RunPaths
-from slurm_ft.submit import launch_line, sbatch_lines
+from slurm_ft.rank_command import detect_launcher
+from slurm_ft.submit import run_line, sbatch_lines, srun_options
 from slurm_ft.submit import script as scripts
 from slurm_ft.submit.script import Script
 from slurm_ft.submit.script_checks import check_launch, late_signal_warning, limit_and_warning, script_warnings
@@ -29,6 +30,7 @@ from slurm_ft.submit.script_submission import Submission, missing_options
 from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
 from slurm_ft.submit.titan_check import check_titan
+from slurm_ft.submit.wrappers import find_launcher, requested_nodes
 
 SBATCH = {"time_limit": "time", "partition": "partition", "account": "account", "qos": "qos",
           "gpus_per_node": "gpus-per-node", "cpus_per_node": "cpus-per-task", "mem": "mem"}  # fmt: skip
@@ -59,7 +61,11 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     own, program = _parse_run_line(script)
     effective = lines | own | {name: options[name] for name in typed}
     run_dir = _run_dir(script, options, effective)
-    nodes = _nodes(script, effective, bool(typed & SIZE_OPTIONS))
+    nodes = _nodes(script, effective, bool(typed & SIZE_OPTIONS), (lines | own).get("spares") or 0)
+    if detect_launcher(program) == "srun":
+        srun, program = srun_options.split(program[1:], unexpanded=True)
+        srun_options.check(srun, program)
+        effective.setdefault("ranks_per_node", None)  # srun's task count, which is known only in the job
     requested = {}
     for name, arg in SBATCH.items():
         by_script = not script.options.keys().isdisjoint({arg} | EQUIVALENT_OPTIONS.get(arg, set()))
@@ -67,7 +73,7 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
             requested[arg] = options[name]
     requested |= {} if "job-name" in script.options else {"job-name": script.path.name}  # sbatch's default
     if nodes and ("nodes" not in script.options or typed & SIZE_OPTIONS):
-        requested["nodes"] = nodes
+        requested |= {"nodes": nodes, **_scaled_totals(script, nodes)}
     uneven = sbatch_lines.uneven_gpus({**script.options, **{name: str(value) for name, value in requested.items()}})
     if uneven:
         raise UsageError(
@@ -123,10 +129,10 @@ def _parse_run_line(script: Script) -> tuple[dict[str, Any], tuple[str, ...]]:
 
     Raises UsageError for invalid options.
     """
-    run_line = launch_line.own_run(script.text)
-    if run_line is None:
+    line = run_line.first_run_line(script.text)
+    if line is None:
         return {}, ()
-    number, argv, program = run_line
+    number, argv, program = line.command.line, line.options, line.program
     names = {arg: item.name for item in run.run_command.params for arg in item.opts}
     known: list[str] = []
     unknown: dict[str, Any] = {}
@@ -157,14 +163,44 @@ def _run_dir(script: Script, options: dict[str, Any], effective: dict[str, Any])
     return f"{runs}/{effective.get('name') or folder_name(script.name)}-%j"
 
 
-def _nodes(script: Script, effective: dict[str, Any], typed: bool) -> int:
-    """Returns the number of nodes that the run needs, or the script's --nodes if the replica count is unknown."""
+def _scaled_totals(script: Script, nodes: int) -> dict[str, str]:
+    """Returns the script's --ntasks and --gpus for a job of `nodes` nodes, so that each node keeps its share."""
+    before, totals = script.options.get("nodes", ""), {}
+    for name in ("ntasks", "gpus") if before.isdecimal() and int(before) not in (0, nodes) else ():
+        kind, colon, total = script.options.get(name, "").rpartition(":")
+        if total.isdecimal() and int(total) % int(before) == 0:
+            share = int(total) // int(before)
+            totals[name] = f"{kind}{colon}{share * nodes}"
+            totals |= {"ntasks-per-node": str(share)} if name == "ntasks" else {}
+    return totals
+
+
+def _spans_job(script: Script) -> bool:
+    """Returns whether the script's run takes its node count from an srun or a multi-node launcher."""
+    line = run_line.first_run_line(script.text)
+    if line is None:
+        return False
+    argv = line.command.argv[line.command.argv.index("--") + 1 :]
+    launcher = find_launcher(argv, line.command.variables)
+    return detect_launcher(argv) == "srun" or (bool(launcher) and requested_nodes(launcher) != 1)
+
+
+def _nodes(script: Script, effective: dict[str, Any], typed: bool, script_spares: int) -> int:
+    """Returns the number of nodes that the run needs, or the script's --nodes if that is unknown.
+
+    `script_spares` are the spare nodes that the script's --nodes includes.
+    """
     requested = script.options.get("nodes", "")
     minimum = re.match(r"\d+(?![\dkm])", requested)  # of `2-4` the job may get 2
     number = int(minimum[0]) if minimum else 0
     known = all(effective[name] is not None for name in SIZE_OPTIONS & effective.keys())
-    if not known or not effective.get("replicas") or effective.get("cluster") == "local":
+    if effective.get("cluster") == "local":
         return number
+    if not known or not effective.get("replicas") or ("nodes_per_replica" not in effective and _spans_job(script)):
+        spares = effective.get("spares") or 0
+        if known and effective.get("replicas") and effective["replicas"] > number - script_spares:
+            number = number if number and not typed else effective["replicas"] + script_spares
+        return max(1, number - script_spares) + spares if spares != script_spares else number
     needed: int = effective["replicas"] * effective.get("nodes_per_replica", 1) + effective.get("spares", 0)
     if number and needed > number and not typed:
         raise UsageError(

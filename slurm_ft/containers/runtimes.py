@@ -160,7 +160,7 @@ def _job_step_container(
     if spec.cluster != "slurm":
         raise UsageError("the pyxis and oci container runtimes need a Slurm job")
     allocation = replace(Session.read(paths).allocation, options=tuple(spec.host.srun_args))
-    cpus = allocation.cpus_per_host
+    cpus, options = allocation.cpus_per_host, (*options, *spec.host.container_args)
     argv = srun_argv(
         allocation, name, [host], (), *allocation.gpus, "--unbuffered", *INDEPENDENT_TASKS, *options, cpus=cpus
     )

@@ -115,6 +115,8 @@ class Dispatcher:
             training.on_commit(replica, report, time.monotonic())
         elif report["type"] == "phase":
             training.on_phase(replica, report)
+        elif report["type"] == "launcher":
+            training.on_launcher(replica, report)
         elif report["type"] == "member":
             training.on_member(replica, report)
         elif report["type"] == "quorum":

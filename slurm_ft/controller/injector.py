@@ -88,7 +88,7 @@ class Injector:
         elif request.kind == "srun":
             respond(error=self._kill_client(replicas[replica]))
         else:
-            index = request.rank // self._spec.replica.ranks_per_host
+            index = request.rank // replicas[replica].ranks_per_host
             if not self._peers.send_to_host(replica, index, {"type": "inject", **fault}):
                 respond(error=f"rank {request.rank} of replica {replica} is not running")
 

@@ -16,9 +16,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.agent.launchers import detect_launcher, strip_launcher
+from slurm_ft.agent.launchers import strip_launcher
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.rank_command import is_python, program_index, split_program_flag
+from slurm_ft.rank_command import detect_launcher, is_python, program_index, split_program_flag
 from slurm_ft.train import titan
 
 SHELLS = frozenset({"sh", "bash", "zsh"})
@@ -34,7 +34,7 @@ def program_of(command: Sequence[str]) -> str:
 
     Directories, interpreters and launchers do not count: they change with each new checkout or environment.
     """
-    argv = _split_shell(command)
+    argv = tuple(arg for arg in _split_shell(command) if not arg.endswith("slurm_ft/train/bootstrap.py"))
     if argv[0] == "titan":
         defaults = {option.opts[0]: option.default for option in titan.command.params}
         return f"titan{_titan_config(argv, defaults)}"

@@ -29,6 +29,7 @@ class TrainingTracker:
         self.resume: Resume | None = None
         """Set if this job continues an earlier one, to verify that the program loads its checkpoint."""
         self._flushed_at = self._sampled_at = 0.0
+        self._launcher_warnings: set[str] = set()
 
     def observe(self, event: Event) -> None:
         if event.kind is Kind.NOTE:
@@ -55,6 +56,22 @@ class TrainingTracker:
             self._supervisor.queue_phase(replica, report["rank"], str(report["phase"]))
         else:
             self._supervisor.record(Kind.PHASE, replica, **protocol.payload(report))
+
+    def on_launcher(self, replica: int, report: protocol.LauncherStarted) -> None:
+        self._supervisor.record(Kind.LAUNCHER, replica, **protocol.payload(report))
+        for warning in report["warnings"]:
+            if warning not in self._launcher_warnings:
+                self._launcher_warnings.add(warning)
+                self._supervisor.note(warning)
+        state, count, stage = self._supervisor.state.replicas[replica], report["ranks_per_host"], report["stage"]
+        expected = state.rank_counts[stage] if stage < len(state.rank_counts) else count
+        if self._is_current(replica, report["attempt"]) and count != expected:
+            fewer, more = sorted((count, expected))
+            what = f"{report['name']} starts {fewer} ranks on one node and {more} on another; all need the same number"
+            # The node with fewer ranks has probably lost a GPU. It is known only if it is the one that reports.
+            host = state.hosts[report["index"]] if count == fewer else ""
+            rank = report["index"] * state.ranks_per_host
+            self._supervisor.record(Kind.RANK_FAILED, replica, attempt=state.attempt, rank=rank, host=host, what=what)
 
     def on_member(self, replica: int, report: protocol.Member) -> None:
         if self._is_current(replica, report["attempt"]):

@@ -249,7 +249,6 @@ class DivergenceDetector:
         record: Callable[..., object],
     ) -> None:
         self._rank_log, self._on_divergence = rank_log, spec.policy.on_divergence
-        self._ranks = spec.replicas * spec.replica.ranks
         self._state, self._record = state, record
         self._comparison = Comparison(WAIT + every)
 
@@ -260,7 +259,8 @@ class DivergenceDetector:
 
     def add(self, replica: int, message: Mapping[str, Any], now: float) -> None:
         """Adds a node's fingerprints, and compares at once if all ranks have reported. `now` is monotonic time."""
-        if self._comparison.add(replica, message, now) == self._ranks:
+        replicas = self._state().replicas
+        if self._comparison.add(replica, message, now) == len(replicas) * replicas[replica].ranks:
             self.check(now)
 
     def check(self, now: float) -> None:

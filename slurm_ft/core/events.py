@@ -33,6 +33,7 @@ class Kind(StrEnum):
     STEP_LAUNCHED = "step_launched"
     AGENT_JOINED = "agent_joined"
     RANKS_STARTED = "ranks_started"
+    LAUNCHER = "launcher"  # the user's launcher, such as torchrun, starts a node's ranks
     PROGRESSED = "progressed"
     RANK_FAILED = "rank_failed"
     RANK_DONE = "rank_done"

@@ -51,6 +51,8 @@ class HostSpec:
         spare_check: Seconds between health checks of an idle spare node. 0 disables them.
         container_runtime: The runtime for `ReplicaSpec.image`. Empty selects one that the node has.
         stage: A node-local directory to copy the Python environment to. Empty disables staging.
+        rank_cpus: The CPUs of each local rank, in the format of `gpu_cpus`. From srun's `--cpu-bind`.
+        container_args: Extra srun options for the job step of a Pyxis container.
     """
 
     gpu_cpus: str = ""
@@ -60,11 +62,13 @@ class HostSpec:
     spare_check: float = 300.0
     container_runtime: str = ""
     stage: str = ""
+    rank_cpus: str = ""
+    container_args: tuple[str, ...] = ()
 
     def problems(self) -> list[Problem]:
         """Returns a (message, hint) pair for each invalid field."""
         try:
-            parse_cpus(self.gpu_cpus)
+            parse_cpus(f"{self.gpu_cpus} {self.rank_cpus}")
             cpu_error = ""
         except ValueError as error:
             cpu_error = str(error)

@@ -126,6 +126,8 @@ class Replica:
         unreachable: Maps each unreachable node of this job step to the time of its last heartbeat.
         untested: Newly assigned spare nodes whose agents have not connected yet.
         trials: Maps each spare that replaced a merely suspected node to the time of the swap.
+        rank_counts: Empty unless the attempt runs a launcher such as torchrun, which changes `ranks_per_host`. Then it
+            holds the original value, followed by that of each successive launcher.
     """
 
     id: int
@@ -161,6 +163,7 @@ class Replica:
     untested: tuple[str, ...] = ()
     trials: Mapping[str, float] = field(default_factory=dict)
     outage: Outage | None = None
+    rank_counts: tuple[int, ...] = ()
 
     @property
     def ranks(self) -> int:

@@ -78,7 +78,18 @@ def _agent_joined(r: Replica, e: Event) -> Replica:
 def _ranks_started(r: Replica, e: Event) -> Replica:
     restart = ((e.t, FREE if e.data.get("free") else IN_PLACE),) if e.data.get("rung") == IN_PLACE else ()
     fresh = replace(r, done_ranks=frozenset(), committed=None, phases={}, restarts=r.restarts + restart)
+    if r.rank_counts:
+        fresh = replace(fresh, ranks_per_host=r.rank_counts[0], rank_counts=())
     return fresh.to(State.RUNNING, e.t, attempt=int(e.data["attempt"]))
+
+
+def _launcher(r: Replica, e: Event) -> Replica:
+    """Takes the number of ranks per node from the first node that reports each launcher."""
+    counts = r.rank_counts or (r.ranks_per_host,)
+    if e.data.get("stage") != len(counts):
+        return r
+    count = int(e.data["ranks_per_host"])
+    return replace(r, ranks_per_host=count, rank_counts=(*counts, count))
 
 
 def is_behind(r: Replica, attempt: int) -> bool:
@@ -276,6 +287,7 @@ _AFTER_FAILURE: dict[Kind, Handler] = {**_WITH_A_STEP, Kind.STEP_EXITED: _step_g
 _RANKS_RUN: dict[Kind, Handler] = {
     Kind.RANK_FAILED: _failed(State.BROKEN),
     Kind.RANK_DONE: _rank_done,
+    Kind.LAUNCHER: _launcher,
     Kind.AGENT_UNREACHABLE: _unreachable,
     Kind.AGENT_RECONNECTED: _reconnected,
     **_WITH_A_STEP,
@@ -310,7 +322,7 @@ TRANSITIONS: dict[State, dict[Kind, Handler]] = {
 }
 
 _ATTEMPT_EVENTS = frozenset(
-    {Kind.PROGRESSED, Kind.RANK_FAILED, Kind.RANK_DONE, Kind.AGENT_CLEARED, Kind.COMMIT, Kind.PHASE}
+    {Kind.PROGRESSED, Kind.RANK_FAILED, Kind.RANK_DONE, Kind.AGENT_CLEARED, Kind.COMMIT, Kind.PHASE, Kind.LAUNCHER}
 )
 _JOB_STEP_EVENTS = frozenset(
     {

@@ -78,6 +78,8 @@ class EventFormatter:
         match event.kind:
             case Kind.HOST_PLACED | Kind.RANK_DONE | Kind.QUORUM:
                 return True
+            case Kind.LAUNCHER:
+                return bool(event.replica or data.get("index")) or data.get("attempt") != 1 or not data.get("stage")
             case Kind.STEP_LAUNCHED:
                 return data.get("step") == 1
             case Kind.STEP_ENDING:  # the run's own lines say why it finished or stopped
@@ -278,6 +280,7 @@ _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.PROGRESSED: _progressed,
     Kind.TORCHFT_ERROR: lambda data: f"rank {data.get('rank', '?')}: torchft reports {data.get('error', '?')}",
     Kind.RANK_FAILED: _rank_failed,
+    Kind.LAUNCHER: lambda data: f"{data.get('name', '?')} sets the ranks per node to {data.get('ranks_per_host', '?')}",
     Kind.RANK_DONE: lambda data: f"rank {data.get('rank', '?')} exited with code 0",
     Kind.AGENT_LOST: lambda data: f"the agent on {data.get('host', '?')} is lost: {data.get('what', NO_REASON)}",
     Kind.AGENT_UNREACHABLE: lambda data: f"{data.get('host', '?')} is unreachable",

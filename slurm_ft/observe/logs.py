@@ -7,6 +7,7 @@ and rank: `2/0 |`.
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -135,14 +136,16 @@ class LogReader:
         self._lines = lines
         self._position: int | None = None
         self._partial = b""
+        self._inode = 0
 
     def poll(self, last: bool = False) -> Iterator[bytes]:
         """Yields the new complete lines. With `last`, also yields an unterminated final line."""
         try:
             with open(self.log.path, "rb") as file:
+                previous, self._inode = self._inode, os.fstat(file.fileno()).st_ino
                 if self._position is None:
                     self._position = tail_position(file, self._lines)
-                elif file.seek(0, 2) < self._position:  # truncated or replaced: read from the start
+                elif file.seek(0, 2) < self._position or self._inode != previous:  # truncated or replaced
                     self._position, self._partial = 0, b""
                 file.seek(self._position)
                 while block := file.read(BLOCK):
@@ -180,14 +183,15 @@ def follow(
     lines: int | None = None,
     wait: Callable[[float], None] = time.sleep,
     notify: Callable[[str], None] = lambda message: None,
+    labels: bool = True,
 ) -> None:
     """Prints new log lines, switching to new attempts as they start, until `until` returns True.
 
     `lines` limits the initial output from existing logs. If `target` can match several ranks, lines are labeled from
-    the start, since more logs may appear later.
+    the start, since more logs may appear later, unless `labels` is False.
     """
     readers: dict[Path, LogReader] = {}
-    labeled = target.rank is None or target.replicas is None or len(target.replicas) != 1
+    labeled = labels and (target.rank is None or target.replicas is None or len(target.replicas) != 1)
     first = True
     while True:
         last = until()

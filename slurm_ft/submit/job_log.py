@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from typing import BinaryIO, cast
+from typing import BinaryIO, Literal, cast
 
 from slurm_ft.event_log import SNAPSHOT_INTERVAL, log_size
 from slurm_ft.observe import live, logs
@@ -21,14 +21,17 @@ from slurm_ft.paths import RunPaths
 
 POLL_INTERVAL = 1.0
 FLUSH_TIMEOUT = 5.0
+Output = Literal["", "plain", "labeled"]
 
 
 @contextlib.contextmanager
-def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False) -> Iterator[None]:
+def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False, output: Output = "") -> Iterator[None]:
     """Writes the run's new events, and the output of `rank`, to stderr while the context is active.
 
     `rank` is a selector as in `slurm-ft logs`; an invalid one raises UsageError. Another thread periodically refreshes
     the event log's cached summary, which keeps `slurm-ft status` fast.
+
+    With `output`, the ranks' output goes to stdout as under srun, by default that of all ranks of replica 0.
     """
     # Use a separate descriptor, so that a thread stuck in a write does not hold the lock of sys.stderr.
     raw = io.FileIO(os.dup(sys.stderr.fileno()), "w")
@@ -44,9 +47,10 @@ def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False) ->
         live.follow(paths, out, False, stopped.is_set, wait=pause, since=since, verbose=verbose)
 
     workers = [follow_events]
-    if rank:
-        target = logs.LogTarget.parse(rank)
-        workers.append(lambda: logs.follow(paths, target, cast(BinaryIO, raw), stopped.is_set, lines=0, wait=pause))
+    if rank or output:
+        target, labels = logs.LogTarget.parse(rank or "0"), output != "plain"
+        sink = cast(BinaryIO, io.FileIO(sys.stdout.fileno(), "w", closefd=False) if output else raw)
+        workers.append(lambda: logs.follow(paths, target, sink, stopped.is_set, lines=0, wait=pause, labels=labels))
 
     def refresh_cache() -> None:
         while not stopped.wait(SNAPSHOT_INTERVAL):

@@ -10,11 +10,11 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path, PurePath
 
 from slurm_ft.errors import UsageError
-from slurm_ft.submit import launch_line, sbatch_lines
+from slurm_ft.submit import run_line, sbatch_lines
+from slurm_ft.submit.shell import SHELLS
 from slurm_ft.text_files import detect_encoding
 
 DASHES = "\u2010-\u2015\u2212"
@@ -47,10 +47,6 @@ class Script:
     def name(self) -> str:
         return without_suffix(self.options.get("job-name") or self.path.name)
 
-    @cached_property
-    def launches(self) -> list[launch_line.Launch]:
-        return launch_line.launches(self.text)
-
 
 def without_suffix(job_name: str) -> str:
     """Derives a run name from a job name, which by default is the script's file name."""
@@ -80,7 +76,7 @@ def find(command: Sequence[str]) -> Script | None:
 
 def is_shell_script(text: str) -> bool:
     first, _, _ = text.lstrip().partition("\n")
-    return not first.startswith("#!") or any(PurePath(arg).name in launch_line.SHELLS for arg in first[2:].split())
+    return not first.startswith("#!") or any(PurePath(arg).name in SHELLS for arg in first[2:].split())
 
 
 def _is_job_script(text: str) -> bool:
@@ -88,7 +84,7 @@ def _is_job_script(text: str) -> bool:
     lines = text.split("\n") if shell else sbatch_lines.header_lines(text)
     if any(line.startswith(sbatch_lines.PREFIX) or _match_directive(line) is not None for line in lines):
         return True
-    return shell and launch_line.calls_run(text)
+    return shell and bool(run_line.run_commands(text))
 
 
 def _check_file_format(content: bytes, path: Path) -> None:

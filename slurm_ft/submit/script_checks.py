@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePath
+from typing import NamedTuple
 
 from slurm_ft.errors import UsageError
+from slurm_ft.rank_command import detect_launcher
 from slurm_ft.slurm import job_signals
-from slurm_ft.submit import launch_line, sbatch_lines
+from slurm_ft.submit import launch_hint, run_line, sbatch_lines, shell, srun_options, wrappers
 from slurm_ft.submit.script import DIRECTIVE, Script, is_shell_script, options_with
 
 
@@ -58,54 +60,70 @@ def script_warnings(script: Script) -> list[str]:
 def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
     """Returns a warning about how the script starts training, or ''. `callers` are the scripts that call it.
 
-    Raises UsageError, with a replacement line as the hint, if it starts training without `slurm-ft run`.
+    Raises UsageError, with the edited line as the hint, if it starts training without `slurm-ft run`.
     """
-    if not script.text or launch_line.starts_a_run(script.text):
-        unprotected = launch_line.unprotected(script.text)
-        return (
-            f"line {unprotected.number} starts the same program without slurm-ft: `{_shorten(unprotected.line)}`"
-            if unprotected
-            else ""
-        )
+    if not script.text:
+        return ""
+    if run_line.mentions_slurm_ft(script.text):
+        return _unsupervised_warning(script.text) if run_line.run_commands(script.text) else ""
     if not is_shell_script(script.text):
         return (
             f"Slurm runs {script.path} directly, without fault tolerance: move its #SBATCH lines into a shell script "
             f"that ends in `exec slurm-ft run -- python {script.path}`"
         )
-    direct = max(
-        (launch for launch in script.launches if not launch.hidden), key=lambda launch: launch.weight, default=None
-    )
-    indirect = next((launch for launch in reversed(script.launches) if launch.hidden), None)
-    inner = _read_called_script(script, indirect.hidden, callers) if indirect else None
-    if inner is not None and launch_line.starts_a_run(inner.text):
+    missing = f"there is no `slurm-ft run` in {script.path}"
+    callers |= {script.path.resolve()}
+    calls = list(_called_scripts(script, callers))
+    if any(call.script and run_line.run_commands(call.script.text) for call in calls):
         return ""
-    sourced = indirect is not None and indirect.program[0] in launch_line.SOURCES
-    if indirect is not None and (direct is None or (not sourced and indirect.weight > direct.weight)):
-        if inner is not None and not indirect.srun:
-            return check_launch(inner, callers | {script.path.resolve()})
-        direct = indirect if inner is not None else None
-    if direct is None:
-        where = f"; `{indirect.hidden}` may contain it" if indirect else ""
-        return f"there is no `slurm-ft run` in {script.path}{where}: without it, the job has no fault tolerance"
+    found = launch_hint.candidates(script.text) if shell.is_valid(script.text) else []
+    chosen = launch_hint.choose(found)
+    unread = [call for call in calls if call.script is None and call.command.argv[0] not in wrappers.SOURCES]
+    if all(item.evidence is launch_hint.Evidence.PYTHON for item in chosen):
+        for command, _, inner in reversed(calls):
+            trains = launch_hint.choose(launch_hint.candidates(inner.text)) if inner else []
+            if inner and (any(item.starter for item in trains) or (not chosen and (trains or command.last))):
+                return check_launch(inner, callers)
+        chosen = [] if unread else chosen
+    if not chosen or any(call.command == item.command for call in unread for item in chosen):
+        where = f"; `{unread[-1].path}` may contain it" if unread else ""
+        return f"{missing}{where}: without it, the job has no fault tolerance (see docs/sbatch-scripts.md)"
+    first = chosen[0].command
     raise UsageError(
-        f"there is no `slurm-ft run` in {script.path}: line {direct.number} would run without fault tolerance: "
-        f"`{_shorten(direct.line)}`",
-        launch_line.advice(direct, script.options),
+        f"{missing}: line {first.line} would run without fault tolerance: `{_shorten(first.source)}`",
+        launch_hint.hint(chosen, script.text, script.options, may_exec=len(callers) == 1),
     )
 
 
-def _read_called_script(script: Script, name: str, callers: frozenset[Path]) -> Script | None:
-    """Reads the script `name` that `script` calls. Returns None if it is unreadable or the call is recursive."""
-    path = Path(name.strip("\"'"))
-    try:
-        text = path.read_text(errors="replace")
-    except OSError:
-        return None
-    return None if path.resolve() in callers | {script.path.resolve()} else replace(script, path=path, text=text)
+def _unsupervised_warning(text: str) -> str:
+    """Returns a warning if an srun or a launcher that may train remains beside the script's `slurm-ft run`."""
+    for item in launch_hint.candidates(text):
+        if item.evidence > launch_hint.Evidence.PYTHON and not item.auxiliary:
+            return f"line {item.command.line} runs without fault tolerance: `{_shorten(item.command.source)}`"
+    return ""
+
+
+class _Call(NamedTuple):
+    command: shell.Command
+    path: str
+    script: Script | None  # None if it is unreadable or the call is recursive
+
+
+def _called_scripts(script: Script, callers: frozenset[Path]) -> Iterator[_Call]:
+    for command in shell.commands(script.text):
+        argv = command.argv
+        if detect_launcher(argv) == "srun":
+            _, argv = srun_options.split(argv[1:], unexpanded=True)
+        if argv and (path := wrappers.called_script(argv)):
+            text = wrappers.read_script(path)
+            if text is None or Path(path).resolve() in callers:
+                yield _Call(command, path, None)
+            else:
+                yield _Call(command, path, replace(script, path=Path(path), text=text))
 
 
 def _shorten(line: str) -> str:
-    line = " ".join(line.split())
+    line = " ".join(line.replace("\\\n", "").split())
     return line if len(line) <= 60 else f"{line[:57]}..."
 
 

@@ -21,7 +21,7 @@ import click
 from slurm_ft import env
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import SubmittedJob
-from slurm_ft.submit import launch_line
+from slurm_ft.submit import run_line
 from slurm_ft.submit.job_environ import variables_to_drop
 from slurm_ft.submit.sbatch import (
     nodes_unavailable_warning,
@@ -47,7 +47,7 @@ def missing_options(script: Script, warning: int) -> list[str]:
     """Returns the required sbatch options that the script does not set itself."""
     sets_tasks = TASK_OPTIONS & script.options.keys() or not script.options.get("nodes", "1").isdigit()
     specified = set(script.options) | ({"ntasks-per-node"} if sets_tasks else set())
-    specified |= {"signal"} if launch_line.shell_goes_on(script.text) else set()
+    specified |= {"signal"} if run_line.shell_outlives_run(script.text) else set()
     return [option for option in required_options(warning) if option[2:].partition("=")[0] not in specified]
 
 

@@ -167,6 +167,7 @@ def _report_crash(channel: Any, error: BaseException) -> None:
 
 def main() -> None:
     faulthandler.enable()
+    os.environ.pop("SLURM_FT_TASK", None)  # a launcher that the training program starts does not replace this rank
     _hide_ignored_signals()
     find_own_package()
     directory = _import_train_package()

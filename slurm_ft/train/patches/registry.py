@@ -15,6 +15,8 @@ TESTED_VERSIONS = {
     "torchft": ("0.2.0",),
     "torchtitan": ("0.3.0",),
     "datasets": ("4.7",),
+    "accelerate": ("1.16",),
+    "deepspeed": ("0.20",),
     "wandb": ("0.31",),
 }
 """A version such as 2.13 covers its patch releases and builds, such as 2.13.1+rocm7."""
@@ -284,6 +286,24 @@ PATCHES = {
         target="datasets.config",
         reason="Applies the cache directory of a `titan` rank that was forked from the zygote.",
         without="replicas share one dataset cache and can corrupt it",
+    ),
+    "torchrun": Patch(
+        package="torch",
+        target="torchrun's launch_agent",
+        reason="Starts the launcher's processes as ranks of the replica.",
+        without="the launcher's ranks are not observed, and it cannot use spare nodes",
+    ),
+    "accelerate": Patch(
+        package="accelerate",
+        target="the prepare_* functions of accelerate launch",
+        reason="Starts the launcher's processes as ranks of the replica.",
+        without="the launcher's ranks are not observed, and it cannot use spare nodes",
+    ),
+    "deepspeed": Patch(
+        package="deepspeed",
+        target="launcher.runner.main",
+        reason="Starts the launcher's processes as ranks of the replica.",
+        without="the launcher's ranks are not observed, and it cannot use spare nodes",
     ),
     "offline_resume": Patch(
         package="wandb",

@@ -6,9 +6,10 @@ import shlex
 
 import pytest
 
-from slurm_ft.agent.launchers import check_launcher, detect_launcher, strip_launcher
+from slurm_ft.agent.launchers import check_launcher, strip_launcher
 from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import UsageError
+from slurm_ft.rank_command import SUPPORTED_LAUNCHERS, detect_launcher
 
 
 @pytest.mark.parametrize(
@@ -30,6 +31,9 @@ def test_launcher_is_detected_and_stripped(command: str, program: str) -> None:
     argv = tuple(shlex.split(command))
     assert detect_launcher(argv)
     assert " ".join(strip_launcher(argv)) == program
+    if detect_launcher(argv) in SUPPORTED_LAUNCHERS:
+        check_launcher(ReplicaSpec(argv, 1, 8))
+        return
     with pytest.raises(UsageError, match="each rank would run its own") as error:
         check_launcher(ReplicaSpec(argv, 1, 8))
     assert f"`-- {program or 'python train.py'}`" in error.value.hint

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import random
+import re
 from pathlib import Path
 
 import pytest
 from click.testing import Result
 
-from slurm_ft.submit import launch_line, sbatch_lines, script
+from slurm_ft.submit import sbatch_lines, script
 from tests.unit.submit.test_script import call
 
 RUN = "exec slurm-ft run -- python train.py\n"
@@ -197,119 +198,67 @@ def test_random_input_never_crashes_the_parser() -> None:
 
 
 @pytest.mark.parametrize(
-    ("header", "line", "suggestion"),
+    "marked",
     [
-        ("-N 2", "srun python t.py --lr 1e-4", "--nodes-per-replica 2 -- python t.py --lr 1e-4"),
-        ("-N 1", "srun --cpu-bind=none -u -n 8 python3 -u x.py \"$@\"", '--ranks-per-node 8 -- python3 -u x.py "$@"'),
-        ("--nodes=2 --ntasks-per-node=4 --gres=gpu:4", "srun python a.py", "2 -- python a.py"),
-        ("--nodes=2 --ntasks-per-node=4", "srun python a.py", "2 --ranks-per-node 4 -- python a.py"),
-        ("-N 1", "torchrun --standalone --nproc_per_node=$GPUS train.py \\\n  --out \"$OUT dir\"",
-         '--ranks-per-node $GPUS -- python train.py --out "$OUT dir"'),
-        ("--nodes=2-4", "srun python a.py", "--nodes-per-replica $SLURM_JOB_NUM_NODES -- python a.py"),
-        ("-N 1", "srun torchrun --nnodes 1 --nproc-per-node gpu -m pkg.train a", "-- python -m pkg.train a"),
-        ("-N 1", "python -m torch.distributed.run --nproc_per_node 2 t.py", "--ranks-per-node 2 -- python t.py"),
-        ("-N 1", "time python main.py 2>&1 | tee log.txt", "run -- python main.py\n"),
-        ("-N 1", "CUDA_VISIBLE_DEVICES=0 python m.py > o &\nwait", ": CUDA_VISIBLE_DEVICES=0 exec slurm-ft run -- "),
-        ("-n 1", 'env A="b c" \\\n  srun python m.py', ': A="b c" exec slurm-ft run --ranks-per-node 1 -- python m.py'),
-        ("-N 1", "python main.py\ncp -r out $HOME", ": slurm-ft run -- python main.py\n"),
+        "«exec slurm-ft run -- »srun --cpu-bind=mask_cpu:0xc,0x3 --container-image a.sqsh python a.py",
+        'python prepare.py\nL="torchrun --nnodes $N"\nclear; «slurm-ft run -- »srun bash -c "$L a.py" 2>&1 | tee log',
+        "«slurm-ft run -- »srun $SRUN_ARGS python main.py\npython evaluate.py\nsrun $SRUN_ARGS hostname",
+        "ip=$(srun -N1 python ip.py)\nsrun python -c 'import torch'\nA='é b' \\\n time «slurm-ft run -- »srun ./a",
+        'START="srun -l \\\n python"\n«exec slurm-ft run -- »$START a.py \\\n  --lr 1',
+        '«exec slurm-ft run -- »srun shifter bash -c "\n  . vars.sh\n  python a.py $args\n"',
+        "ARGS=(\n --nnodes 2 # both\n)\n«exec slurm-ft run --replicas 1 -- »uv run torchrun ${ARGS[@]} a.py",
+        "«exec slurm-ft run --replicas 1 -- »deepspeed --hostfile hosts a.py",
+        "«slurm-ft run --replicas 1 --ranks-per-node 1 -- »python pretrain.py\npython plot.py",
+        "trap 'rm -r $TMP' EXIT\n«slurm-ft run -- »srun python a.py",
+        "«slurm-ft run -- »srun python a.py &\nwait",
+        "cat > job.sh <<'EOF'\nsrun python no.py\nEOF\nfor n in 1 2; do\n  «slurm-ft run -- »srun python a.py $n\ndone",
+        "if [ $1 ]; then\n «slurm-ft run -- »srun python a.py\nelse\n «slurm-ft run -- »srun python b.py\nfi",
     ],
-)  # fmt: skip
-def test_script_without_run_is_rejected_with_a_suggestion(
-    folder: Path, header: str, line: str, suggestion: str
-) -> None:
-    head_node = 'head=$(srun -N1 -n1 -w "$first" hostname --ip-address)\n'
-    result = submit(folder, f"#!/bin/bash\n#SBATCH {header}\nmodule load x\n{head_node}{line}\necho done\n")
-    assert result.exit_code == 2 and "there is no `slurm-ft run` in job.sbatch" in result.stderr
-    assert suggestion in result.stderr.partition("hint: ")[2]
-
-
-REQUEUES = """trap 'kill $child; again=1' USR1
-srun python a.py &
-child=$!
-wait $child
-if [ $again ]; then scontrol requeue $SLURM_JOB_ID; fi  # once; then no more
-"""
-IN_CONTAINER = """srun -u shifter --image=x \\
-  bash -c "
-  . vars.sh
-  python a.py $args
-  "
-"""
-LIST = "ARGS=(\n  --nproc_per_node 4  # GPUs\n  --nnodes 2\n)\ntorchrun ${ARGS[@]} a.py ${MODEL[@]}"
-TEXT = 'export RUN="python -u -m torch.distributed.run \\\n --nproc_per_node 4"\nsrun $RUN -m pkg.main'
-
-
-@pytest.mark.parametrize(
-    ("header", "lines", "suggestion"),
-    [
-        ("-N 1 --gpus-per-node=4", "python a.py", "exec slurm-ft run --ranks-per-node 1 -- python a.py"),
-        ("-N 2 --gres=gpu:4", "srun python a.py",
-         "exec slurm-ft run --nodes-per-replica 2 --ranks-per-node 1 -- python a.py"),
-        ("-N 2 --gpus-per-node=4 --ntasks-per-gpu=1", "srun python a.py",
-         "exec slurm-ft run --nodes-per-replica 2 -- python a.py"),
-        ("-N 2 --gpus=8 --gpus-per-task=2", "srun python a.py",
-         "exec slurm-ft run --nodes-per-replica 2 --ranks-per-node 2 -- python a.py"),
-        ("-N 2 --gpus-per-node=4", "srun -N 1 -n 1 -w $one ray start --block &\npython a.py",
-         "exec slurm-ft run --replicas 1 --ranks-per-node 1 -- python a.py"),
-        ("-N 1 --gpus=8", "/env/accelerate launch --config_file f.yaml a.py",
-         "exec slurm-ft run --ranks-per-node 1 -- /env/accelerate launch --config_file f.yaml a.py"),
-        ("-N 2 --gpus-per-node=4", "deepspeed --hostfile hosts a.py --deepspeed z.json",
-         "exec slurm-ft run --nodes-per-replica 2 -- python a.py --deepspeed z.json"),
-        ("-N 2 --gpus-per-node=4", "mpirun -np 8 --bind-to none python a.py",
-         "exec slurm-ft run --nodes-per-replica 2 -- python a.py"),
-        ("-N 1 --gpus-per-node=4", "torchrun --nnodes=$SLURM_NNODES --nproc_per_node=4 a.py",
-         "exec slurm-ft run --nodes-per-replica $SLURM_JOB_NUM_NODES -- python a.py"),
-        ("-N 2 --gpus-per-node=4", LIST, "exec slurm-ft run --nodes-per-replica 2 -- python a.py ${MODEL[@]}"),
-        ("-N 1 --gpus-per-node=4", TEXT, "exec slurm-ft run -- python -u -m pkg.main"),
-        ("-N 1", "torchrun $GIVEN a.py", "exec slurm-ft run -- python a.py"),
-        ("-N 1 --gpus=2", "uv sync\nuv run torchrun --nproc_per_node 2 a.py\nconda deactivate",
-         "exec slurm-ft run --ranks-per-node 1 -- uv run torchrun --nproc_per_node 2 a.py"),
-        ("-N 1", "numactl -N 0 python a.py", "exec slurm-ft run -- numactl -N 0 python a.py"),
-        ("-N 1 --ntasks-per-node=4 --gpus-per-node=4", IN_CONTAINER,
-         'exec slurm-ft run -- shifter --image=x bash -c "\n  . vars.sh\n  python a.py $args\n  "'),
-        ("-N 1", "trap 'rm -r $TMP' EXIT\npython a.py", "slurm-ft run -- python a.py"),
-        ("-N 1 --signal=B:USR1@300", REQUEUES, "exec slurm-ft run -- python a.py"),
-    ],
-)  # fmt: skip
-def test_suggestion_starts_the_same_processes(folder: Path, header: str, lines: str, suggestion: str) -> None:
-    stderr = submit(folder, f"#!/bin/bash\n#SBATCH {header}\n{lines}\n").stderr
-    assert stderr.partition("hint: write in its place: ")[2] == f"{suggestion}\n"
-
-
-def test_suggestion_mentions_srun_container_options(folder: Path) -> None:
-    stderr = submit(folder, "#!/bin/bash\n#SBATCH -N 1\nsrun --container-image=a/b:1 python a.py\n").stderr
-    assert "have no --container-image: put the container in front of the program" in stderr
+)
+def test_hint_only_inserts_a_prefix(folder: Path, marked: str) -> None:
+    marked = f"#!/bin/bash\n#SBATCH -N 2\n{marked}\n"
+    original, expected = re.sub("«.*?»", "", marked), re.sub("[«»]", "", marked)
+    result, lines = submit(folder, original), original.split("\n")
+    assert result.exit_code == 2
+    for edit in result.stderr.split("add the prefix in line ")[1:]:
+        heading, *edited = edit.splitlines()
+        start = int(re.match(r"\d+", heading)[0]) - 1
+        lines[start : start + len(edited)] = edited
+    assert "\n".join(lines) == expected
+    accepted = submit(folder, expected)
+    assert (accepted.exit_code, accepted.stderr) == (0, "")
 
 
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [
-        ("srun python train.py\npython evaluate.py\nsrun hostname", "slurm-ft run -- python train.py"),
-        (
-            "cat > job.sh <<'EOF'\npython no.py\nEOF\nsrun sleep 6",
-            "line 6 would run without fault tolerance: `srun sleep 6`",
-        ),
-        (
-            "for seed in 1 2; do\n  srun python t.py $seed\ndone",
-            "write in its place: slurm-ft run -- python t.py $seed\n",
-        ),
-        ("for i in 0 1; do\n  GPU=$i python t.py $i &\ndone\nwait", "make the loop a job array, with #SBATCH --array"),
-        (
-            "for n in $nodes; do\n  srun -w $n torchrun t.py &\ndone",
-            "write in place of the loop that starts it on each",
-        ),
-        ("python pretrain.py $1\npython test.py $1", "write in its place: slurm-ft run -- python pretrain.py $1\n"),
-        ("srun python t.py\nsource deactivate", "slurm-ft run -- python t.py"),
+        ("python a.py\npython b.py", "the job has no fault tolerance"),
+        ("srun python a.py\npython train.py", "the job has no fault tolerance"),
+        ("python a.py\nbash $DIR/go.sh", "`$DIR/go.sh` may contain it"),
+        ("srun python a.py\nif then (", "the job has no fault tolerance"),
+        ("for n in $nodes; do\n  srun -w $n torchrun t.py &\ndone", "a job has one run at a time"),
+        ("mpirun -np 8 python a.py", "cannot run mpirun"),
+        ("composer a.py", "the command uses 1 of 2 nodes"),
+        ("srun --environment=x python a.py", "does not support srun's --environment"),
     ],
 )
-def test_training_command_is_identified(folder: Path, lines: str, expected: str) -> None:
-    assert expected in submit(folder, f"#!/bin/bash\n#SBATCH -N 1\n{lines}\n").stderr
+def test_no_line_is_suggested_if_it_could_be_wrong(folder: Path, lines: str, expected: str) -> None:
+    stderr = submit(folder, f"#!/bin/bash\n#SBATCH -N 2\n{lines}\n").stderr
+    assert expected in stderr and "add the prefix" not in stderr
 
 
-def test_suggestion_is_accepted(folder: Path) -> None:
-    refused = submit(folder, "#!/bin/bash\n#SBATCH -N 2\nsrun python train.py\n")
-    line = refused.stderr.partition("in its place: ")[2]
-    assert submit(folder, f"#!/bin/bash\n#SBATCH -N 2\n{line}").exit_code == 0
+@pytest.mark.parametrize(
+    ("header", "options", "expected"),
+    [
+        ("-N 2", "--spares 1", "--nodes=3"),
+        ("-N 2", "--spares 1 --replicas 1", "--nodes=3"),
+        ("-N 3\n# SLURM_FT --spares 1", "--spares 2", "--nodes=4"),
+        ("-N 2 -n 8 --gpus=a100:8", "--spares 1", "--nodes=3 --ntasks=12 --ntasks-per-node=4 --gpus=a100:12"),
+    ],
+)
+def test_spares_are_added_to_the_scripts_nodes(folder: Path, header: str, options: str, expected: str) -> None:
+    text = f"#!/bin/bash\n#SBATCH {header}\nslurm-ft run -- srun torchrun a.py\n"
+    assert expected in submit(folder, text, *options.split()).stdout
 
 
 @pytest.mark.parametrize(
@@ -321,11 +270,11 @@ def test_suggestion_is_accepted(folder: Path) -> None:
             "asks Slurm for 4 nodes, and its replicas need 8",
         ),
         ("-N 4", "--replica 4 -- python a.py", "line 3: No such option"),
-        ("-N 1 --gres=gpu:4", "-- torchrun --nproc_per_node 4 a.py", "each rank would run its own `torchrun`"),
+        ("-N 1 --gres=gpu:4", "-- mpirun -np 4 python a.py", "each rank would run its own `mpirun`"),
         (
             "-N 1",
-            '--ranks-per-node 2 --env "A=b c" -- accelerate launch a.py',
-            "each rank would run its own `accelerate`",
+            '--ranks-per-node 2 --env "A=b c" -- composer a.py',
+            "each rank would run its own `composer`",
         ),
     ],
 )
@@ -350,9 +299,7 @@ def test_run_command_sets_the_folder_unless_it_needs_shell_expansion(folder: Pat
 
 def test_unsupervised_duplicate_command_causes_a_warning(folder: Path) -> None:
     text = "#!/bin/bash\n#SBATCH -N 1\nif [ $1 ]; then\n  {} a.py --resume\nelse\n  slurm-ft run -- python a.py\nfi\n"
-    assert (
-        "line 4 starts the same program without slurm-ft: `srun p" in submit(folder, text.format("srun python")).stderr
-    )
+    assert "line 4 runs without fault tolerance: `srun p" in submit(folder, text.format("srun python")).stderr
     assert submit(folder, text.format("slurm-ft run -- python")).stderr == ""
 
 
@@ -380,7 +327,7 @@ def test_unreadable_called_script_causes_only_a_warning(folder: Path) -> None:
     ("outer", "inner", "expected"),
     [
         ("srun bash inner.sh 3", "torchrun a.py", "in job.sbatch: line 3 would run without fault tolerance"),
-        ("srun bash inner.sh 3", "torchrun a.py", "run --nodes-per-replica 2 --ranks-per-node 1 -- bash inner.sh 3"),
+        ("srun bash inner.sh 3", "torchrun a.py", "run -- srun bash inner.sh 3"),
         ("bash inner.sh 3", "x=1\nsrun python a.py $1", "inner.sh: line 2 would run without fault tolerance"),
         (". ./inner.sh", "srun python a.py", "inner.sh: line 1 would run without fault tolerance"),
         ("bash inner.sh", "bash job.sbatch", "`job.sbatch` may contain it"),
@@ -389,8 +336,3 @@ def test_unreadable_called_script_causes_only_a_warning(folder: Path) -> None:
 def test_called_script_is_checked(folder: Path, outer: str, inner: str, expected: str) -> None:
     (folder / "inner.sh").write_text(inner)
     assert expected in submit(folder, f"#!/bin/bash\n#SBATCH -N 2 --gpus-per-node=4\n{outer}\n").stderr
-
-
-def test_commands_are_read_with_their_continuation_lines() -> None:
-    text = "a \\\n  b\n# c \\\n\nd 'e  f'\n"
-    assert list(launch_line.commands(text)) == [(1, "a b"), (5, "d 'e  f'")]

@@ -1,0 +1,205 @@
+"""Supervises ranks that the user's launcher starts, such as torchrun's. The launcher's side is train/launcher.py.
+
+A *task* is a process that the agent has started with the run's command. Normally it is a rank. If it reaches a
+launcher, the launcher's processes take its place as ranks. A node's only task may start any number of them. If there
+are several tasks, each starts one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+import struct
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from slurm_ft import env
+from slurm_ft.agent.planner import RankPlan
+from slurm_ft.agent.ranks import Ranks, record_start_failure
+from slurm_ft.errors import EXIT_USAGE
+from slurm_ft.io_thread import IOThread
+from slurm_ft.processes import find_host_pid, open_log
+from slurm_ft.protocol import LaunchedRank, LauncherPacket, LauncherStarted, LaunchReply, LaunchRequest
+from slurm_ft.rank_command import detect_launcher
+from slurm_ft.train.progress import PACKET_BYTES
+
+IDENTITY = (
+    "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "NODE_RANK", "ROLE_RANK",
+    "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE", env.ERROR_FILE, env.SOCKET,
+)  # fmt: skip
+"""Variables that override whatever a wrapper script has exported."""
+SCAN_INTERVAL = 10.0
+SCANS = 60
+
+
+class LaunchedRanks:
+    """Serves the launchers of one attempt on this node.
+
+    Args:
+        attempt: The attempt's number.
+        index: The node's index in its replica.
+        ranks: The node's processes.
+        tasks: The plans of the attempt's tasks.
+        plan: Returns the plans of this node's ranks, given their number.
+        files: The thread that may block on the run folder.
+        report: Called before a launcher's ranks start.
+    """
+
+    def __init__(
+        self,
+        attempt: int,
+        index: int,
+        ranks: Ranks,
+        tasks: Sequence[RankPlan],
+        plan: Callable[[int], list[RankPlan]],
+        files: IOThread,
+        report: Callable[[LauncherStarted], None],
+    ) -> None:
+        self._attempt, self._index, self._ranks = attempt, index, ranks
+        self._tasks = {task.rank: task for task in tasks}
+        self._plan, self._files, self._report = plan, files, report
+        self._stages: dict[int, int] = {}  # how many launchers each task has run
+        self._busy: set[int] = set()
+
+    async def serve(self, connection: socket.socket, request: LaunchRequest) -> None:
+        """Handles one launcher until it disconnects."""
+        with connection, contextlib.suppress(OSError):
+            task = self._tasks.get(request["task"])
+            if task is None or request["attempt"] != self._attempt:
+                return
+            if problem := self._problem(request):
+                await self._files.do(partial(record_start_failure, task, problem))
+                self._ranks.fail_task(task, EXIT_USAGE)
+                await asyncio.get_running_loop().sock_recv(connection, PACKET_BYTES)
+                return
+            self._busy.add(task.rank)
+            try:
+                await self._supervise(connection, request, task)
+            except OSError:  # the launcher has died, and its ranks die with it
+                self._ranks.lose_launcher(task)
+
+    def _problem(self, request: LaunchRequest) -> str:
+        name, processes, tasks = request["name"], request["processes"], len(self._tasks)
+        if request["task"] in self._busy:
+            return f"the command starts {name} while another launcher is running: give each training its own run"
+        if processes < 1:
+            return f"{name} would start no process on this node: check its process count and the job's GPUs"
+        if tasks > 1 and processes not in (1, tasks):
+            return (
+                f"{name} starts {processes} processes, but the command runs {tasks} times on each node: "
+                "use --ranks-per-node 1 (or srun --ntasks-per-node=1) to let the launcher decide"
+            )
+        return ""
+
+    async def _supervise(self, connection: socket.socket, request: LaunchRequest, task: RankPlan) -> None:
+        loop = asyncio.get_running_loop()
+        alone = len(self._tasks) == 1
+        plans = {plan.rank: plan for plan in (self._plan(request["processes"]) if alone else [task])}
+        if alone:
+            with contextlib.suppress(OSError):
+                await self._files.do(partial(_create_logs, task, list(plans.values())))
+        if not self._ranks.expand(task, list(plans)):
+            return
+        stage = self._stages[task.rank] = self._stages.get(task.rank, 0) + 1
+        if task.local_rank == 0:
+            count = len(plans) if alone else len(self._tasks)
+            self._announce(request["name"], stage, count, _warnings(request, task))
+        reply: LaunchReply = {"log": str(task.log), "ranks": [_describe(task, plan, stage) for plan in plans.values()]}
+        await loop.sock_sendall(connection, json.dumps(reply).encode())
+        launcher, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        succeeded = 0
+        while succeeded < len(plans) or self._ranks.clearing:
+            data = await loop.sock_recv(connection, PACKET_BYTES)
+            if not data:
+                raise ConnectionResetError
+            packet: LauncherPacket = json.loads(data)
+            if packet["type"] == "spawned":
+                pid = packet["pid"] if launcher == request["pid"] else find_host_pid(launcher, packet["pid"])
+                self._ranks.adopt(task, plans[packet["rank"]], pid)
+            elif packet["type"] == "exited":
+                succeeded += packet["code"] == 0
+                self._ranks.on_launched_exit(plans[packet["rank"]], packet["code"], packet["at"])
+        self._busy.discard(task.rank)
+        await loop.sock_sendall(connection, b"{}")  # lets the launcher return
+
+    def _announce(self, name: str, stage: int, count: int, warnings: list[str]) -> None:
+        self._report(
+            {
+                "type": "launcher",
+                "attempt": self._attempt,
+                "index": self._index,
+                "name": name,
+                "stage": stage,
+                "ranks_per_host": count,
+                "warnings": warnings,
+            }
+        )
+
+    async def watch_for_unpatched(self) -> None:
+        """Warns if a launcher keeps running processes without having contacted the agent."""
+        seen: dict[int, str] = {}
+        with contextlib.closing(IOThread("launchers")) as proc:
+            for _ in range(SCANS):
+                await asyncio.sleep(SCAN_INTERVAL)
+                before, seen = seen, await proc.do(partial(running_launchers, list(self._ranks.pids.values())))
+                if self._stages or not self._ranks.is_running(next(iter(self._tasks.values()))):
+                    return
+                for pid in before.keys() & seen.keys():
+                    warning = (
+                        f"slurm-ft could not attach to {seen[pid]}: its ranks are not observed, and its node count "
+                        "and address do not follow the replica (see docs/launchers.md)"
+                    )
+                    self._announce(seen[pid], 0, len(self._tasks), [warning])
+                    return
+
+
+def running_launchers(pids: Iterable[int]) -> dict[int, str]:
+    """Returns the launchers that have children, among these processes and their descendants."""
+
+    def walk(pid: int) -> Iterator[tuple[int, str]]:
+        with contextlib.suppress(OSError):
+            if children := Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+                argv = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").split("\0")
+                if (name := detect_launcher(argv) or detect_launcher(argv[1:])) not in ("", "srun"):
+                    yield pid, name
+            for child in children:
+                yield from walk(int(child))
+
+    return {pid: name for root in pids for pid, name in walk(root)}
+
+
+def _warnings(request: LaunchRequest, task: RankPlan) -> list[str]:
+    name, (fewest, most), nodes = request["name"], request["nodes"], int(task.environment["GROUP_WORLD_SIZE"])
+    warnings = [f"{name}: ignoring {', '.join(request['ignored'])}"] if request["ignored"] else []
+    if not fewest <= nodes <= most:
+        asked = str(most) if fewest == most else f"{fewest}:{most}"
+        warnings.append(f"{name}: using the replica's node count, {nodes}, instead of {asked} (--nodes-per-replica)")
+    return warnings
+
+
+def _describe(task: RankPlan, plan: RankPlan, stage: int) -> LaunchedRank:
+    identity = {name: plan.environment[name] for name in IDENTITY}
+    # Rank 0 of a script's previous launcher may still be serving its store. Linux gives bind(0) every second port.
+    identity["MASTER_PORT"] = str(int(identity["MASTER_PORT"]) + 2 * (stage - 1))
+    defaults = {
+        name: (old, plan.environment[name])
+        for name, old in task.environment.items()
+        # As under srun, the SLURM_* variables keep describing the task.
+        if plan.environment.get(name, old) != old and name not in identity and not name.startswith("SLURM_")
+    }
+    cpus = sorted(plan.cpus) if plan.pinned else []
+    return {"rank": plan.rank, "log": str(plan.log), "cpus": cpus, "identity": identity, "defaults": defaults}
+
+
+def _create_logs(task: RankPlan, plans: Sequence[RankPlan]) -> None:
+    """Gives the task's log to the node's first rank, and takes the ranks' log names over from other nodes' tasks."""
+    for plan in plans:
+        if plan.log.is_symlink():
+            plan.log.unlink()
+        if plan.local_rank == 0 and not plan.log.exists():
+            with contextlib.suppress(OSError):
+                plan.log.symlink_to(task.log.name)
+        open_log(plan.log).close()

@@ -1,0 +1,52 @@
+"""The startup files that keep slurm-ft's patches in reach of a launcher behind a wrapper script."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from slurm_ft.agent.launched import running_launchers
+from slurm_ft.rank_command import HOOK_DIR, with_launcher_hook, without_launcher_hook
+
+SHOW = """-S -c 'import os; print(os.environ["PYTHONPATH"])'"""
+
+
+def bash(script, **variables):
+    path = f"{Path(sys.executable).parent}:{os.defpath}"
+    environment = with_launcher_hook({"PATH": path, "SLURM_FT_TASK": "0@none", **variables})
+    return subprocess.check_output(
+        ["bash", "-c", script], env=environment, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT, text=True
+    ).strip()
+
+
+@pytest.mark.parametrize(
+    "line", ["export PYTHONPATH=/a; exec python", "PYTHONPATH=/a python", "run=python; PYTHONPATH=/a A=1 $run"]
+)
+@pytest.mark.parametrize("pipe", ["", "| cat"])
+def test_hook_survives_an_overwritten_python_path(line, pipe):
+    assert bash(f"set -eu; {line} {SHOW} {pipe}") == f"{HOOK_DIR}:/a"
+
+
+def test_shell_behaves_as_usual():
+    assert bash("false word; echo $? $_") == "1 word"
+    assert bash("set -x; true") == "+ true"
+    assert bash("PYTHONPATH=/a true; type -t python") == "file"
+    # Signals reach the program only if `bash -c PROGRAM` replaces the shell.
+    assert bash("python -S -c 'import os; print(os.getppid())'") == str(os.getpid())
+
+
+def test_users_startup_files_still_run(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("print('python')")
+    (tmp_path / "env.sh").write_text("echo bash")
+    variables = {"PYTHONPATH": str(tmp_path), "BASH_ENV": str(tmp_path / "env.sh")}
+    assert bash("python -c pass", **variables) == "bash\npython"
+    assert without_launcher_hook(with_launcher_hook(variables)) == variables
+
+
+def test_unpatched_launcher_is_found(tmp_path):
+    (tmp_path / "torchrun").write_text("sh -c 'echo started; cat'; true")
+    with subprocess.Popen(["sh", tmp_path / "torchrun"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        assert running_launchers([process.pid]) == {process.pid: "torchrun"}

@@ -1,0 +1,103 @@
+"""The run that `slurm-ft run` derives from an srun or a launcher in its command."""
+
+import os
+import shlex
+
+import pytest
+
+from slurm_ft.agent.planner import Planner
+from slurm_ft.cli.launch_options import apply_launch_options
+from slurm_ft.cli.run import _spec, run_command
+from slurm_ft.controller.head import HeadLocation
+from slurm_ft.errors import UsageError
+from slurm_ft.paths import RunPaths
+
+
+@pytest.fixture
+def spec_of(monkeypatch, tmp_path):
+    """Returns the spec for a command line in a job of 5 nodes with 4 GPUs each."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "node.sh").write_text('RUN="torchrun --nnodes $SLURM_NNODES"\n$RUN a.py')
+    (tmp_path / "maybe.sh").write_text('if [ -z "$RANK" ]; then torchrun a.py; else python a.py; fi')
+    (tmp_path / "two.yaml").write_text("num_machines: 2")
+
+    def build(line, **job):
+        for name, value in {"JOB_ID": 7, "JOB_NUM_NODES": 5, "NNODES": 5, "GPUS_ON_NODE": 4, **job}.items():
+            monkeypatch.setenv(f"SLURM_{name}", str(value))
+        with run_command.make_context("run", shlex.split(line)) as context:
+            apply_launch_options(context.params, 5)
+            return _spec(context.params, HeadLocation("7", tuple("abcde"), "a", "127.0.0.1"))
+
+    return build
+
+
+@pytest.mark.parametrize(
+    ("line", "job", "replicas_nodes_tasks"),
+    [
+        ("-- python a.py", {}, (5, 1, 4)),
+        ("-- srun python a.py", {}, (1, 5, 1)),
+        ("-- srun -ulN2 -n 8 python a.py", {"NTASKS_PER_NODE": 1, "NTASKS": 5}, (1, 2, 4)),
+        ("-- srun -n1 python a.py", {"NTASKS_PER_NODE": 4, "NTASKS": 20}, (1, 1, 1)),
+        ("-- srun -w n[1-2] --tasks-per-node 3 python a.py", {}, (1, 2, 3)),
+        ("-- srun python a.py", {"NTASKS_PER_GPU": 1}, (1, 5, 4)),
+        ("-- srun python a.py", {"NTASKS": 10}, (1, 5, 2)),
+        ("--spares 1 -- srun python a.py", {"NTASKS_PER_NODE": 4, "NTASKS": 20}, (1, 4, 4)),
+        ("--spares 1 -- srun -n 20 python a.py", {}, (1, 4, 4)),
+        ("--spares 1 -- srun -n 16 python a.py", {}, (1, 4, 4)),
+        ("--spares 1 -- srun -N 5 -n 5 torchrun a.py", {}, (1, 4, 1)),
+        ("--spares 1 --replicas 2 -- srun torchrun a.py", {}, (2, 2, 1)),
+        ("--nodes-per-replica 1 -- srun torchrun a.py", {}, (5, 1, 1)),
+        ("-- torchrun --standalone a.py --num_nodes 3", {}, (5, 1, 1)),
+        ("-- uv run torchrun --nnodes=1:3 a.py", {}, (1, 3, 1)),
+        ("-- accelerate launch --config_file two.yaml a.py", {}, (1, 2, 1)),
+        ("-- deepspeed --hostfile hosts a.py", {}, (1, 5, 1)),
+        ("--spares 1 -- bash node.sh", {}, (1, 4, 1)),
+        ("-- bash maybe.sh", {}, (5, 1, 4)),
+    ],
+)
+def test_layout(spec_of, line, job, replicas_nodes_tasks):
+    spec = spec_of(line, **job)
+    assert (spec.replicas, spec.replica.hosts, spec.replica.ranks_per_host) == replicas_nodes_tasks
+
+
+def test_srun_options_are_applied_or_named(spec_of, capsys):
+    spec = spec_of(
+        "-- srun --jobid 7 --wait 60 -K1 --container-image /i.sqsh --container-mounts /a:/b,/c --container-writable "
+        "--export=ALL,A=1 --network=x --site-plugin=2 --mpi pmix -o out --gres gpu:4 --gpus-per-task=1 python a.py -n 1"
+    )
+    assert (spec.replica.command, spec.replica.environment) == (("python", "a.py", "-n", "1"), {"A": "1"})
+    assert (spec.replica.image, spec.replica.binds) == ("/i.sqsh", ("/a:/b", "/c"))
+    assert (spec.host.container_runtime, spec.host.container_args) == ("pyxis", ("--container-writable",))
+    assert spec.host.srun_args == ("--network=x", "--site-plugin=2")
+    named = [line.split()[3] for line in capsys.readouterr().err.splitlines()]
+    assert named == ["--mpi=pmix", "--output=out", "--gpus-per-task=1"]
+
+
+@pytest.mark.parametrize(
+    ("binding", "cpus"), [("v,mask_cpu=0xc,3", [{2, 3}, {0, 1}, {2, 3}]), ("map_cpu:5*2,1", [{5}, {5}, {1}])]
+)
+def test_cpu_masks_reach_the_ranks(spec_of, monkeypatch, tmp_path, binding, cpus):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)))
+    spec = spec_of(f"-- srun -N1 -n3 --cpu-bind={binding} python a.py")
+    planner = Planner(RunPaths(tmp_path), spec, 0, ["a"], 0, "@socket", "", "", 0)
+    assert [plan.cpus for plan in planner.plans(1, "a", 1)] == cpus
+
+
+def test_exported_world_size_does_not_count_spares(spec_of, monkeypatch):
+    monkeypatch.setenv("WORLD_SIZE", "20")
+    assert spec_of("--spares 1 -- srun python spawn.py").replica.environment == {"WORLD_SIZE": "16"}
+
+
+@pytest.mark.parametrize(
+    ("option", "message"),
+    [
+        ("--multi-prog", "does not support srun's --multi-prog"),
+        ("-N2 -n3", "3 tasks do not divide evenly among 2 nodes"),
+        ("--nodes=", "--nodes is ``"),
+        ("--cpu-bind=mask_cpu:zz", "contains `zz`"),
+        ("--chdir=missing", "No such file"),
+    ],
+)
+def test_unusable_srun_option_is_an_error(spec_of, option, message):
+    with pytest.raises(UsageError, match=message):
+        spec_of(f"-- srun {option} python a.py")

@@ -48,6 +48,7 @@ nav:
       - titan.md
   - How-to guides:
       - sbatch-scripts.md
+      - launchers.md
       - saving.md
       - resuming.md
       - planning.md

@@ -127,6 +127,6 @@ def rank_argv(command: Sequence[str], python: str, bootstrap: str = BOOTSTRAP) -
     """Returns the argv of a rank. `python` is the interpreter to use for `titan`."""
     command = split_program_flag(expand_titan(command, python))
     index = None if needs_launcher_hook(command) else program_index(command)
-    if index is None:
+    if index is None or command[index] == bootstrap:
         return tuple(command)
     return (*command[:index], bootstrap, *command[index:])

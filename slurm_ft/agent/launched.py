@@ -106,7 +106,7 @@ class LaunchedRanks:
         stage = self._stages[task.rank] = self._stages.get(task.rank, 0) + 1
         if task.local_rank == 0:
             count = len(plans) if alone else len(self._tasks)
-            self._announce(request["name"], stage, count, _warnings(request, task))
+            self._announce(request["name"], stage, count, _warnings(request, task, count))
         reply: LaunchReply = {"log": str(task.log), "ranks": [_describe(task, plan, stage) for plan in plans.values()]}
         await loop.sock_sendall(connection, json.dumps(reply).encode())
         launcher, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -171,12 +171,14 @@ def running_launchers(pids: Iterable[int]) -> dict[int, str]:
     return {pid: name for root in pids for pid, name in walk(root)}
 
 
-def _warnings(request: LaunchRequest, task: RankPlan) -> list[str]:
+def _warnings(request: LaunchRequest, task: RankPlan, count: int) -> list[str]:
     name, (fewest, most), nodes = request["name"], request["nodes"], int(task.environment["GROUP_WORLD_SIZE"])
     warnings = [f"{name}: ignoring {', '.join(request['ignored'])}"] if request["ignored"] else []
     if not fewest <= nodes <= most:
         asked = str(most) if fewest == most else f"{fewest}:{most}"
         warnings.append(f"{name}: using the replica's node count, {nodes}, instead of {asked} (--nodes-per-replica)")
+    if count != request["processes"]:
+        warnings.append(f"{name}: starting {count} ranks per node instead of {request['processes']} (--ranks-per-node)")
     return warnings
 
 

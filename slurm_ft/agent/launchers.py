@@ -6,7 +6,13 @@ from collections.abc import Sequence
 
 from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.rank_command import PER_NODE_LAUNCHERS, SUPPORTED_LAUNCHERS, detect_launcher, is_python, split_program_flag
+from slurm_ft.rank_command import (
+    PER_NODE_LAUNCHERS,
+    SUPPORTED_LAUNCHERS,
+    detect_launcher,
+    is_python,
+    split_program_flag,
+)
 
 
 def strip_launcher(command: Sequence[str]) -> tuple[str, ...]:

@@ -15,6 +15,9 @@ from slurm_ft.slurm.hostlist import expand
 from slurm_ft.submit import sbatch_lines, srun_options
 from slurm_ft.submit.wrappers import find_launcher, requested_nodes
 
+INHERITED = ("gpu-bind", "gpus-per-task")
+"""Options that srun also reads from the job's environment."""
+
 
 def apply_launch_options(options: dict[str, Any], job_nodes: int | None = None, given: Collection[str] = ()) -> None:
     """Updates the options of `run` or `submit`, and removes `srun OPTIONS` from the command.
@@ -73,10 +76,6 @@ def _apply_srun(options: dict[str, Any], srun: dict[str, str], environ: Mapping[
             options["srun_args"].append(option)
         elif not _is_honored(name, value, options, environ):
             warn(f"srun: ignoring {option} ({srun_options.IGNORED.get(name, 'not supported')})")
-
-
-INHERITED = ("cpu-bind", "gpu-bind", "gpus-per-task")
-"""Options that srun also reads from the job's environment."""
 
 
 def _is_honored(name: str, value: str, options: Mapping[str, Any], environ: Mapping[str, str]) -> bool:

@@ -28,7 +28,7 @@ def _patch(module):
     _load("bootstrap.py").find_own_package()
     try:
         from slurm_ft.train import launcher
-    except ImportError:  # this environment has an older slurm-ft; the agent warns if a launcher runs unpatched
+    except (ImportError, SyntaxError):  # an older slurm-ft or Python; the agent warns if a launcher runs unpatched
         return
     launcher.patch(module)
 

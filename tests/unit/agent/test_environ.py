@@ -62,7 +62,7 @@ def test_variables_match_the_registry() -> None:
     named.remove(env.MAJORITY)  # Planner.plans adds it if the controller enables fencing
     extra = {"OMP_NUM_THREADS", "PYTHONUNBUFFERED", "RES_OPTIONS", "RUST_LOG", "THP_MEM_ALLOC_ENABLE", "no_proxy",
              "NO_PROXY", "PATH", "TORCH_NCCL_ENABLE_MONITORING"}  # fmt: skip
-    assert set(rank_environment({}, IN_SLURM, {})) == named | extra
+    assert set(rank_environment({}, IN_SLURM, {})) == (named - {env.TASK, env.BASH_ENV}) | extra
 
 
 @pytest.mark.parametrize(

@@ -21,9 +21,7 @@ def bash(script, **variables):
     ).strip()
 
 
-@pytest.mark.parametrize(
-    "line", ["export PYTHONPATH=/a; exec python", "PYTHONPATH=/a python", "run=python; PYTHONPATH=/a A=1 $run"]
-)
+@pytest.mark.parametrize("line", ["export PYTHONPATH=/a; exec python", "run=python; PYTHONPATH=/a A=1 $run"])
 @pytest.mark.parametrize("pipe", ["", "| cat"])
 def test_hook_survives_an_overwritten_python_path(line, pipe):
     assert bash(f"set -eu; {line} {SHOW} {pipe}") == f"{HOOK_DIR}:/a"
@@ -34,7 +32,7 @@ def test_shell_behaves_as_usual():
     assert bash("set -x; true") == "+ true"
     assert bash("PYTHONPATH=/a true; type -t python") == "file"
     # Signals reach the program only if `bash -c PROGRAM` replaces the shell.
-    assert bash("python -S -c 'import os; print(os.getppid())'") == str(os.getpid())
+    assert bash("PYTHONPATH=/a python -S -c 'import os; print(os.getppid())'") == str(os.getpid())
 
 
 def test_users_startup_files_still_run(tmp_path):

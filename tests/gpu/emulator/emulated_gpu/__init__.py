@@ -1,0 +1,40 @@
+"""A strict emulation of CUDA or ROCm devices for the CPU build of torch 2.13.
+
+- Tensors of different devices do not mix, the host cannot read a device address, and NCCL rejects CPU tensors.
+- The current device and stream belong to a thread. A context on a second device is logged as a violation.
+- A process that is forked after initialization cannot use the device.
+- A non-blocking copy to pinned memory arrives only when the host waits for it, so every such race is lost.
+- A graph replays kernels on the memory that it captured, and runs no Python.
+- Allocations beyond the device's memory fail.
+- A collective with a lost peer blocks its stream until it is aborted, and alerts the watchdog.
+
+Not emulated: races between compute streams, Triton, the caching allocator, memory shared by processes, and speed.
+"""
+
+import os
+import sys
+from typing import NamedTuple
+
+
+class Personality(NamedTuple):
+    name: str
+    memory: int
+    cuda: str | None
+    hip: str | None
+    nccl: tuple[int, int, int]
+
+
+PERSONALITY = {
+    "cuda": Personality("NVIDIA H100 (emulated)", 80 << 30, "13.0", None, (2, 28, 9)),
+    "rocm": Personality("AMD Instinct MI300X (emulated)", 192 << 30, None, "7.2.53211", (2, 27, 7)),
+}[os.environ["EMULATED_GPU"]]
+
+
+def log(message):
+    print(f"emulated GPU: {message}", file=sys.stderr, flush=True)
+
+
+def terminate(reason):
+    """Ends the process as an uncaught C++ exception does."""
+    log(f"violation: {reason}")
+    os.abort()

@@ -4,6 +4,7 @@
 #SBATCH --job-name=train_fsdp
 #SBATCH --nodes=8
 #SBATCH --gpus-per-node=8
+#SBATCH --exclusive                    # all CPUs of each node; for part of a node, use --cpus-per-task
 #SBATCH --time=8:00:00
 #SBATCH --ntasks-per-node=1            # slurm-ft starts the ranks itself
 #SBATCH --no-kill                      # keep the job running when a node fails

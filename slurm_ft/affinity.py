@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 
 def rank_cpus(
@@ -10,33 +10,32 @@ def rank_cpus(
     devices: Sequence[int | None],
     cpus_of_gpu: Sequence[frozenset[int]],
     numbers: Sequence[int] | None = None,
+    core_of: Callable[[int], int] = int,
 ) -> list[frozenset[int]]:
-    """Returns the CPUs of each rank: those close to its GPU according to the site's settings.
+    """Returns the CPUs of each rank: its share of the cores close to its GPU.
 
-    Falls back to an even split if the topology is uncertain, because a wrong binding is worse than an arbitrary one.
+    Ranks without GPUs get an even split. If the GPUs' topology is unknown, or the job has too few CPUs close to one of
+    them, every rank gets all CPUs: a wrong binding is worse than none.
 
     Args:
         available: The job step's CPUs.
         devices: Each rank's GPU, as an index into the job step's GPUs.
         cpus_of_gpu: The CPUs close to each physical GPU.
         numbers: The physical number of each of the job step's GPUs, from `gpu_numbers`.
+        core_of: Maps a CPU to its core. Default: one CPU per core.
     """
-    even = split_cpus(available, len(devices))
-    if not cpus_of_gpu or numbers is None:
-        return even
-    rank_gpus: list[int] = []
+    if all(device is None for device in devices):
+        return split_cpus(available, len(devices), core_of)
+    unbound = [frozenset(available)] * len(devices)
+    near: list[frozenset[int]] = []
     for device in devices:
-        if device is None or device >= len(numbers) or numbers[device] >= len(cpus_of_gpu):
-            return even
-        rank_gpus.append(numbers[device])
-    result = []
-    for rank, gpu in enumerate(rank_gpus):
-        near = sorted(cpus_of_gpu[gpu] & frozenset(available))
-        if not near:
-            return even
-        sharers = [other for other, other_gpu in enumerate(rank_gpus) if other_gpu == gpu]
-        result.append(split_cpus(near, len(sharers))[sharers.index(rank)])
-    return result
+        if device is None or numbers is None or device >= len(numbers) or numbers[device] >= len(cpus_of_gpu):
+            return unbound
+        near.append(cpus_of_gpu[numbers[device]] & frozenset(available))
+    if any(len(cpus) < near.count(cpus) for cpus in near):
+        return unbound
+    shares = {cpus: split_cpus(sorted(cpus), near.count(cpus), core_of) for cpus in set(near)}
+    return [shares[cpus].pop(0) for cpus in near]
 
 
 def gpu_numbers(mask: Sequence[str] | None, on_host: int, mapped: int) -> list[int] | None:
@@ -59,9 +58,9 @@ def gpu_numbers(mask: Sequence[str] | None, on_host: int, mapped: int) -> list[i
     return None
 
 
-def split_cpus(cpus: Sequence[int], parts: int) -> list[frozenset[int]]:
-    """Splits CPUs into contiguous groups of nearly equal size. With fewer CPUs than groups, each gets all of them."""
-    ordered = sorted(cpus)
+def split_cpus(cpus: Sequence[int], parts: int, core_of: Callable[[int], int] = int) -> list[frozenset[int]]:
+    """Splits CPUs into nearly equal groups of adjacent cores. With fewer CPUs than groups, each gets all of them."""
+    ordered = sorted(cpus, key=lambda cpu: (core_of(cpu), cpu))
     if len(ordered) < parts:
         return [frozenset(ordered)] * parts
     share, rest = divmod(len(ordered), parts)

@@ -31,7 +31,8 @@ typedef struct sft_fabric_segment {
 } sft_fabric_segment;
 
 /* provider: a libfabric provider name, or "" for the preferred inter-node provider. node: the name or address at which
- * peers reach this node, for IP-based providers. gpu: whether GPU memory will be registered. */
+ * peers reach this node, for IP-based providers, optionally followed by network cards in order of preference, each
+ * after a space. gpu: whether GPU memory will be registered. */
 SFT_API int sft_fabric_open(const char* provider, const char* node, int gpu, uint64_t* port);
 /* Copies the full provider name, which a peer needs to open the same provider. */
 SFT_API int sft_fabric_provider(uint64_t port, char* text, size_t size);

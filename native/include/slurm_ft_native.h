@@ -114,7 +114,7 @@ SFT_API int sft_memory_export(uint64_t memory, int* fd);
 SFT_API int sft_memory_info_of(uint64_t memory, sft_memory_info* info);
 SFT_API int sft_memory_write(uint64_t memory, uint64_t offset, const void* source, uint64_t bytes);
 SFT_API int sft_memory_read(uint64_t memory, uint64_t offset, void* target, uint64_t bytes);
-/* Writes an aligned 32-bit value in stream order. With stream 0, waits for the write. */
+/* Writes an aligned 32-bit value in stream order. Streams 0 and 1 mean the default stream; 0 also waits. */
 SFT_API int sft_memory_flag(uint64_t memory, uint64_t offset, uint32_t value, uint64_t stream);
 SFT_API int sft_memory_close(uint64_t memory);
 /* Exports a dma-buf of the allocation that contains address, with the offset of address and the total size. */

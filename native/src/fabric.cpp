@@ -9,6 +9,7 @@
 #include <deque>
 #include <list>
 #include <map>
+#include <sstream>
 #include <thread>
 #include <vector>
 
@@ -79,12 +80,29 @@ InfoPtr query_providers(const std::string& provider, const char* node, bool gpu,
     return {found, api().FreeInfo};
 }
 
-InfoPtr choose_provider(const std::string& provider, const std::string& node, bool gpu) {
+// Returns the entry of the best provider for the first of `cards` that it serves, or null.
+InfoPtr choose_card(const fi::Info* best, const std::string& cards) {
+    std::istringstream names(cards);
+    for (std::string card; names >> card;) {
+        for (const fi::Info* info = best; info != nullptr; info = info->next) {
+            if (info->domain_attr->name == nullptr || info->addr_format != best->addr_format ||
+                std::string(info->fabric_attr->prov_name) != best->fabric_attr->prov_name)
+                continue;
+            std::string domain = info->domain_attr->name;  // EFA appends "-rdm"
+            if (domain == card || domain == card + "-rdm") return {api().DupInfo(info), api().FreeInfo};
+        }
+    }
+    return {nullptr, api().FreeInfo};
+}
+
+InfoPtr choose_provider(const std::string& provider, const std::string& source, bool gpu) {
+    std::string node = source.substr(0, source.find(' ')), cards = source.substr(node.size());
     constexpr int MODE = fi::MR_LOCAL | fi::MR_VIRT_ADDR | fi::MR_ALLOCATED | fi::MR_ENDPOINT;
     // Prefer our own random memory keys. Fall back to provider-chosen keys if the provider requires them.
     for (int mode : {MODE, MODE | fi::MR_PROV_KEY}) {
         InfoPtr found = query_providers(provider, nullptr, gpu, mode);
         if (!found) continue;
+        if (InfoPtr nearest = choose_card(found.get(), cards)) return nearest;
         bool by_ip = found->addr_format >= fi::SOCKADDR && found->addr_format <= fi::SOCKADDR_IN6;
         if (!by_ip || node.empty()) return found;
         InfoPtr bound = query_providers(found->fabric_attr->prov_name, node.c_str(), gpu, mode);

@@ -294,7 +294,7 @@ class GpuMemory : public Memory {
     }
     void flag(uint64_t offset, uint32_t value, uint64_t stream) override {
         DeviceGuard guard(device_);
-        SFT_CALL(setWords, at(offset), value, 1, stream_of(stream));
+        SFT_CALL(setWords, at(offset), value, 1, stream_of(stream == 1 ? 0 : stream));
         if (stream == 0) SFT_CALL(streamWait, stream_of(stream));
     }
 

@@ -31,6 +31,8 @@ SAMES(DomainAttributes, fi_domain_attr, threading);
 SAMES(DomainAttributes, fi_domain_attr, mr_mode);
 SAMES(DomainAttributes, fi_domain_attr, mr_key_size);
 SAMES(FabricAttributes, fi_fabric_attr, prov_name);
+SAMES(DomainAttributes, fi_domain_attr, name);
+SAMES(Info, fi_info, next);
 SAMES(Info, fi_info, caps);
 SAMES(Info, fi_info, mode);
 SAMES(Info, fi_info, addr_format);

@@ -161,6 +161,7 @@ class Agent:
             lighthouse=self._lighthouse,
             platform=platform,
             gpus=len(gpus),
+            bus_ids=self._gpus,
         )
         self._ranks = (
             self._standby_ranks

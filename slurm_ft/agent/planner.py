@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from slurm_ft import config, env, lease
+from slurm_ft import config, env, lease, topology
 from slurm_ft.affinity import gpu_numbers, rank_cpus
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.preload import host_has_gpu, modules_to_preload
@@ -50,7 +50,7 @@ class Planner:
     """Plans the ranks of the node `hosts[index]` of a replica.
 
     `socket` and `lighthouse` are the addresses that the ranks connect to. `platform` is 'rocm', 'cuda', or '' on a node
-    without GPUs. `gpus` is the number of GPUs on the node.
+    without GPUs. `gpus` is the number of GPUs on the node, and `bus_ids` identifies those of the job step.
     """
 
     paths: RunPaths
@@ -62,6 +62,7 @@ class Planner:
     lighthouse: str
     platform: str
     gpus: int
+    bus_ids: Sequence[str] = ()
 
     def preload(self) -> ZygoteSpec | None:
         """Returns how to start the zygote, or None if none is needed. Ranks in a container always need one."""
@@ -134,7 +135,9 @@ class Planner:
                    for local_rank in range(replica.ranks_per_host)]  # fmt: skip
         gpu_cpus = parse_cpus(self.spec.host.gpu_cpus)
         numbers = gpu_numbers(step_mask(os.environ, self.platform), self.gpus, len(gpu_cpus))
-        cpus = rank_cpus(sorted(os.sched_getaffinity(0)), devices, gpu_cpus, numbers)
+        if not gpu_cpus or numbers is None:
+            gpu_cpus, numbers = [topology.local_cpus(bus) for bus in self.bus_ids], list(range(len(self.bus_ids)))
+        cpus = rank_cpus(sorted(os.sched_getaffinity(0)), devices, gpu_cpus, numbers, topology.core_of)
         if masks := parse_cpus(self.spec.host.rank_cpus):
             cpus = [masks[n % len(masks)] & os.sched_getaffinity(0) or split for n, split in enumerate(cpus)]
         argv = rank_argv(self._staged.command(replica.command), sys.executable)

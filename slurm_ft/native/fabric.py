@@ -77,12 +77,13 @@ class Port:
         provider: The libfabric provider name. Default: libfabric's preferred inter-node provider.
         node: The name or address at which peers reach this node. Used by IP-based providers.
         gpu: Whether GPU memory will be registered.
+        cards: Network cards such as `mlx5_2` or `cxi1`. The port uses the first that the provider serves, if any.
     """
 
-    def __init__(self, provider: str = "", node: str = "", gpu: bool = False) -> None:
+    def __init__(self, provider: str = "", node: str = "", gpu: bool = False, cards: Sequence[str] = ()) -> None:
         self._library = _library(path_of("fabric"))
         handle = _u64()
-        self._library.call("sft_fabric_open", provider.encode(), node.encode(), gpu, ctypes.byref(handle))
+        self._library.call("sft_fabric_open", provider.encode(), " ".join([node, *cards]).encode(), gpu, ctypes.byref(handle))
         self._handle = handle.value
         self._finalizer = weakref.finalize(self, _close, self._library, self._handle, os.getpid())
         self._finalizer.atexit = False

@@ -20,6 +20,7 @@ from slurm_ft.native.errors import (
     Unavailable,
     error_of,
 )
+from slurm_ft.native.wheels import load_collectives
 
 ABI = 1
 PLATFORMS = ("rocm", "cuda", "host")
@@ -168,6 +169,14 @@ class Library:
         Raises:
             NativeError: The driver is missing, too old or fails to initialize.
         """
+        try:
+            self.call("sft_open")
+        except Unavailable:
+            if self.platform != "rocm" or not load_collectives(self.platform):  # torch's ROCm wheel includes HIP
+                raise
+        else:
+            if Feature.COLLECTIVES in self.features or not load_collectives(self.platform):
+                return
         self.call("sft_open")
 
     @property

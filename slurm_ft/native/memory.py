@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 
 POPULATE = 1
+DEFAULT_STREAM = 1
+"""Selects the default stream in `Memory.flag` without waiting. torch's handle for that stream is 0."""
 
 
 class DmaBuf(NamedTuple):
@@ -140,7 +142,7 @@ class Memory:
         Args:
             value: An unsigned 32-bit integer.
             offset: The byte offset, a multiple of 4.
-            stream: A CUDA or HIP stream handle. With 0, the call waits for the write.
+            stream: A CUDA or HIP stream handle. 0 and 1 both mean the default stream; 0 also waits for the write.
         """
         if not 0 <= value < 1 << 32:
             raise InvalidUse(f"flag value {value} is not an unsigned 32-bit integer", Status.INVALID)

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent import futures
 from typing import Any
 
+from slurm_ft.train.abort_relay import AbortRelay
 from slurm_ft.train.patches import torchft as torchft_patches
 
 GROUP_ENVIRONMENT = {
@@ -32,7 +33,11 @@ SETUP_TIMEOUT = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 DEFAULT_SETUP_SECONDS = 300
 """torchft defaults to the timeout of one collective, which is too short to connect many nodes."""
 
+FIRST_COLLECTIVE_SECONDS = 30.0
 POLL_INTERVAL = 0.01
+
+_relays: dict[Any, AbortRelay] = {}
+"""The relay of each torchft process group's last quorum."""
 
 
 def install(module: Any, aborted: Callable[[], bool]) -> None:
@@ -40,9 +45,26 @@ def install(module: Any, aborted: Callable[[], bool]) -> None:
 
     `aborted()` returns whether the group that the calling thread configures has lost a member.
     """
+
+    def create(original: Any, owner: Any, store: Any, rank: int, size: int) -> Any:
+        group = _set_up(lambda: original(owner, store, rank, size), aborted)
+        if size > 1:
+            _relays[owner] = AbortRelay(store, size, owner.abort)
+        return group
+
     os.environ.setdefault(SETUP_TIMEOUT, str(DEFAULT_SETUP_SECONDS))
     torchft_patches.cancel_timers_on_error(module)
-    torchft_patches.wrap_nccl_creation(module, lambda create: _set_up(create, aborted))
+    torchft_patches.wrap_nccl_group(module, create, _abort)
+
+
+def _abort(original: Any, owner: Any, errored: bool = True) -> None:
+    """torchft also calls this, without `errored`, before it creates the next group."""
+    if (relay := _relays.get(owner)) is None:
+        original(owner, errored)
+        return
+    with relay.lock:
+        relay.close(errored)
+        original(owner, errored)
 
 
 def _set_up(create: Callable[[], Any], aborted: Callable[[], bool]) -> Any:
@@ -71,11 +93,14 @@ def _connect(create: Callable[[], Any], device: int, result: futures.Future[Any]
     try:
         torch.cuda.set_device(device)
         group = create()
-        with torch.cuda.stream(torch.cuda.Stream()):  # does not wait for the kernels of the training step
-            work = group.allreduce([torch.zeros(1, device="cuda")], torch.distributed.AllreduceOptions())
-            while not work.is_completed() and not result.cancelled():
-                time.sleep(POLL_INTERVAL)
-            work.wait()
+        stream = torch.cuda.Stream()  # does not wait for the kernels of the training step
+        with torch.cuda.stream(stream):
+            group.allreduce([torch.zeros(1, device="cuda")], torch.distributed.AllreduceOptions()).wait()
+        deadline = time.monotonic() + FIRST_COLLECTIVE_SECONDS
+        while not stream.query() and not result.cancelled():
+            if time.monotonic() > deadline:
+                raise TimeoutError("the replicas have connected, but their first all-reduce does not complete")
+            time.sleep(POLL_INTERVAL)
         result.set_result(group)
     except Exception as error:
         with contextlib.suppress(futures.InvalidStateError):

@@ -44,15 +44,18 @@ def test_gpu_subset_uses_its_own_cpus() -> None:
         (range(8), [0, 1], [], [0, 1]),  # no site setting
         (range(8), [0, 1], parse_cpus("0-3 4-7"), None),  # unknown physical GPUs
         (range(4), [0, 1], parse_cpus("0-3 4-7"), [0, 1]),  # the second GPU's CPUs were not given to the step
-        (range(8), [None, None], parse_cpus("0-3 4-7"), [0, 1]),  # no GPU
+        (range(5), [0, 1], parse_cpus("4-7 4-7"), [0, 1]),  # two ranks would share one CPU
         (range(8), [0, 5], parse_cpus("0-3 4-7"), [0, 1]),  # a device that the site does not know
         (range(8), [0, 1], parse_cpus("0-3 4-7"), [0, 7]),
     ],
 )
-def test_unknown_topology_gives_an_even_split(given_cpus, devices, cpus_of_gpu, numbers) -> None:  # type: ignore[no-untyped-def]
+def test_unknown_topology_leaves_ranks_unbound(given_cpus, devices, cpus_of_gpu, numbers) -> None:  # type: ignore[no-untyped-def]
     result = rank_cpus(list(given_cpus), devices, cpus_of_gpu, numbers)
-    half = len(given_cpus) // 2
-    assert result == [set(range(half)), set(range(half, 2 * half))]
+    assert result == [set(given_cpus)] * 2
+
+
+def test_ranks_without_gpus_get_whole_cores():
+    assert rank_cpus(range(8), [None, None], [], core_of=lambda cpu: cpu % 4) == [{0, 1, 4, 5}, {2, 3, 6, 7}]
 
 
 @given(st.sets(st.integers(0, 127), min_size=1), st.integers(1, 16), st.permutations(range(8)))

@@ -22,7 +22,7 @@ from slurm_ft.train.kept.memory import InvalidState
 from slurm_ft.train.kept.records import UnsupportedValue
 from slurm_ft.train.kept.selection import LIVE, NEIGHBOR, NONE, SNAPSHOT, Candidate
 from slurm_ft.train.kept.snapshot_store import SnapshotSchedule, SnapshotStore
-from slurm_ft.train.kept.sources import ManagerPart, Sources, SyncPart, in_flight, sync_tensors
+from slurm_ft.train.kept.sources import ManagerPart, Sources, SyncPart, in_flight, sync_tensors, wait_for_gpu
 from slurm_ft.train.patches.torchft import before_heal
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.progress import report_phase
@@ -188,6 +188,7 @@ class Kept:
         if not self.active and not self._reasons:
             self.count = max(newer_than, 0)
             return Restored(NONE, self.count)  # no rank of this run keeps anything
+        wait_for_gpu()  # a pending copy to the host would overwrite what is restored
         candidates = self._find_candidates()
         chosen = selection.choose(selection.exchange(candidates, self._environ, self._name), newer_than)
         restored = (

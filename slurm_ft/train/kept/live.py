@@ -6,8 +6,7 @@ later, such as optimizer state, get another segment. The keeper holds all segmen
 
 GPU tensors are allocated with the GPU's virtual memory API (slurm_ft.native). The keeper holds the exported descriptor
 and never opens the GPU. The commit word is then in GPU memory and is set in stream order, because only the work that
-the GPU has finished counts. The host runs ahead, so it keeps the records of the last DEVICE_RING steps. This has run
-only with the host library, not on a GPU.
+the GPU has finished counts. The host runs ahead, so it keeps the records of the last DEVICE_RING steps.
 """
 
 from __future__ import annotations
@@ -23,6 +22,7 @@ import torch
 from slurm_ft import native
 from slurm_ft.keeper.memory_format import MORE, ON_DEVICE, PAGE, TENSORS
 from slurm_ft.native import Library, NativeError
+from slurm_ft.native.memory import DEFAULT_STREAM
 from slurm_ft.train.kept.layout import Entry, MemoryLayout, plan
 from slurm_ft.train.kept.memory import Allocator, InvalidState, KeptMemory
 from slurm_ft.train.kept.records import dtype_of, encode
@@ -44,7 +44,7 @@ class DeviceMemory:
     def create(cls, library: Library, layout: MemoryLayout, device: int) -> DeviceMemory:
         """Allocates GPU memory, marked as being written. Raises NativeError if the GPU is out of memory."""
         allocation = cls(native.Memory.create(library, PAGE + max(layout.size, PAGE), device), layout)
-        allocation.set_word(1, 0)
+        allocation.set_word(1, _stream(allocation))
         return allocation
 
     @classmethod
@@ -178,6 +178,12 @@ class Live:
         record: dict[str, Any] = self.memories[0].read_record(self.number)
         return record
 
+    def pin(self, name: str) -> None:
+        """Pins the host segment that holds the tensor `name`."""
+        for memory in self.memories:
+            if any(entry.name == name for entry in memory.layout.entries):
+                memory.pin()
+
     def grow(self, allocator: Allocator, tensors: Mapping[str, torch.Tensor], sharded: set[str]) -> None:
         """Adds a host segment for new tensors."""
         memory = KeptMemory.create(allocator, MORE, plan(tensors, sharded))
@@ -189,6 +195,7 @@ class Live:
     ) -> None:
         """Adds an allocation on GPU `index` for new tensors. Raises NativeError if the GPU is out of memory."""
         layout = plan(tensors, sharded)
+        torch.cuda.empty_cache()  # the driver cannot allocate what torch has cached
         allocation = DeviceMemory.create(library, layout, index)
         self.memories.append(KeptMemory.create(allocator, ON_DEVICE, layout, capacity=index, slots=0))
         self.devices.append(allocation)
@@ -207,4 +214,4 @@ def _stream(allocation: DeviceMemory) -> int:
     """Returns the current CUDA stream, or 0 with the host library."""
     if allocation.memory.library.platform == "host":
         return 0
-    return int(torch.cuda.current_stream(allocation.memory.device).cuda_stream)
+    return int(torch.cuda.current_stream(allocation.memory.device).cuda_stream) or DEFAULT_STREAM

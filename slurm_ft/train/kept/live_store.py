@@ -16,7 +16,7 @@ from slurm_ft.train.kept.memory import InvalidState
 from slurm_ft.train.kept.records import encode
 from slurm_ft.train.kept.selection import LIVE, Candidate
 from slurm_ft.train.kept.snapshots import copy
-from slurm_ft.train.kept.sources import BUFFER, on_gpu, set_storage, sharded, uses_storage
+from slurm_ft.train.kept.sources import BUFFER, ORIGINAL, on_gpu, set_storage, sharded, uses_storage, wait_for_gpu
 from slurm_ft.train.kept.store import RECORD_HEADROOM, StateStore
 from slurm_ft.train.shards import local
 
@@ -31,6 +31,8 @@ class LiveStore(StateStore):
     _live: Live | None = None
     _registered = False
     _uses_gpu: bool | None = None
+    _lockstep = False
+    """Whether the host reads or writes kept tensors in each step, and so must not run ahead of the GPU."""
 
     def find(self) -> list[Candidate]:
         """Returns the previous process's state, if it is consistent. Its memory is reused either way."""
@@ -63,7 +65,7 @@ class LiveStore(StateStore):
             if entry.name.startswith(BUFFER):
                 copy(local(own[entry.name]).detach(), view)
             elif entry.name in own:
-                set_storage(own[entry.name], view, copy=False)
+                _move(own[entry.name], self._live, entry.name, copy=False)
             else:
                 self.sources.add_optimizer_tensor(entry, view)
         for name, value in record["carried"].items():
@@ -72,6 +74,7 @@ class LiveStore(StateStore):
             else:
                 self.sources.add_optimizer_tensor(Entry(name, "", (), (), 0, False), value)
         self.sources.storage_replaced()
+        self._split(self.sources.tensors())  # decides `_lockstep` before the first write
         return record
 
     def move_to_keeper(self) -> None:
@@ -85,10 +88,14 @@ class LiveStore(StateStore):
         """Marks the tensors as being written."""
         if self._live is not None:
             self._live.begin()
+            if self._lockstep:
+                wait_for_gpu()
 
     def commit(self, tensors: Tensors, record: dict[str, Any]) -> None:
         """Stores the record and the buffers, and marks the tensors as consistent."""
         tensors, inline = self._split(tensors)
+        if self._lockstep:
+            self.begin()
         # Reused memory may hold tensors of an earlier process that this one has not created yet.
         absent = sorted(self._live.views.keys() - tensors.keys()) if self._live is not None else []
         small = {"carried": {name: local(tensor) for name, tensor in inline.items()}, "absent": absent}
@@ -108,18 +115,21 @@ class LiveStore(StateStore):
     def _split(self, tensors: Tensors) -> tuple[Tensors, Tensors]:
         """Returns the tensors for live memory and those for the record.
 
-        The host runs ahead of a GPU, so small host tensors need one copy per step and go into the record. Large ones,
-        such as DiLoCo's weights of the last sync step, change only while host and GPU are synchronized.
+        The host runs ahead of a GPU, so small host tensors need one copy per step and go into the record. DiLoCo's
+        weights of the last sync step change in stream order, like GPU tensors. Any other host tensor needs `_lockstep`.
         """
         if self._uses_gpu is None:
             self._uses_gpu = any(on_gpu(tensor) for tensor in tensors.values())
         if not self._uses_gpu:
+            self._lockstep = torch.cuda.is_initialized()  # the state may be offloaded to pinned memory
             return tensors, {}
+        on_host = {name: t for name, t in tensors.items() if not on_gpu(t) and not name.startswith(ORIGINAL)}
         inline = {
             name: tensor
-            for name, tensor in tensors.items()
-            if not on_gpu(tensor) and local(tensor).nbytes <= MAX_INLINE_BYTES and not name.startswith(BUFFER)
+            for name, tensor in on_host.items()
+            if local(tensor).nbytes <= MAX_INLINE_BYTES and not name.startswith(BUFFER)
         }
+        self._lockstep = any(name not in inline or local(tensor).is_pinned() for name, tensor in on_host.items())
         return {name: tensor for name, tensor in tensors.items() if name not in inline}, inline
 
     def _ensure_resident(self, tensors: Tensors, record_bytes: int) -> Live:
@@ -137,9 +147,10 @@ class LiveStore(StateStore):
             self._registered = False
         views = live.views
         outside = [n for n, t in tensors.items() if not n.startswith(BUFFER) and not uses_storage(t, views[n])]
-        for name in outside:
-            set_storage(tensors[name], views[name], copy=True)
         if outside:
+            wait_for_gpu()
+            for name in outside:
+                _move(tensors[name], live, name, copy=True)
             self.sources.storage_replaced()
             for name in outside:
                 if not uses_storage(tensors[name], views[name]):
@@ -172,6 +183,13 @@ class LiveStore(StateStore):
                 live.grow(self.client, group, shards)
             else:
                 live.grow_on_device(self.client, native.load(), device, group, shards)
+
+
+def _move(tensor: torch.Tensor, live: Live, name: str, copy: bool) -> None:
+    """Makes `tensor` use its live memory. A pinned tensor stays pinned."""
+    if local(tensor).is_pinned():
+        live.pin(name)
+    set_storage(tensor, live.views[name], copy)
 
 
 def overlapping(tensors: Tensors) -> tuple[str, str] | None:

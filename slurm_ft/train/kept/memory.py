@@ -29,6 +29,7 @@ from slurm_ft.keeper.memory_format import (
     Parts,
 )
 from slurm_ft.train.kept.layout import Entry, MemoryLayout
+from slurm_ft.train.kept.pinning import pin
 from slurm_ft.train.kept.records import decode, dtype_of
 
 
@@ -53,7 +54,7 @@ class KeptMemory:
 
     def __init__(self, descriptor: int, kind: int, parts: Parts, layout: MemoryLayout, mapped: mmap.mmap) -> None:
         self.descriptor, self.kind, self.parts, self.layout = descriptor, kind, parts, layout
-        self._map = mapped
+        self._map, self._pinned = mapped, False
         self._word = ctypes.c_uint64.from_buffer(mapped, COMMIT_AT)
 
     @classmethod
@@ -157,6 +158,12 @@ class KeptMemory:
         begin = self.parts.data + slot * self.slot_bytes + entry.offset
         flat = torch.frombuffer(self._map, dtype=dtype, count=entry.numel, offset=begin)
         return flat.as_strided(entry.shape, entry.stride)
+
+    def pin(self) -> None:
+        """Pins the segment for as long as this object exists."""
+        if not self._pinned:
+            self._pinned = True
+            pin(self._map, self)
 
     def slot(self, slot: int) -> memoryview:
         begin = self.parts.data + slot * self.slot_bytes

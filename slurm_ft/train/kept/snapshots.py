@@ -138,8 +138,10 @@ def copy(target: torch.Tensor, source: torch.Tensor) -> None:
 
 
 def _record_event(tensors: Mapping[str, torch.Tensor]) -> Any:
-    """Returns the GPU and an event after the last write to the tensors, or None on a CPU. Untested on a GPU."""
+    """Returns the GPU and an event after the last write to the tensors, or None on a CPU."""
     device = next((tensor.device for tensor in tensors.values() if tensor.device.type == "cuda"), None)
+    if device is None and any(tensor.is_pinned() for tensor in tensors.values()):
+        device = torch.device("cuda", torch.cuda.current_device())
     if device is None:
         return None
     event = torch.cuda.Event()
@@ -149,14 +151,15 @@ def _record_event(tensors: Mapping[str, torch.Tensor]) -> Any:
 
 @contextlib.contextmanager
 def _side_stream(ready: Any) -> Iterator[None]:
-    """On a GPU, runs the context in a side stream that waits for `ready`, and synchronizes that stream on exit."""
+    """On a GPU, waits for `ready`, runs the context in a side stream, and synchronizes that stream on exit."""
     if ready is None:
         yield
         return
     device, event = ready
+    torch.cuda.set_device(device)  # a new thread starts on GPU 0, and would create a context there
+    event.synchronize()  # the host must wait too, because it reads pinned tensors that the GPU writes
     stream = torch.cuda.Stream(device)
     with torch.cuda.stream(stream):
-        stream.wait_event(event)
         try:
             yield
         finally:

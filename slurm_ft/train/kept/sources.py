@@ -21,6 +21,14 @@ from slurm_ft.train.shards import State, Stateful, local, module_buffers, parame
 BUFFER = "buffer."
 """The name prefix of buffers. A forward pass may write them at any time, as BatchNorm does, so they are always copied
 synchronously and never kept as live views."""
+ORIGINAL = "tensor.original."
+"""The name prefix of DiLoCo's weights of the last sync step. They are in host memory, but the GPU writes them."""
+
+
+def wait_for_gpu() -> None:
+    """Waits for all work on this rank's GPU, if it uses one, including copies to pinned host memory."""
+    if torch.cuda.is_initialized():
+        torch.cuda.synchronize()
 
 
 def counts_on_host(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:

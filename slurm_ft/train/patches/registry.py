@@ -149,8 +149,8 @@ PATCHES = {
     ),
     "nccl_setup": Patch(
         package="torchft",
-        target="ProcessGroupNCCL._create_pg",
-        reason="Turns off torch's error handling for the group between replicas, and makes its setup abortable.",
+        target="ProcessGroupNCCL._create_pg and abort",
+        reason="Turns off torch's error handling between replicas, makes the setup abortable, and relays aborts.",
         without="torch's NCCL watchdog can kill this rank when a peer dies",
     ),
     "abortable_work": Patch(

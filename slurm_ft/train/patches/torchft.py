@@ -82,12 +82,13 @@ def cancel_timers_on_error(module: Any) -> None:
 
 
 @applying("nccl_setup")
-def wrap_nccl_creation(module: Any, wrapper: Callable[[Callable[[], Any]], Any]) -> None:
-    """Creates the NCCL group of each quorum through `wrapper(create)`. `module` is torchft.process_group."""
+def wrap_nccl_group(module: Any, create: Callable[..., Any], abort: Callable[..., None]) -> None:
+    """Wraps the creation and the abort of each quorum's NCCL group. `module` is torchft.process_group.
 
-    @wrap(module.ProcessGroupNCCL, "_create_pg")
-    def create(original: Any, *args: Any, **kwargs: Any) -> Any:
-        return wrapper(functools.partial(original, *args, **kwargs))
+    The wrappers are called as `create(original, group, store, rank, size)` and `abort(original, group, errored=True)`.
+    """
+    wrap(module.ProcessGroupNCCL, "_create_pg")(create)
+    wrap(module.ProcessGroupNCCL, "abort")(abort)
 
 
 @applying("abortable_work")

@@ -13,12 +13,26 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+import torch
+
 from slurm_ft.native.errors import NativeError
 from slurm_ft.native.fabric import Port, WriteSegment
+from slurm_ft.topology import nearest_cards
 from slurm_ft.train.transport.chunks import ChunkedTensors
 from slurm_ft.train.transport.wire import Refused
 
 logger = logging.getLogger(__name__)
+
+
+def _open_port(provider: str, host: str, data: ChunkedTensors) -> Port:
+    """Opens a port on the network card next to the data's GPU, so that the ranks of a node do not share one."""
+    cards = []
+    if data.on_gpu and torch.cuda.is_initialized():
+        index = next(region.device for region in data.memory if region.kind != "cpu")
+        torch.cuda.set_device(index)  # libfabric calls the GPU runtime in this thread
+        gpu = torch.cuda.get_device_properties(index)
+        cards = nearest_cards(f"{gpu.pci_domain_id:04x}:{gpu.pci_bus_id:02x}:{gpu.pci_device_id:02x}.0", index)
+    return Port(provider, host, data.on_gpu, cards)
 
 
 class ExposedMemory:
@@ -45,7 +59,7 @@ def expose_memory(backend: str, host: str, data: ChunkedTensors) -> ExposedMemor
     if not backend.startswith("fabric"):  # auto: no provider has been measured to be faster
         return None
     try:
-        port = Port(backend.partition(":")[2], host, data.on_gpu)
+        port = _open_port(backend.partition(":")[2], host, data)
     except NativeError as error:
         logger.warning("cannot use libfabric; receiving the state over TCP: %s", error)
         return None
@@ -61,7 +75,7 @@ class Sender:
     """The donor's libfabric endpoint, which stays open while the state is served."""
 
     def __init__(self, provider: str, host: str, data: ChunkedTensors) -> None:
-        self._port, self._data = Port(provider, host, data.on_gpu), data
+        self._port, self._data = _open_port(provider, host, data), data
         self.provider = provider
         try:
             for region in data.memory:

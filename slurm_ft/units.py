@@ -71,6 +71,15 @@ def parse_size(text: str, bare: int | None = None, binary: bool = False) -> floa
     raise UsageError(f"`{text}` is not a size", "write for example 500MB, 80GB or 1.5TiB")
 
 
+def parse_count(text: str) -> float:
+    """Returns the number in `350M`, `8B`, `1.2T` or `8e9`. B is a billion."""
+    match = re.fullmatch(rf"{_NUMBER}(?:([KMBT])|E([0-9]{{1,2}}))?", text.strip().upper())
+    if match is None:
+        raise UsageError(f"`{text}` is not a count", "write for example 350M, 8B or 70.6B")
+    number, suffix, exponent = match.groups()
+    return float(f"{number}e{exponent or 3 * ' KMBT'.index(suffix or ' ')}")
+
+
 def parse_rate(text: str) -> float:
     """Returns the bytes per second in `50GB/s`, or in a bit rate: `400Gb/s`, `400Gbit/s` or `400Gbps`."""
     hint = "write bytes as in 50GB/s, or bits as in 400Gb/s"

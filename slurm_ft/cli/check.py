@@ -13,7 +13,10 @@ import click
 
 from slurm_ft import config, env
 from slurm_ft.cli import common
+from slurm_ft.cli.memory_options import memory_options
+from slurm_ft.core.memory import Workload, gigabytes
 from slurm_ft.errors import UsageError
+from slurm_ft.gpus import all_gpus
 from slurm_ft.health.checks import AREAS, COLLECTIVES
 from slurm_ft.health.node import NodeRequirements
 from slurm_ft.option_types import POSITIVE_DURATION, SIZE
@@ -43,8 +46,9 @@ COLLECTIVES_TIMEOUT = 30.0
     type=SIZE,
     help="Check that keeper snapshots of SIZE (weights and optimizer state per node) fit in memory.",
 )
-@click.option("--copies", type=click.IntRange(1, 2), default=1, show_default=True, metavar="N",
-              help="With --state: the run's --copies. 2 needs twice the memory.")  # fmt: skip
+@memory_options
+@click.option("--nodes-per-replica", "nodes", type=click.IntRange(1), metavar="N",
+              help="With --parameters: the nodes over which the model is sharded.  [default: 1]")  # fmt: skip
 @click.option(
     "--shared", metavar="DIR", help="Directory that all nodes must share.  [default: the run folder, or RUNS]"
 )
@@ -72,8 +76,15 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
     requirements = _requirements(
         os.environ, config.settings(os.environ, Path.cwd()), options["gpus"], options["shared"]
     )
-    requirements = dataclasses.replace(requirements, state=options["state"] or 0.0, copies=options["copies"])
+    workload = _workload(options, requirements.gpus)
+    requirements = dataclasses.replace(
+        requirements, state=options["state"] or 0.0, copies=options["copies"] or 1, workload=workload
+    )
     value: dict[str, Any] = {"schema": 1}
+    if workload is not None:
+        value["memory"] = workload.to_json()
+        for unit, needed in (("GPU", workload.device), ("node", workload.host)) if not as_json else ():
+            click.echo(f"memory per {unit}: at least {gigabytes(needed.total)} ({needed.breakdown})")
     if options["hosts"]:
         faults, transports = _check_all_hosts(requirements, areas, seconds, verbose)
         value |= {"transport": transports} if transports else {}
@@ -95,6 +106,16 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
         for item in faults:
             click.echo(f"ERROR: {item['host']}: {item['fault']}" if item["host"] else f"ERROR: {item['fault']}")
     sys.exit(1 if faults else 0)
+
+
+def _workload(options: dict[str, Any], gpus: int | None) -> Workload | None:
+    """Returns the run that --parameters describes, if given."""
+    given = {name: options[name] for name in ("mode", "fragments", "keeper", "nodes") if options[name] is not None}
+    if options["parameters"] is None:
+        if given:
+            raise UsageError("a memory estimate needs the model's size", "add for example --parameters 8B")
+        return None
+    return Workload(options["parameters"], gpus=gpus or len(all_gpus()) or 8, copies=options["copies"] or 1, **given)
 
 
 def _requirements(

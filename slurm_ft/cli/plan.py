@@ -8,6 +8,8 @@ from typing import Any
 import click
 
 from slurm_ft.cli import common
+from slurm_ft.cli.memory_options import memory_options
+from slurm_ft.core.memory import COPY_BYTES, STATE_COPIES
 from slurm_ft.errors import UsageError
 from slurm_ft.option_types import DURATION_WITH_UNIT, RATE, SIZE
 
@@ -33,6 +35,8 @@ from slurm_ft.option_types import DURATION_WITH_UNIT, RATE, SIZE
 @click.option("--state", type=SIZE, help="Size of one replica's weights and optimizer state, such as 80GB.")
 @click.option("--gpus-per-node", type=click.IntRange(1, 1024), metavar="N", help="GPUs per node.  [default: 8]")
 @click.option("--gpu-memory", type=SIZE, default="80GB", show_default=True, help="Memory per GPU.")
+@click.option("--host-memory", type=SIZE, help="Host memory per node.  [default: assumed to suffice]")
+@memory_options
 @click.option(
     "--network",
     type=RATE,
@@ -63,7 +67,7 @@ from slurm_ft.option_types import DURATION_WITH_UNIT, RATE, SIZE
               help="Plot goodput against the number of spare nodes, as .png, .svg or .pdf.")  # fmt: skip
 @common.json_option
 def plan_command(run: str | None, runs_folder: str, plot: Path | None, as_json: bool, **options: Any) -> None:
-    """Recommend the number of spare nodes and the checkpoint interval, and estimate goodput.
+    """Recommend the number of spare nodes and the checkpoint interval, and estimate goodput and memory.
 
     Simulates random failures against the real recovery logic. docs/planning.md lists the assumptions.
     """
@@ -72,6 +76,8 @@ def plan_command(run: str | None, runs_folder: str, plot: Path | None, as_json: 
     from slurm_ft.plan.output import plan_lines, plan_to_json  # slow: imports the controller
 
     plan = advice.plan(_plan_inputs(run, runs_folder, options))
+    for warning in plan.warnings:
+        click.echo(f"warning: {warning}", err=True)
     if plot:
         draw_plan(plan, plot)
         common.print_message(f"wrote {plot}")
@@ -80,6 +86,16 @@ def plan_command(run: str | None, runs_folder: str, plot: Path | None, as_json: 
         return
     for line in plan_lines(plan):
         click.echo(line)
+
+
+def _resolve_model(given: dict[str, Any]) -> None:
+    """Derives the state size from --parameters and the sync interval from --mode. Raises UsageError."""
+    if "parameters" in given:
+        if "state" in given:
+            raise UsageError("--parameters and --state both give the model's size", "remove one of them")
+        given["state"] = given.pop("parameters") * STATE_COPIES * COPY_BYTES
+    if given.get("mode") == "per-step" and given.setdefault("sync_steps", 1) != 1:
+        raise UsageError("--mode per-step synchronizes at every training step", "remove --sync-steps")
 
 
 def _plan_inputs(run: str | None, runs_folder: str, options: dict[str, Any]) -> Any:
@@ -95,6 +111,7 @@ def _plan_inputs(run: str | None, runs_folder: str, options: dict[str, Any]) -> 
     times = {"start": options.pop("restart"), "connect": options.pop("reconnect")}
     given = {name: value for name, value in options.items() if value is not None}
     given["gpus"], given["memory"] = given.pop("gpus_per_node", None), given.pop("gpu_memory")
+    _resolve_model(given)
     recovery, measured_rates = Recovery(), None
     if run is not None:
         measured = rates.from_run(runs.find(run, runs_folder))
@@ -105,6 +122,8 @@ def _plan_inputs(run: str | None, runs_folder: str, options: dict[str, Any]) -> 
             "step": measured.step,
             "sync_steps": measured.sync_steps,
             "nodes": spec.replica.hosts,
+            "keeper": spec.replica.keeper,
+            "copies": spec.replica.copies,
         }
         given = from_run | given
         given["gpus"] = given["gpus"] or spec.replica.ranks_per_host

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from slurm_ft import __version__
+from slurm_ft.affinity import few_cpus_warning
 from slurm_ft.controller import lighthouse
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.checkpoint_manager import CheckpointManager
@@ -131,6 +132,8 @@ class Startup:
             trained=previous.trained,
             bad_hosts=sorted(bad_hosts),
         )
+        if warning := few_cpus_warning(spec.replica.ranks_per_host, os.environ):
+            self.supervisor.note(warning)
         environ = {**os.environ, **spec.replica.environment}
         if warning := lighthouse.missing_warning(spec.replica.command, spec.replicas, environ):
             self.supervisor.note(warning)

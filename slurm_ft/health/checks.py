@@ -19,6 +19,7 @@ from slurm_ft.health.node import (
     process_faults,
     shm_faults,
     stale_faults,
+    workload_faults,
 )
 from slurm_ft.health.runner import Check
 from slurm_ft.health.storage import folder_faults
@@ -41,6 +42,8 @@ def select_checks(requirements: NodeRequirements, areas: frozenset[str]) -> dict
         }
     if "node" in areas and requirements.state:
         checks["memory for a keeper"] = partial(memory_faults, requirements)
+    if requirements.workload is not None:
+        checks["memory for the run"] = partial(workload_faults, requirements, requirements.workload)
     if "network" in areas:
         checks |= {
             "interfaces": partial(interface_faults, requirements.environ, requirements.root),

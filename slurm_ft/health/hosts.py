@@ -61,6 +61,7 @@ def check_hosts(
         "scratch": requirements.scratch,
         "state": requirements.state,
         "copies": requirements.copies,
+        "workload": requirements.workload and vars(requirements.workload),
         "folder": str(folder or ""),
         "hosts": list(hosts),
         "folders": search_folders(os.environ),

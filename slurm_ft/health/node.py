@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from slurm_ft import env, gpus
+from slurm_ft.core.memory import Workload
 from slurm_ft.health.network import has_rdma
 
 GIB = 1 << 30
@@ -41,6 +42,7 @@ class NodeRequirements:
         root: The file system root, which tests replace.
         state: Bytes of model and optimizer state in the node's ranks.
         copies: The number of copies of that state that keepers hold.
+        workload: The run that must fit in GPU and host memory.
     """
 
     gpus: int | None = None
@@ -50,6 +52,7 @@ class NodeRequirements:
     root: Path = Path("/")
     state: float = 0.0
     copies: int = 1
+    workload: Workload | None = None
 
 
 def gpu_faults(requirements: NodeRequirements) -> list[str]:
@@ -84,16 +87,29 @@ def shm_faults(requirements: NodeRequirements) -> list[str]:
     return [f"/dev/shm has {free / MIB:.0f} MiB free, but needs {needed / MIB:.0f} MiB"] if free < needed else []
 
 
+def _free_host_memory(requirements: NodeRequirements) -> int:
+    """Returns the available bytes, within the job's limit."""
+
+    def slurm(name: str) -> int:
+        value = requirements.environ.get(f"SLURM_{name}", "")
+        return int(value) if value.isdigit() else 0
+
+    meminfo = gpus.read_kernel_file(requirements.root / "proc/meminfo")
+    limits = [slurm("MEM_PER_NODE"), *(slurm(f"MEM_PER_{unit}") * slurm(f"{unit}S_ON_NODE") for unit in ("CPU", "GPU"))]
+    sizes = [int(kib) * 1024 for kib in AVAILABLE.findall(meminfo)] + [mib * MIB for mib in limits if mib]
+    return min(sizes, default=0)
+
+
+def workload_faults(requirements: NodeRequirements, workload: Workload) -> list[str]:
+    """Reports GPUs or host memory that are too small for the run."""
+    smallest = min((gpu.bytes for gpu in gpus.all_gpus(requirements.root) if gpu.bytes), default=None)
+    return workload.shortages(smallest, _free_host_memory(requirements))
+
+
 def memory_faults(requirements: NodeRequirements) -> list[str]:
     """Reports insufficient memory for a keeper, which holds two snapshots per state: one complete, one being
     written."""
-    available = [
-        int(kib) * 1024 for kib in AVAILABLE.findall(gpus.read_kernel_file(requirements.root / "proc/meminfo"))
-    ]
-    job_limit = requirements.environ.get("SLURM_MEM_PER_NODE", "")  # in MiB; 0 means all of the node's memory
-    free = min(
-        [*available, *(int(number) * MIB for number in [job_limit] if number.isdigit() and int(number))], default=0
-    )
+    free = _free_host_memory(requirements)
     needed = 2 * requirements.state * requirements.copies
     if needed <= free:
         return []

@@ -18,6 +18,7 @@ from typing import Any
 
 from slurm_ft import __version__, env
 from slurm_ft.agent.network import reachable_address
+from slurm_ft.core.memory import Workload
 from slurm_ft.health.checks import select_checks
 from slurm_ft.health.network import fabric_address
 from slurm_ft.health.node import NodeRequirements
@@ -47,6 +48,7 @@ def check_this_host(request: Mapping[str, Any], host: str) -> dict[str, Any]:
         request["scratch"],
         state=request.get("state", 0.0),
         copies=request.get("copies", 1),
+        workload=Workload(**request["workload"]) if request.get("workload") else None,
     )
     server, faults = None, []
     folder, hosts = Path(request["folder"]), list(request["hosts"])

@@ -11,6 +11,7 @@ import contextlib
 import difflib
 import os
 import re
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -69,6 +70,10 @@ def find(run: str | None, runs: str | Path, environ: Mapping[str, str] | None = 
     """Resolves a RUN argument. Raises RunFolderError, with similar or recent names as the hint, if no run matches."""
     environ = os.environ if environ is None else environ
     folder = Path(runs)
+    if run and run == environ.get("SLURM_JOB_ID"):  # `slurm-ft submit SCRIPT` may have put this job's run anywhere
+        name, _, value = ["", *shlex.split(environ.get(env.OPTIONS, ""))][-1].partition("=")
+        if name == "--run-dir" and is_run(submitted := Path(value.replace("%j", run))):
+            return RunPaths(submitted)
     if run:
         return RunPaths(_resolve(run, folder))
     if environ.get(env.RUN):

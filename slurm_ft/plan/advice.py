@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import NamedTuple
 
+from slurm_ft.core.memory import COPY_BYTES, STATE_COPIES, Workload
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import UsageError
 from slurm_ft.observe.text import elapsed, plural
@@ -22,6 +23,8 @@ MAX_REPLICAS = 4096
 """The largest run for which the controller has been measured."""
 STATE_MEMORY_FRACTION = 0.5
 """The fraction of GPU memory available for the training state. Activations and buffers need the rest."""
+PEAK_MEMORY_FRACTION = 0.85
+"""The same with gradients, the buffers of a sync step and the keeper's copy."""
 WEIGHTS_FRACTION = 1 / 3
 """The fraction of the training state that replicas average: the weights, but not AdamW's two moments."""
 SYNC_TIME_FRACTION = 0.02
@@ -58,6 +61,16 @@ class PlanInputs:
     spares: int | None = None
     min_replicas: int | None = None
     sync_steps: int | None = None
+    host_memory: float | None = None
+    mode: str | None = None
+    fragments: int = 1
+    keeper: str = "off"
+    copies: int = 1
+
+    def workload(self, nodes: int, sync_steps: int | None) -> Workload:
+        mode = self.mode or ("per-step" if sync_steps == 1 else "diloco")
+        parameters = (self.state or 0.0) / (STATE_COPIES * COPY_BYTES)
+        return Workload(parameters, mode, nodes, self.gpus, self.fragments, self.keeper, self.copies)
 
 
 class Choice(NamedTuple):
@@ -81,6 +94,14 @@ class Plan:
         return median(values), min(values), max(values)
 
     @property
+    def workload(self) -> Workload:
+        return self.inputs.workload(self.setting.nodes, self.setting.sync_steps)
+
+    @property
+    def warnings(self) -> list[str]:
+        return self.workload.shortages(self.inputs.memory, self.inputs.host_memory)
+
+    @property
     def ended(self) -> int:
         """The number of simulated runs that ended early."""
         return sum(outcome.ended is not None for outcome in self.outcomes)
@@ -97,6 +118,8 @@ class Plan:
             "gpus-per-node": self.inputs.gpus,
             "time": elapsed(s.seconds),
         }
+        if self.inputs.keeper != "off":
+            options |= {"keeper": self.inputs.keeper, "copies": self.inputs.copies}
         budgets = {"restarts-in-place": (s.policy.in_place, Policy().in_place),
                    "restarts-by-step": (s.policy.step, Policy().step)}  # fmt: skip
         options |= {name: own.restarts for name, (own, default) in budgets.items() if own != default}
@@ -176,6 +199,11 @@ def _nodes(inputs: PlanInputs) -> tuple[int, str]:
             raise UsageError(f"a replica cannot have {plural(inputs.nodes, 'node')}: {limit}")
         return inputs.nodes, "as given"
     fewest = math.ceil(inputs.hosts / MAX_REPLICAS)
+    on_one_node = inputs.workload(1, inputs.sync_steps)
+    for_gpus = on_one_node.device.total / (PEAK_MEMORY_FRACTION * inputs.memory)
+    for_peak = math.ceil(max(for_gpus, on_one_node.host.total / (inputs.host_memory or math.inf)))
+    if max(needed, fewest) < for_peak <= inputs.hosts // 2:  # otherwise the plan warns if it cannot fit
+        return for_peak, "the fewest nodes that fit the peak memory below, with room for activations"
     if fewest > needed:
         return fewest, f"slurm-ft is untested with more than {MAX_REPLICAS} replicas"
     return max(1, needed), f"the fewest nodes that fit {format_size(inputs.state or 0.0)} in half their GPU memory"

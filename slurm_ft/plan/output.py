@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from statistics import median
 from typing import Any
 
+from slurm_ft.core.memory import gigabytes
 from slurm_ft.observe.text import plural
 from slurm_ft.plan.advice import Choice, Plan, format_duration
 from slurm_ft.plan.rates import Rates
@@ -31,6 +32,10 @@ def plan_lines(plan: Plan) -> Iterator[str]:
     yield ""
     spread = f"{100 * low:.1f} to {100 * high:.1f} % in {len(plan.outcomes)} simulated runs"
     rows = {**plan.choices, "goodput": Choice(f"{100 * middle:.1f} %", spread)}
+    if plan.inputs.state is not None:
+        device, host = plan.workload.device, plan.workload.host
+        rows["memory per GPU"] = Choice(gigabytes(device.total), f"{device.breakdown}; activations come on top")
+        rows["memory per node"] = Choice(gigabytes(host.total), host.breakdown)
     width = max(len(choice.value) for choice in rows.values())
     for name, choice in rows.items():
         yield f"  {LABELS.get(name, name):<17}  {choice.value:<{width}}  {choice.why}"
@@ -50,6 +55,8 @@ def plan_to_json(plan: Plan) -> dict[str, Any]:
         "nodes_per_replica": setting.nodes,
         "save_every": None if plan.inputs.state is None else round(setting.save_every, 1),
         "goodput": {"median": round(middle, 5), "low": round(low, 5), "high": round(high, 5)},
+        "memory": None if plan.inputs.state is None else plan.workload.to_json(),
+        "warnings": plan.warnings,
         "runs": len(plan.outcomes),
         "ended_early": plan.ended,
         "failures": median(outcome.failures for outcome in plan.outcomes),

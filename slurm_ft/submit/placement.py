@@ -18,8 +18,6 @@ from slurm_ft.slurm.commands import command_environment
 from slurm_ft.slurm.hostlist import expand
 
 LOOPBACK = "127.0.0.1"
-CPUS_PER_RANK = 7
-"""What Frontier and LUMI allocate per GPU."""
 
 
 def local_placement(spec: RunSpec, job_id: str) -> HeadLocation:
@@ -88,14 +86,3 @@ def check_gpus(placement: HeadLocation, environ: Mapping[str, str]) -> None:
             "but every node must run the same number of ranks",
             "request GPUs per node, as in #SBATCH --gpus-per-node=4",
         )
-
-
-def few_cpus_warning(ranks: int, environ: Mapping[str, str]) -> str:
-    """Returns a warning if a GPU job has fewer CPUs than ranks on a node. Slurm's default is one core per node."""
-    cpus = environ.get("SLURM_CPUS_ON_NODE", "")
-    if "SLURM_GPUS_ON_NODE" not in environ or not cpus.isdigit() or int(cpus) >= ranks:
-        return ""
-    return (
-        f"the {ranks} ranks of each node share {cpus} of its CPUs, which will slow the GPUs down; add `#SBATCH "
-        f"--exclusive`, or submit with `--cpus-per-node {CPUS_PER_RANK * ranks}`"
-    )

@@ -70,6 +70,13 @@ def has_no_such_provider(provider: str) -> None:
     assert_raises(Unavailable, lambda: Port(provider, LOOPBACK))
 
 
+def prefers_a_card(provider):
+    """The tcp provider treats each interface as a card. Binding to 127.0.0.2 shows that no card was chosen."""
+    for cards, chosen in ((["mlx5_9"], False), (["mlx5_9", "lo"], True)):
+        with Port(provider, "127.0.0.2", cards=cards) as port:
+            assert (bytes([127, 0, 0, 2]) not in port.address) == chosen, port.address
+
+
 def assert_raises(kind: type[NativeError], call: Callable[[], object]) -> None:
     try:
         call()

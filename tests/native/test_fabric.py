@@ -52,3 +52,8 @@ def test_abi_declarations_match_libfabric_headers() -> None:
     ]
     completed = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert completed.returncode == 0, completed.stderr
+
+
+@needs_libfabric
+def test_port_uses_the_first_preferred_card_that_exists():
+    run("prefers_a_card", "tcp")

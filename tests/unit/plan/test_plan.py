@@ -106,7 +106,7 @@ def test_modeled_subset_matches_a_full_simulation(monkeypatch: pytest.MonkeyPatc
 def test_the_plan_uses_each_host_and_submit_takes_its_options() -> None:
     advised = advice.plan(inputs(hosts=61, state=600e9))
     setting = advised.setting
-    assert setting.replicas * setting.nodes + setting.spares == 61 and setting.nodes == 2
+    assert setting.replicas * setting.nodes + setting.spares == 61 and setting.nodes == 3
     argv = shlex.split(advised.submit)
     result = CliRunner().invoke(cli, [*argv[1:-1], "--dry-run", "--", "python", "-c", "pass"], prog_name="slurm-ft")
     assert result.exit_code == 0, result.output
@@ -142,6 +142,9 @@ def test_checkpoint_interval_follows_young_daly() -> None:
         (["--state", "90TB"], "needs 282 nodes"),
         (["--nodes-per-replica", "65"], "cannot have 65 nodes: --hosts is 64"),
         (["--min-replicas", "65"], "but --min-replicas is 65"),
+        (["--parameters", "8B"], "both give the model's size"),
+        (["--parameters", "8GB"], "`8GB` is not a count"),
+        (["--mode", "per-step", "--sync-steps", "5"], "remove --sync-steps"),
         (["--spares", "64"], "leave too few"),
         (["--mtbf-host", "1min"], "cannot simulate a failure every 0.937 s for 10 h"),
         (["--step", "4"], "`4` is not a duration; write for example 90s"),
@@ -200,3 +203,38 @@ def test_the_figure_shows_other_numbers_of_spares(tmp_path: Path) -> None:
     result = plan(*OPTIONS, "--plot", str(tmp_path / "plan.svg"))
     assert result.exit_code == 0 and (tmp_path / "plan.svg").read_text().startswith("<?xml")
     assert "use the suffix .png, .svg or .pdf" in plan(*OPTIONS, "--plot", str(tmp_path / "plan.doc")).output
+
+
+def memory_plan(*options):
+    result = plan("--hosts=16", "--step=10s", "--time=1h", "--gpu-memory=192GB", "--json", *options)
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout), result.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "per_gpu", "per_node"),
+    [
+        ([], 28, 192),
+        (["--fragments=4"], 22, 192),
+        (["--mode=per-step"], 16, 96),
+        (["--mode=local-sgd"], 20, 96),
+        (["--keeper=live"], 32, 224),
+        (["--keeper=snapshot", "--copies=2"], 28, 832),
+    ],
+)
+def test_memory_of_8b_follows_the_options(options, per_gpu, per_node):
+    result, stderr = memory_plan("--parameters=8B", *options)
+    assert result["memory"] == {"per_gpu": per_gpu * 10**9, "per_node": per_node * 10**9} and not stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [
+        (["--parameters=60B"], "needs 210 GB of memory per GPU"),
+        (["--parameters=8B", "--keeper=snapshot", "--host-memory=480GB"], "needs 512 GB of memory per node"),
+    ],
+)
+def test_plan_adds_nodes_or_warns_when_memory_is_short(options, warning):
+    result, stderr = memory_plan(*options, "--sync-steps=20")
+    assert result["nodes_per_replica"] == 2 and not stderr
+    assert warning in memory_plan(*options, "--sync-steps=20", "--nodes-per-replica=1")[1]

@@ -29,7 +29,7 @@ class Communicator:
             raise dist.DistBackendError("HSA_NO_SCRATCH_RECLAIM=1 must be set")
         self._device = torch.device("cuda", torch.cuda.current_device())
         self._connected, self._mutex, self._aborted = threading.Event(), threading.Lock(), False
-        self._queue, self._pending = queue.Queue(), {}
+        self._queue, self._pending, self._failed = queue.Queue(), {}, False
         self._watchdog = Watchdog(self.abort)
         if rank:
             store.get("unique_id")
@@ -45,6 +45,7 @@ class Communicator:
                 self._reduce(gloo, *task)
         except RuntimeError as error:
             if self._connected.is_set():
+                self._failed = True
                 self._watchdog.on_error(error)
 
     def _reduce(self, gloo, task, total, options):
@@ -88,7 +89,11 @@ class Communicator:
             return True
 
         launch(enqueue)
-        return SimpleNamespace(wait=wait, get_future=lambda: completed_future(tensors))
+        return SimpleNamespace(
+            wait=wait,
+            get_future=lambda: completed_future(tensors),
+            is_completed=lambda: self._failed or task not in self._pending,  # as in WorkNCCL, an error counts
+        )
 
     def abort(self):
         """Unblocks the streams. Unfinished collectives leave garbage."""

@@ -1,0 +1,286 @@
+"""Scenarios for the emulated GPU. Reads them from stdin, and forks each from a process that has imported torch."""
+
+import contextlib
+import json
+import multiprocessing
+import os
+import resource
+import signal
+import sys
+import tempfile
+import threading
+import time
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch._dynamo
+import torch.distributed as dist
+import torchft
+from emulated_gpu import PERSONALITY, watchdog
+from emulated_gpu.library import lib
+from torchft.coordination import LighthouseServer
+
+from slurm_ft.core.memory import Workload
+from slurm_ft.keeper.address import socket_path
+from slurm_ft.train import ft, keep, nccl, survivors
+from slurm_ft.train.local_sgd import DiLoCo, LocalSGD
+from slurm_ft.train.transport import PeerTransport, TransportError
+from tests.waiting import wait_until
+
+FORK = multiprocessing.get_context("fork")
+LONG = timedelta(hours=1)
+TIMEOUT = 90
+
+
+def start(function, *args):
+    process = FORK.Process(target=function, args=args)
+    process.start()
+    return process
+
+
+def exit_code(process):
+    process.join(TIMEOUT)
+    return process.exitcode
+
+
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def device_is_strict():
+    torch.cuda.set_device(1)
+    ones, pinned = torch.ones(4, device="cuda"), torch.zeros(4).pin_memory()
+    assert bool(torch.version.hip) == (os.environ["EMULATED_GPU"] == "rocm")
+    with pytest.raises(RuntimeError, match="same device"):
+        ones + pinned
+    assert pinned.copy_(ones, non_blocking=True).sum() == 0
+    torch.cuda.synchronize()
+    assert pinned.sum() == 4
+    assert exit_code(start(lambda: pytest.raises(RuntimeError, torch.cuda.set_device, 1))) == 0
+
+    graph = torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph):
+        doubled = ones * 2
+    graph.replay()
+    ones += 1
+    graph.replay()
+    assert doubled.tolist() == [4] * 4
+
+    assert torch.cuda.mem_get_info()[1] == PERSONALITY.memory
+    lib.set_capacity(1000)
+    for _ in range(2):
+        torch.empty(200, device="cuda")
+    with pytest.raises(torch.OutOfMemoryError):
+        torch.empty(300, device="cuda")
+
+
+def transfer_survives_a_killed_donor(backend):
+    """The state includes a pinned tensor whose copy is pending. No libfabric provider here supports GPU memory, so
+    `fabric` must fall back to TCP."""
+    weights, addresses = torch.randn(1 << 18), FORK.SimpleQueue()
+    options = {"host": "127.0.0.1", "key": bytes(32), "chunk_bytes": 1 << 14, "backend": backend}
+
+    def donate(dies):
+        torch.cuda.set_device(1)
+        state = {"device": weights.cuda(), "host": torch.zeros_like(weights).pin_memory()}
+        state["host"].copy_(state["device"], non_blocking=True)
+        transport = PeerTransport(LONG, **options)
+        transport.send_checkpoint([1], 1, state, LONG)
+        if dies:
+            data = transport._donor._served.data
+            data.buffers = lambda chunk, read=data.buffers: die() if chunk == 40 else read(chunk)
+        addresses.put(transport.metadata())
+        signal.pause()
+
+    first, second = [(start(donate, dies), addresses.get())[1] for dies in (True, False)]
+    torch.cuda.set_device(1)
+    own = {"device": torch.zeros_like(weights).cuda(), "host": torch.zeros_like(weights).pin_memory()}
+    own["host"].copy_(own["device"], non_blocking=True)
+    receiver = PeerTransport(LONG, into=lambda: own, **options)
+    with pytest.raises(TransportError):
+        receiver.recv_checkpoint(0, first, 1, LONG)
+    receiver.recv_checkpoint(0, second, 1, LONG)
+    assert torch.equal(own["device"].cpu(), weights) and torch.equal(own["host"], weights)
+
+
+@contextlib.contextmanager
+def training(mode="diloco", fragments=1, width=32):
+    """Yields a single replica on GPU 1 that synchronizes every 4 steps."""
+    torch.cuda.set_device(1)
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(32))).cuda()
+    parts = [model[first::fragments] for first in range(fragments)]
+    inner = torch.optim.AdamW(model.parameters(), fused=width > 32)
+    outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.9, nesterov=True) for part in parts]
+    lighthouse, store = LighthouseServer("127.0.0.1:0", 1), open_store()
+    manager = ft.Manager(
+        torchft.ProcessGroupNCCL(LONG), None, None, 1, use_async_quorum=False, rank=0, world_size=1,
+        store_addr="127.0.0.1", store_port=store.port, hostname="127.0.0.1", replica_id="replica_0",
+        lighthouse_addr=f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}",
+    )  # fmt: skip
+    data = torch.ones(1, width, device="cuda")
+
+    def backward():
+        inner.zero_grad()
+        model(data).square().mean().backward()
+
+    with DiLoCo(manager, parts, inner, outer, 4) if mode == "diloco" else LocalSGD(manager, model, inner, 4) as sync:
+        yield SimpleNamespace(model=model, optimizer=inner, manager=manager, sync=sync, backward=backward)
+    manager.shutdown(wait=False)
+
+
+def memory_estimate_matches(mode, fragments):
+    with training(mode, fragments, width=64) as run:
+        for step in range(12):
+            run.backward()
+            if step == 11:  # a retried sync step must need no more
+                run.manager._pg.abort()
+            run.optimizer.step()
+    parameters = sum(parameter.numel() for parameter in run.model.parameters())
+    estimate, peak = Workload(parameters, mode, gpus=1, fragments=fragments).device.total, lib.peak_bytes()
+    assert estimate <= peak < 1.05 * estimate, (estimate / parameters, peak / parameters)
+
+
+def keeper_resumes_exactly(mode):
+    """Kills DiLoCo right after a sync step, when its shared weights are still on their way to the host."""
+    results = FORK.SimpleQueue()
+    os.environ["FAKE_FAIL"] = "streamWait:1"  # marking live memory must not block the host
+
+    def rank(mode, expected, killed_at=None):
+        with training() as run:
+            kept = keep(run.model, run.optimizer, manager=run.manager, sync=run.sync, mode=mode, every=4)
+            assert (restored := kept.restore())[:2] == expected, restored
+            for step in range(restored.step + 1, 13):
+                waits = lib.host_wait_count()
+                run.backward()
+                with kept.step():
+                    run.optimizer.step()
+                assert step != 11 or lib.host_wait_count() == waits
+                if step == killed_at:
+                    kept.close(drop=False)  # completes the snapshot
+                    die()
+            assert all(tensor.is_pinned() for tensor in run.sync._fragments[0].original_parameters.values())
+            results.put([parameter.double().sum().item() for parameter in run.model.parameters()])
+
+    with tempfile.TemporaryDirectory() as folder:
+        os.environ["SLURM_FT_KEEPER"] = str(path := socket_path(folder, "node"))
+        command = [sys.executable, "-m", "slurm_ft.keeper.server", "--run-dir", folder, "--host", "node"]
+        keeper = start(os.execv, sys.executable, command)
+        wait_until(path.exists, TIMEOUT)
+        assert exit_code(start(rank, "off", ("none", 0))) == 0
+        assert exit_code(start(rank, mode, ("none", 0), 8)) == -signal.SIGKILL
+        assert exit_code(start(rank, mode, (mode.replace("both", "live"), 8))) == 0
+        keeper.terminate()
+        keeper.join()
+    assert results.get() == results.get()
+
+
+def open_store():
+    return dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+
+
+def nccl_group(patched=True, timeout=LONG):
+    torch.cuda.set_device(1)
+    if patched:
+        nccl.install(torchft.process_group, survivors.configure_aborted)
+    return torchft.ProcessGroupNCCL(timeout)
+
+
+def all_reduce(group):
+    tensor = torch.ones(1, device="cuda")
+    group.allreduce([tensor], dist.AllreduceOptions()).wait()
+    return tensor
+
+
+def group_with_peer(action, patched=True):
+    """Returns a group with a pending all-reduce. Its other member calls `action(group)` instead of joining that."""
+    messages = FORK.SimpleQueue()
+
+    def connect(address, rank):
+        group = nccl_group(patched)
+        group.configure(address, str(rank), rank, 2)
+        assert all_reduce(group).item() == 2
+        return group
+
+    def peer():
+        group = connect(messages.get(), 1)
+        messages.get()
+        action(group)
+        signal.pause()
+
+    start(peer)
+    store = open_store()
+    messages.put(address := f"127.0.0.1:{store.port}/quorum")
+    group = connect(address, 0)
+    group.test_store = store
+    all_reduce(group)
+    messages.put("go")
+    return group
+
+
+def abort_reaches_the_peers():
+    assert group_with_peer(lambda group: group.abort()).errored()  # waits for the stream
+
+
+def peer_dies(patched, monitoring):
+    """The abort comes after torch's watchdog has seen the error. Its delays are set to zero."""
+    os.environ.update(TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC="0", TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC="0")
+    os.environ.update(TORCH_NCCL_ASYNC_ERROR_HANDLING="3", TORCH_NCCL_ENABLE_MONITORING=monitoring)
+    watchdog.Watchdog(None)  # that of the replica's default group
+    group = group_with_peer(lambda _: die(), patched)
+    assert watchdog.dump_signal.wait(TIMEOUT)
+    group.abort()
+    for thread in threading.enumerate():
+        if thread.name.endswith(("(_run)", "(_monitor)")):
+            thread.join()
+    assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "3"
+
+
+def failed_collective_leaves_no_timer():
+    group = nccl_group(timeout=timedelta(seconds=0.5))
+    with pytest.raises(AssertionError, match="not initialized"):
+        all_reduce(group)
+    expired = threading.Event()
+    with torchft.futures.context_timeout(expired.set, timedelta(seconds=0.6)):  # timers expire in order
+        expired.wait()
+    assert group.errored() is None
+
+
+def setup_with_a_lost_member_is_abandoned():
+    group, store = nccl_group(), open_store()
+    watched = survivors.WatchedManager(group)
+    watched.on_quorum(["self", "lost"])
+
+    def report_loss():
+        store.wait(["first/unique_id"])
+        watched.abort_member("lost")
+
+    threading.Thread(target=report_loss).start()
+    with pytest.raises(ConnectionAbortedError):
+        watched.configure(group.configure, f"127.0.0.1:{store.port}/first", "0", 0, 2)
+    watched.on_quorum(["self"])
+    watched.configure(group.configure, f"127.0.0.1:{store.port}/second", "0", 0, 1)
+    assert all_reduce(group).item() == 1 and group.errored() is None
+
+
+def run_scenario(log, name, *args):
+    os.setpgid(0, 0)
+    with open(log, "a") as file:
+        os.dup2(file.fileno(), 1)
+        os.dup2(file.fileno(), 2)
+    try:
+        globals()[name](*args)
+    finally:
+        for child in FORK.active_children():
+            child.kill()
+
+
+if __name__ == "__main__":
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    for line in sys.stdin:
+        scenario = start(run_scenario, *json.loads(line))
+        print(json.dumps(exit_code(scenario)), flush=True)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(scenario.pid, signal.SIGKILL)

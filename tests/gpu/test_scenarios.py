@@ -1,0 +1,76 @@
+"""The keeper, the transports and NCCL failures on the emulated GPU. Each scenario runs in one personality."""
+
+import contextlib
+import functools
+import json
+import shutil
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from slurm_ft.agent.environ import rank_environment
+from tests.gpu.environment import VIOLATION, emulated_gpu
+from tests.local.running import environment
+from tests.native import toolchain
+from tests.unit.agent.test_environ import CONTEXT
+
+MONITORING_IN_A_RANK = rank_environment({}, CONTEXT, {}).get("TORCH_NCCL_ENABLE_MONITORING", "1")
+
+
+@pytest.fixture(scope="module")
+def server():
+    with contextlib.ExitStack() as stack:
+
+        @functools.cache
+        def start(personality):
+            environ = environment() | emulated_gpu(personality, driver=True)
+            toolchain.library("fabric")
+            command, pipe = [sys.executable, "-m", "tests.gpu.scenarios"], subprocess.PIPE
+            return stack.enter_context(
+                subprocess.Popen(command, cwd=toolchain.ROOT, env=environ, stdin=pipe, stdout=pipe, text=True)
+            )
+
+        yield start
+
+
+@pytest.fixture
+def run(server, tmp_path):
+    def run(personality, *scenario):
+        process, log = server(personality), tmp_path / "scenario.log"
+        print(json.dumps([str(log), *scenario]), file=process.stdin, flush=True)
+        return json.loads(process.stdout.readline()), log.read_text()
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        ("rocm", "device_is_strict"),
+        ("cuda", "device_is_strict"),
+        ("cuda", "transfer_survives_a_killed_donor", "tcp"),
+        ("rocm", "transfer_survives_a_killed_donor", "fabric:tcp"),
+        ("rocm", "keeper_resumes_exactly", "live"),
+        ("rocm", "keeper_resumes_exactly", "snapshot"),
+        ("cuda", "keeper_resumes_exactly", "both"),
+        ("rocm", "memory_estimate_matches", "diloco", 1),
+        ("cuda", "memory_estimate_matches", "diloco", 2),
+        ("cuda", "memory_estimate_matches", "local-sgd", 1),
+        ("rocm", "abort_reaches_the_peers"),
+        ("rocm", "peer_dies", True, MONITORING_IN_A_RANK),
+        ("cuda", "failed_collective_leaves_no_timer"),
+        ("cuda", "setup_with_a_lost_member_is_abandoned"),
+    ],
+    ids=lambda scenario: "-".join(map(str, scenario)),
+)
+def test_scenario(run, scenario):
+    code, log = run(*scenario)
+    assert code == 0 and VIOLATION not in log, log
+
+
+@pytest.mark.parametrize(("patched", "monitoring", "thread"), [(False, "0", "watchdog"), (True, "1", "heartbeat monitor")])
+def test_torch_kills_a_survivor_without_either_protection(run, patched, monitoring, thread):
+    code, log = run("cuda", "peer_dies", patched, monitoring)
+    assert code == -signal.SIGABRT and f"the NCCL {thread} ends the process" in log, log

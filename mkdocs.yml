@@ -51,6 +51,7 @@ nav:
       - launchers.md
       - saving.md
       - resuming.md
+      - gpus.md
       - planning.md
       - containers.md
       - kubernetes.md

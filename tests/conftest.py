@@ -74,7 +74,7 @@ SLOW = (
 GROUPS = {
     # These create bridges and remove stale ones, which is not safe concurrently.
     "network": ("kubernetes/", "cluster/test_network.py", "cluster/test_keeper_copies.py", "cluster/test_rehearsal.py"),
-    "native": ("native/",),
+    "native": ("native/", "gpu/", "cluster/test_fault_experiment.py"),
     "centre": ("centre/",),
 }
 """Tests that share one xdist worker, because they conflict or share a build. Other tests are grouped by file."""

@@ -10,6 +10,7 @@ import hashlib
 import importlib.util
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -244,12 +245,13 @@ def titan_with_a_kill(name: str, size: int) -> str:
     device = "cuda" if torch.cuda.device_count() > 1 else "cpu"
     with tempfile.TemporaryDirectory() as folder:
         run = f"{folder}/run"
-        options = ["--steps", "60", "--sync-steps", "5"]
+        # A stock config, because slurm-ft's own has CUDA graphs off.
+        options = ["--config=llama3_8b_tiny", "--steps=30", "--sync-steps=3", "--metrics.log_freq=1"]
         # Both replicas run on this node, and each needs its own GPU.
         own = '"$REPLICA_GROUP_ID"' if device == "cuda" else '""'
         script = f'CUDA_VISIBLE_DEVICES={own} exec "$0" "$SLURM_FT_BOOTSTRAP" -m slurm_ft.train.titan "$@"'
         command = ["sh", "-c", script, sys.executable, *options]
-        submit = ["submit", "--cluster", "local", "--replicas", "2", "--run-dir", run, "--", *command]
+        submit = ["submit", "--cluster", "local", "--replicas=2", "--min-replicas=2", "--run-dir", run, "--", *command]
         with started("-c", CLI, *submit) as process:
             events = Path(run) / "events.jsonl"
             while process.poll() is None and not (events.exists() and '"event":"commit"' in events.read_text()):
@@ -258,7 +260,10 @@ def titan_with_a_kill(name: str, size: int) -> str:
             _, errors = process.communicate()
         ensure(process.returncode == 0, f"the run ended with {process.returncode}: {errors.strip()[-300:]}")
         report = json.loads(slurm_ft("report", run, "--json"))
-    (incident,) = report["incidents"]
+        log = slurm_ft("logs", run, "0/0")
+    norms = [float(norm) for norm in re.findall(r"grad_norm: +(\S+)", log)]
+    ensure(norms and all(norm > 0 for norm in norms), f"some training steps had no gradient: {norms}")
+    (incident,) = (incident for incident in report["incidents"] if incident["replica"] == 1)
     ensure(incident["outcome"] == "healed", f"the killed replica was {incident['outcome']}")
     details = f"healed after {incident['stages'].get('committed', 0):.1f} s, {report['steps']['committed']} steps"
     if device == "cpu":

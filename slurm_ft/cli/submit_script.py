@@ -95,6 +95,8 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
         click.echo(f"warning: {message}", err=True)
     only_run = len(re.findall(r"^[^#\n]*slurm-ft\s+run\b", script.text, re.MULTILINE)) == 1
     _check_resume(run_dir, program if only_run else (), bool(effective.get("force_resume")))
+    if "exclusive" in script.options and "gpus_per_node" in typed and "ranks_per_node" not in effective and ranks:
+        argv.append(f"--ranks-per-node={ranks}")  # an exclusive job gets all GPUs, however few it requests
     argv.append(f"--run-dir={run_dir}")
     request = Submission(script, arguments, tuple(options["command"][1:]), tuple(argv), warning=warning)
     return request, run_dir, nodes or 2

@@ -83,7 +83,9 @@ class Port:
     def __init__(self, provider: str = "", node: str = "", gpu: bool = False, cards: Sequence[str] = ()) -> None:
         self._library = _library(path_of("fabric"))
         handle = _u64()
-        self._library.call("sft_fabric_open", provider.encode(), " ".join([node, *cards]).encode(), gpu, ctypes.byref(handle))
+        self._library.call(
+            "sft_fabric_open", provider.encode(), " ".join([node, *cards]).encode(), gpu, ctypes.byref(handle)
+        )
         self._handle = handle.value
         self._finalizer = weakref.finalize(self, _close, self._library, self._handle, os.getpid())
         self._finalizer.atexit = False

@@ -173,7 +173,7 @@ class _RetryingHook:
         fragment, weights = self._uncommitted
         with torch.no_grad():
             for name, parameter in fragment.module.named_parameters():
-                local(parameter.detach()).copy_(weights[name])
+                local(parameter.detach()).copy_(weights.pop(name))  # frees it before the retry makes a new copy
         self._sync.skip_to_sync()
         for _ in range(self._sync.delay + 1):  # from the start of the all-reduce to its commit
             self._hook(*hook_args)

@@ -96,3 +96,9 @@ def _as_sharded(value: Any, parameter: torch.Tensor) -> Any:
         shape=parameter.shape,
         stride=parameter.stride(),
     )
+
+
+def wait_for_gpu() -> None:
+    """Waits for all work on this rank's GPU, if it uses one, including copies to pinned host memory."""
+    if torch.cuda.is_initialized():
+        torch.cuda.synchronize()

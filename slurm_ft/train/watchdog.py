@@ -9,6 +9,7 @@ of recent commits, and doubles each time it expires.
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 import time
 import weakref
@@ -62,6 +63,11 @@ class StallLimit:
         self._longest = 0.0
 
 
+def _has_run(event: Any, work: Any) -> bool:
+    """`work` keeps the collective's tensors allocated until then."""
+    return bool(event.query())
+
+
 class Watchdog:
     """Watches the collectives of a Manager's gloo or NCCL process group, in a thread that ends with the Manager."""
 
@@ -76,6 +82,7 @@ class Watchdog:
         self._launching = False
         self._moved_at = self._asked_at = time.monotonic()
         self._traffic = 0
+        self._side_stream: Any = None
         replace_timeouts(view.process_group, self._gloo, NO_TIMEOUT, self._launch, self._track)
         device = None if self._gloo else torch.accelerator.current_device_index()
         threading.Thread(target=self._run, args=(device,), name="slurm-ft watchdog", daemon=True).start()
@@ -92,9 +99,16 @@ class Watchdog:
             self._launching = False
 
     def _track(self, work: Any) -> None:
-        # A reference to gloo's Work would keep the connections of an aborted group open.
-        if work is not None:
-            self._pending.append(work.get_future().done if self._gloo else work.is_completed)
+        if work is None:
+            return
+        if self._gloo:  # a reference to its Work would keep the connections of an aborted group open
+            self._pending.append(work.get_future().done)
+            return
+        # After a network error, NCCL's Work counts as completed although its kernel still blocks the stream.
+        self._side_stream = self._side_stream or torch.cuda.Stream()
+        with torch.cuda.stream(self._side_stream):
+            work.wait()
+        self._pending.append(functools.partial(_has_run, self._side_stream.record_event(), work))
 
     def _is_busy(self) -> bool:
         with self._lock:

@@ -35,7 +35,7 @@ OPTIONS = {
 
 
 def test_every_template_is_submitted_here() -> None:
-    assert sorted([*OPTIONS, "skypilot.yaml"]) == names()
+    assert sorted([*OPTIONS, "llama3_8b_faults", "skypilot.yaml"]) == names()  # see also test_fault_experiment.py
 
 
 class Folder:

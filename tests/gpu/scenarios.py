@@ -9,9 +9,9 @@ import signal
 import sys
 import tempfile
 import threading
-import time
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -58,7 +58,7 @@ def device_is_strict():
     assert pinned.copy_(ones, non_blocking=True).sum() == 0
     torch.cuda.synchronize()
     assert pinned.sum() == 4
-    assert exit_code(start(lambda: pytest.raises(RuntimeError, torch.cuda.set_device, 1))) == 0
+    assert exit_code(start(torch.cuda.set_device, 1)) == 1
 
     graph = torch.cuda.CUDAGraph()
     with torch.cuda.graph(graph):
@@ -106,21 +106,21 @@ def transfer_survives_a_killed_donor(backend):
 
 
 @contextlib.contextmanager
-def training(mode="diloco", fragments=1, width=32):
+def training(mode="diloco", fragments=1, layers=2, timeout=LONG):
     """Yields a single replica on GPU 1 that synchronizes every 4 steps."""
     torch.cuda.set_device(1)
     torch.manual_seed(0)
-    model = torch.nn.Sequential(*(torch.nn.Linear(width, width) for _ in range(32))).cuda()
+    model = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(layers))).cuda()
     parts = [model[first::fragments] for first in range(fragments)]
-    inner = torch.optim.AdamW(model.parameters(), fused=width > 32)
+    inner = torch.optim.AdamW(model.parameters(), fused=layers > 2)
     outer = [torch.optim.SGD(part.parameters(), lr=0.7, momentum=0.9, nesterov=True) for part in parts]
     lighthouse, store = LighthouseServer("127.0.0.1:0", 1), open_store()
     manager = ft.Manager(
-        torchft.ProcessGroupNCCL(LONG), None, None, 1, use_async_quorum=False, rank=0, world_size=1,
+        torchft.ProcessGroupNCCL(timeout), None, None, 1, use_async_quorum=False, rank=0, world_size=1,
         store_addr="127.0.0.1", store_port=store.port, hostname="127.0.0.1", replica_id="replica_0",
         lighthouse_addr=f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}",
     )  # fmt: skip
-    data = torch.ones(1, width, device="cuda")
+    data = torch.ones(1, 64, device="cuda")
 
     def backward():
         inner.zero_grad()
@@ -132,7 +132,7 @@ def training(mode="diloco", fragments=1, width=32):
 
 
 def memory_estimate_matches(mode, fragments):
-    with training(mode, fragments, width=64) as run:
+    with training(mode, fragments, layers=16) as run:
         for step in range(12):
             run.backward()
             if step == 11:  # a retried sync step must need no more
@@ -151,7 +151,8 @@ def keeper_resumes_exactly(mode):
     def rank(mode, expected, killed_at=None):
         with training() as run:
             kept = keep(run.model, run.optimizer, manager=run.manager, sync=run.sync, mode=mode, every=4)
-            assert (restored := kept.restore())[:2] == expected, restored
+            restored = kept.restore()
+            assert restored[:2] == expected, restored
             for step in range(restored.step + 1, 13):
                 waits = lib.host_wait_count()
                 run.backward()
@@ -236,6 +237,19 @@ def peer_dies(patched, monitoring):
         if thread.name.endswith(("(_run)", "(_monitor)")):
             thread.join()
     assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "3"
+
+
+def network_error_is_retried():
+    """No process dies, so only slurm-ft's watchdog can end the collective."""
+    survivors.install(torchft.manager, {}, lambda *args, **fields: None)
+    nccl_group()
+    with training(timeout=timedelta(seconds=2)) as run:
+        for step in range(8):
+            if step == 7:
+                run.manager._pg.parent._reduce = mock.Mock(side_effect=RuntimeError("link down"))
+            run.backward()
+            run.optimizer.step()
+        assert run.manager.current_step() == 2 < run.manager.syncs
 
 
 def failed_collective_leaves_no_timer():

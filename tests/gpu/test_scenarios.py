@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import json
-import shutil
 import signal
 import subprocess
 import sys
@@ -60,6 +59,7 @@ def run(server, tmp_path):
         ("cuda", "memory_estimate_matches", "local-sgd", 1),
         ("rocm", "abort_reaches_the_peers"),
         ("rocm", "peer_dies", True, MONITORING_IN_A_RANK),
+        ("cuda", "network_error_is_retried"),
         ("cuda", "failed_collective_leaves_no_timer"),
         ("cuda", "setup_with_a_lost_member_is_abandoned"),
     ],
@@ -70,7 +70,9 @@ def test_scenario(run, scenario):
     assert code == 0 and VIOLATION not in log, log
 
 
-@pytest.mark.parametrize(("patched", "monitoring", "thread"), [(False, "0", "watchdog"), (True, "1", "heartbeat monitor")])
+@pytest.mark.parametrize(
+    ("patched", "monitoring", "thread"), [(False, "0", "watchdog"), (True, "1", "heartbeat monitor")]
+)
 def test_torch_kills_a_survivor_without_either_protection(run, patched, monitoring, thread):
     code, log = run("cuda", "peer_dies", patched, monitoring)
     assert code == -signal.SIGABRT and f"the NCCL {thread} ends the process" in log, log

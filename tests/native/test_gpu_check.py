@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.gpu.environment import emulated_gpu
 from tests.native import toolchain
 
 SCRIPT = toolchain.ROOT / "scripts" / "gpu_check"
 NEEDS_MORE = {
     "memory is given back": "the driver does not count it",
     "memory has a holder in the probes": "the probes see no process",
-    "stream ordered flag": "torch",
 }
 
 
@@ -34,10 +34,12 @@ def rows(text: str) -> dict[str, tuple[str, str]]:
     return {cell[0]: (cell[1], cell[2]) for cell in cells if len(cell) == 3 and cell[0] not in ("part", "---")}
 
 
-@pytest.mark.parametrize(("platform", "only", "count"), [("rocm", "^(?!titan)", 13), ("cuda", "memory", 4)])
+@pytest.mark.parametrize(
+    ("platform", "only", "count"), [("rocm", "^(?!titan|stream)", 12), ("cuda", "memory|titan", 5)]
+)
 def test_every_check_runs_and_is_reported(platform: str, only: str, count: int, tmp_path: Path) -> None:
-    toolchain.library("host")  # for the keeper
-    completed = gpu_check(tmp_path, toolchain.fake_environ(platform, GPU_PLATFORM=f"{platform},host"), "--only", only)
+    """The stream-ordered flag needs kernels that run asynchronously, which the emulated GPU lacks."""
+    completed = gpu_check(tmp_path, emulated_gpu(platform, driver=True), "--only", only, "--timeout=400")
     table = rows(completed.stdout)
     assert completed.returncode == 0, completed.stdout + completed.stderr
     assert (tmp_path / "gpu_check.md").read_text() == completed.stdout
@@ -45,12 +47,10 @@ def test_every_check_runs_and_is_reported(platform: str, only: str, count: int, 
     for name, (result, message) in table.items():
         if name in NEEDS_MORE:
             assert result == "needs hardware" and NEEDS_MORE[name] in message, (name, message)
-        elif "on the CPU" in message:  # the checks that use torch
-            assert result == "needs hardware", (name, message)
         else:
             assert result == "passed", (name, message)
-    assert only == "memory" or "shrink works" in table["a peer is killed"][1]
-    assert only == "memory" or "bitwise equal" in table["state of a killed rank"][1]
+    assert platform == "cuda" or "shrink works" in table["a peer is killed"][1]
+    assert platform == "cuda" or "bitwise equal" in table["state of a killed rank"][1]
     assert f"{platform} device 0 at 0000:c0:00.0: Fake GPU 0" in completed.stdout
 
 

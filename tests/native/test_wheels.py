@@ -10,7 +10,9 @@ import pytest
 from tests.native import toolchain
 
 
-@pytest.mark.parametrize(("platform", "file"), [("cuda", "nvidia/nccl/lib/libnccl.so.2"), ("rocm", "torch/lib/librccl.so")])
+@pytest.mark.parametrize(
+    ("platform", "file"), [("cuda", "nvidia/nccl/lib/libnccl.so.2"), ("rocm", "torch/lib/librccl.so")]
+)
 def test_collectives_are_loaded_from_a_wheel(tmp_path, platform, file):
     driver, collectives = (toolchain.fakes(platform) / name for name in toolchain.FAKE_NAMES[platform])
     (tmp_path / file).parent.mkdir(parents=True)

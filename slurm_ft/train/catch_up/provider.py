@@ -16,6 +16,7 @@ from slurm_ft.oom import available_memory
 from slurm_ft.train import survivors
 from slurm_ft.train.catch_up.directory import Directory, PeerStatus
 from slurm_ft.train.patches.torchft_internals import ManagerView
+from slurm_ft.train.shards import wait_for_gpu
 from slurm_ft.train.transport.skeleton import serialize
 
 if TYPE_CHECKING:
@@ -127,6 +128,7 @@ class Provider:
         """Serves the state in place until the next vote, if a peer wants it."""
         if self._offered is None and self._wanted_at > -inf and not self._owner.catching_up:
             if self._is_wanted(self._wanted_at):
+                wait_for_gpu()  # DiLoCo clones its shared weights on the host, which the GPU may still be writing
                 self._transport.offer(STATE, self._owner.current_step(), ManagerView(self._owner).full_state_dict())
                 self._offered = self._owner.current_step()
             else:

@@ -22,11 +22,11 @@ from slurm_ft.train.kept.memory import InvalidState
 from slurm_ft.train.kept.records import UnsupportedValue
 from slurm_ft.train.kept.selection import LIVE, NEIGHBOR, NONE, SNAPSHOT, Candidate
 from slurm_ft.train.kept.snapshot_store import SnapshotSchedule, SnapshotStore
-from slurm_ft.train.kept.sources import ManagerPart, Sources, SyncPart, in_flight, sync_tensors, wait_for_gpu
+from slurm_ft.train.kept.sources import ManagerPart, Sources, SyncPart, in_flight, sync_tensors
 from slurm_ft.train.patches.torchft import before_heal
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.progress import report_phase
-from slurm_ft.train.shards import Stateful
+from slurm_ft.train.shards import Stateful, wait_for_gpu
 
 logger = logging.getLogger(__name__)
 
@@ -172,7 +172,13 @@ class Kept:
     def watch(self, manager: Any) -> None:
         """Marks the state as inconsistent whenever the torchft Manager `manager` starts to heal this rank."""
         self._watched = ManagerView(manager)
-        before_heal(manager, self.begin)
+        before_heal(manager, self._begin_heal)
+
+    def _begin_heal(self) -> None:
+        """A heal writes from the host and from other streams, so its mark cannot rely on stream order."""
+        wait_for_gpu()
+        self.begin()
+        wait_for_gpu()
 
     def restore(self, newer_than: int = -1) -> Restored:
         """Restores the newest live state or snapshot that all ranks of this replica have.

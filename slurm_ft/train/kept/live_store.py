@@ -16,9 +16,9 @@ from slurm_ft.train.kept.memory import InvalidState
 from slurm_ft.train.kept.records import encode
 from slurm_ft.train.kept.selection import LIVE, Candidate
 from slurm_ft.train.kept.snapshots import copy
-from slurm_ft.train.kept.sources import BUFFER, ORIGINAL, on_gpu, set_storage, sharded, uses_storage, wait_for_gpu
+from slurm_ft.train.kept.sources import BUFFER, ORIGINAL, on_gpu, set_storage, sharded, uses_storage
 from slurm_ft.train.kept.store import RECORD_HEADROOM, StateStore
-from slurm_ft.train.shards import local
+from slurm_ft.train.shards import local, wait_for_gpu
 
 MAX_INLINE_BYTES = 1024
 """When training on a GPU, host tensors of up to this many bytes are stored in the record."""

@@ -25,12 +25,6 @@ ORIGINAL = "tensor.original."
 """The name prefix of DiLoCo's weights of the last sync step. They are in host memory, but the GPU writes them."""
 
 
-def wait_for_gpu() -> None:
-    """Waits for all work on this rank's GPU, if it uses one, including copies to pinned host memory."""
-    if torch.cuda.is_initialized():
-        torch.cuda.synchronize()
-
-
 def counts_on_host(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:
     """Returns whether this parameter's step counter is on the CPU, as it is unless the optimizer is capturable or
     fused."""

@@ -77,6 +77,7 @@ nav:
       - restart-policy.md
       - report.md
       - run-folder.md
+      - versions.md
       - patches.md
       - slurm-versions.md
       - compatibility.md

@@ -139,6 +139,14 @@ class LauncherStarted(_Report):
     warnings: list[str]
 
 
+class PatchWarning(_RankReport):
+    """A rank has an untested version of a package, or one of its patches failed."""
+
+    type: Literal["warning"]
+    key: str  # the package or the patch
+    text: str
+
+
 class Stepped(_RankReport):
     """A rank's optimizer has started to step."""
 
@@ -244,6 +252,7 @@ class CheckpointReport(_Report):
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
+    | PatchWarning
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 
@@ -390,7 +399,7 @@ class Start(_Message):
     port: int
     every: NotRequired[float]  # heartbeat interval in seconds; also implies that the controller accepts batches
     checkpoints: NotRequired[bool]  # the controller accepts `CheckpointReport`
-    transfers: NotRequired[bool]  # the controller accepts `Transfer`
+    transfers: NotRequired[bool]  # the controller accepts `Transfer` and `PatchWarning`
     fencing: NotRequired[bool]  # ranks must have minority quorums confirmed
     kept: NotRequired[bool]  # ranks may restore their state from the keeper
 

@@ -72,7 +72,7 @@ class ReportAggregator:
             None if the controller does not support batching.
         heartbeat_interval: Seconds between heartbeats.
         first_rank: The lowest rank on this node.
-        transfers: Whether the controller accepts reports of state transfers.
+        transfers: Whether the controller accepts reports of state transfers and warnings.
     """
 
     attempt: int
@@ -87,6 +87,7 @@ class ReportAggregator:
     """Each rank's latest timing sample since the last heartbeat, for straggler detection."""
     _ranks: dict[int, _RankState] = field(default_factory=dict)
     _votes: int = 0
+    _warned: set[str] = field(default_factory=set)
     _first_vote: float = 0.0
     _samples: int = 0
     _progress_in_commits: bool = False
@@ -126,6 +127,9 @@ class ReportAggregator:
         elif kind == "member":
             state.unhealed = self.attempt > 1 and not state.votes
             self.send({"type": "member", **origin, "id": packet.get("id"), "timeouts": packet.get("timeouts")})
+        elif kind == "warning" and self.transfers and packet["key"] not in self._warned:
+            self._warned.add(packet["key"])
+            self.send({"type": "warning", **origin, "key": packet["key"], "text": packet["text"]})
         elif kind == "stepped":
             world, loaded, saved = packet.get("world"), packet.get("loaded"), packet.get("saved")
             self.send({"type": "stepped", **origin, "world": world, "loaded": loaded, "saved": saved})

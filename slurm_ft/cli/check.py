@@ -17,6 +17,7 @@ from slurm_ft.cli.memory_options import memory_options
 from slurm_ft.core.memory import Workload, gigabytes
 from slurm_ft.errors import UsageError
 from slurm_ft.gpus import all_gpus
+from slurm_ft.health import software
 from slurm_ft.health.checks import AREAS, COLLECTIVES
 from slurm_ft.health.node import NodeRequirements
 from slurm_ft.option_types import POSITIVE_DURATION, SIZE
@@ -27,7 +28,10 @@ COLLECTIVES_TIMEOUT = 30.0
 """Timeout with --collectives. NCCL and RCCL take seconds to create a communicator."""
 
 
-@common.command("check", examples=("slurm-ft check --node", "slurm-ft check --all --hosts      (in a job)"))
+@common.command(
+    "check",
+    examples=("slurm-ft check --node", "slurm-ft check --versions", "slurm-ft check --all --hosts      (in a job)"),
+)
 @click.option(
     "--node", is_flag=True, help="Check GPUs, /dev/shm, resource limits and leftover processes. This is the default."
 )
@@ -35,6 +39,10 @@ COLLECTIVES_TIMEOUT = 30.0
 @click.option("--storage", is_flag=True, help="Check the run folder and the scratch directory.")
 @click.option("--native", is_flag=True, help="Check slurm-ft's native libraries.")
 @click.option("--collectives", is_flag=True, help="Check the result and speed of an all-reduce across the node's GPUs.")
+@click.option(
+    "--versions", is_flag=True, help="Print the versions of Python, torch, torchft and torchtitan, and test them."
+)
+@click.option("--python", metavar="PATH", help="Like --versions, for the Python of another environment.")
 @click.option("--all", "all_areas", is_flag=True, help="Same as --node, --network and --storage.")
 @click.option(
     "--hosts", is_flag=True, help="Check every node of the current Slurm job and the connections between them."
@@ -65,10 +73,14 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
     """Run health checks on this node.
 
     Prints nothing and exits with code 0 if the node is healthy. Otherwise prints one `ERROR: ...` line per problem and
-    exits with code 1.
+    exits with code 1. Without options, it also warns about untested versions of torch, torchft and torchtitan.
     """
     areas = frozenset(AREAS if options["all_areas"] else (name for name in AREAS if options[name]))
-    if not areas and not options["native"] and not options[COLLECTIVES]:
+    python = options["python"] or (sys.executable if options["versions"] else None)
+    if python and options["hosts"]:
+        raise UsageError("--versions checks this node only", "run it without --hosts, under srun for other nodes")
+    if not areas and not options["native"] and not options[COLLECTIVES] and not python:
+        common.warn(*software.version_warnings())
         areas = frozenset({"node"})
     if options[COLLECTIVES] and env.HURRY not in os.environ:
         areas |= {COLLECTIVES}
@@ -92,6 +104,12 @@ def check_command(seconds: float, verbose: bool, as_json: bool, **options: Any) 
             click.echo(f"{host} {transport}")
     else:
         faults = _check_this_host(requirements, areas, seconds)
+    if python:
+        found = software.probe(python, seconds if common.is_explicit("seconds") else software.PROBE_TIMEOUT)
+        value |= {"versions": found.versions, "warnings": found.warnings}
+        faults += [{"host": "", "fault": fault} for fault in found.faults]
+        if not as_json:
+            _print_software(found)
     if options["native"] or verbose:
         from slurm_ft import native
 
@@ -116,6 +134,14 @@ def _workload(options: dict[str, Any], gpus: int | None) -> Workload | None:
             raise UsageError("a memory estimate needs the model's size", "add for example --parameters 8B")
         return None
     return Workload(options["parameters"], gpus=gpus or len(all_gpus()) or 8, copies=options["copies"] or 1, **given)
+
+
+def _print_software(report: software.SoftwareReport) -> None:
+    for name, version in report.versions.items():
+        click.echo(f"{name:<12}{version or 'not installed'}")
+    common.warn(*report.warnings)
+    if not report.faults and not report.warnings:
+        click.echo("the installed versions work with slurm-ft")
 
 
 def _requirements(

@@ -252,7 +252,9 @@ def check_program(replica: ReplicaSpec, python: str) -> None:
         check_image(replica.image)
         return
     if command[0] == "titan" and importlib.util.find_spec("torchtitan") is None:
-        raise UsageError("`titan` needs torchtitan, which is not installed", 'pip install "/path/to/slurm-ft[train]"')
+        raise UsageError(
+            "`titan` needs torchtitan, which is not installed", 'pip install "/path/to/slurm-ft[torchtitan]"'
+        )
     argv = expand_titan(command, python)
     if shutil.which(argv[0]) is None:
         raise UsageError(f"there is no program `{argv[0]}` here", "check its spelling, the PATH and loaded modules")

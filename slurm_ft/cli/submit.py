@@ -16,7 +16,7 @@ from click.core import ParameterSource
 from slurm_ft import config
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run
-from slurm_ft.cli.common import Configured, is_explicit
+from slurm_ft.cli.common import Configured, is_explicit, warn
 from slurm_ft.cli.kubernetes import KUBERNETES_ONLY, kubernetes_options, submit_to_kubernetes
 from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.option_groups import GroupedCommand
@@ -27,6 +27,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.event_log import log_size
 from slurm_ft.files import write_json
+from slurm_ft.health.software import run_warnings
 from slurm_ft.option_types import Quantity
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
@@ -125,6 +126,8 @@ def submit_command(**options: Any) -> None:
     spec = make_spec(options, cluster, replicas, ranks)
     submit = _submit_local if cluster == "local" else _submit_slurm
     since = _existing_log_size(options["run_dir"])
+    if options["no_wait"] or options["parsable"] or options["dry_run"]:  # otherwise the ranks' own warnings follow
+        warn(*run_warnings(spec))
     submitted = submit(options, spec)
     if submitted is None:
         return

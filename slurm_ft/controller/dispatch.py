@@ -119,6 +119,8 @@ class Dispatcher:
             training.on_launcher(replica, report)
         elif report["type"] == "member":
             training.on_member(replica, report)
+        elif report["type"] == "warning":
+            training.on_warning(report)
         elif report["type"] == "quorum":
             training.on_quorum(replica, report)
         elif report["type"] == "stepped":

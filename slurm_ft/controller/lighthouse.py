@@ -105,7 +105,7 @@ def main() -> None:
     options = parser.parse_args()
     path = extension_path()
     if path is None:
-        parser.error("torchft is not installed; install slurm-ft[train]")
+        parser.error("torchft is not installed; install slurm-ft[torchft]")
     # Block the signals before the server starts its threads, so that only sigwait receives them.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGINT})
     raise_open_file_limit(MAX_REPLICAS)

@@ -78,6 +78,10 @@ class TrainingTracker:
             self.progress.joined(replica, report)
         self._supervisor.record(Kind.MEMBER, replica, **protocol.payload(report))
 
+    def on_warning(self, report: protocol.PatchWarning) -> None:
+        if report["key"] not in self.progress.warnings:  # every rank and attempt repeats it
+            self._supervisor.note(f"warning: {report['text']}", warning=report["key"])
+
     def on_quorum(self, replica: int, report: protocol.Quorum) -> None:
         if self._is_current(replica, report["attempt"]):
             self.progress.of(replica).quorum_id = report.get("quorum_id")

@@ -91,6 +91,8 @@ class RunProgress:
     replicas: dict[int, ReplicaProgress] = field(default_factory=dict)
     stalls: dict[int | None, Event] = field(default_factory=dict)
     """The NOTE event of each ongoing stall, by replica. The key None means the whole run."""
+    warnings: dict[str, str] = field(default_factory=dict)
+    """Warnings about untested versions and failed patches, by package or patch."""
     failed_votes: str = ""
     """The message about commit votes that currently fail repeatedly, if any."""
 
@@ -102,6 +104,8 @@ class RunProgress:
     def replay(self, event: Event) -> None:
         """Applies a logged event. Tolerates missing and malformed fields."""
         self._replay_stall(event)
+        if event.kind is Kind.NOTE and "warning" in event.data:
+            self.warnings[str(event.data["warning"])] = str(event.data.get("text", "")).removeprefix("warning: ")
         if event.kind is Kind.NOTE and "failed_votes" in event.data:
             self.failed_votes = str(event.data.get("text", "")) if event.data["failed_votes"] else ""
         if event.kind is Kind.COMMITS:

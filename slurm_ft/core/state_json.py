@@ -27,6 +27,7 @@ def snapshot(
         "ended": state.ended,
         "stop": state.stop,
         "notes": list(divergence.notes(state)),
+        "warnings": list(training.warnings.values()),
         "stalls": list(training.stall_notes(state, now)),
         "replicas": [_row(r, training, training.reason(state, r, reasons.get(r.id, ""))) for r in state.replicas],
     }

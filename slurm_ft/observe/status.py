@@ -82,6 +82,7 @@ class Snapshot:
         weights_equal_at: The latest sync step at which the replicas' weights were verified to be equal.
         replicas: The status of each replica.
         stalls: Warnings that the run or a replica has stopped making progress.
+        warnings: Untested versions and failed patches in the ranks. They do not make a run unhealthy.
     """
 
     t: float | None
@@ -97,6 +98,7 @@ class Snapshot:
     weights_equal_at: int | None = None
     replicas: tuple[ReplicaRow, ...] = ()
     stalls: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def bad_loss(self) -> tuple[str, ...]:
@@ -171,6 +173,7 @@ def from_state(value: Mapping[str, Any]) -> Snapshot:
         stop=_text(value, "stop"),
         note=_text(value, "note"),
         notes=tuple(map(str, _list(value, "notes"))),
+        warnings=tuple(map(str, _list(value, "warnings"))),
         stalls=tuple(map(str, _list(value, "stalls"))),
         weights_equal_at=get_int(value, "weights_equal_at"),
         replicas=tuple(_row(i, item) for i, item in enumerate(_list(value, "replicas"))),
@@ -221,6 +224,7 @@ def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> Sna
         ended=ledger.state.ended,
         stop=ledger.state.stop,
         notes=divergence.notes(ledger.state),
+        warnings=tuple(ledger.training.warnings.values()),
         stalls=ledger.training.stall_notes(ledger.state, now),
         replicas=tuple(_row_of(r, ledger, reasons.get(r.id, "")) for r in ledger.state.replicas),
     )
@@ -288,7 +292,8 @@ def headline(snapshot: Snapshot, now: float, alive: bool | None = None) -> str:
 
 def note_lines(snapshot: Snapshot) -> list[str]:
     """Returns the warnings to print below the headline."""
-    return [f"note: {text.clean(message)}" for message in snapshot.problems]
+    notes = [f"note: {text.clean(message)}" for message in snapshot.problems]
+    return notes + [f"warning: {text.clean(message)}" for message in snapshot.warnings]
 
 
 def values(row: ReplicaRow, now: float | None = None) -> dict[str, str]:
@@ -349,6 +354,7 @@ def to_json(snapshot: Snapshot, now: float, alive: bool | None = None, folder: s
             "stop": snapshot.stop,
             "restarts": snapshot.restarts,
             "notes": list(snapshot.problems),
+            **({"warnings": list(snapshot.warnings)} if snapshot.warnings else {}),
             "weights_equal_at": snapshot.weights_equal_at,
         },
         "replicas": [row_json(row) for row in snapshot.replicas],

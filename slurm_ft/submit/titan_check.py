@@ -11,6 +11,7 @@ from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import EXIT_USAGE, UsageError
 from slurm_ft.rank_command import expand_titan
 from slurm_ft.train import titan
+from slurm_ft.train.patches.versions import titan_conflict
 
 TIMEOUT = 120.0
 """The check's timeout in seconds. Importing torch from a shared file system can be slow."""
@@ -21,7 +22,14 @@ def check_titan(replica: ReplicaSpec, replicas: int) -> None:
 
     A config that cannot be built here only causes a warning: it may need the job's environment or a GPU.
     """
-    if replica.command[:1] != ("titan",) or not titan.needs_check(replica.command[1:]) or replica.image:
+    if replica.command[:1] != ("titan",):
+        return
+    needs_check = titan.needs_check(replica.command[1:])
+    if replica.image:
+        return
+    if conflict := titan_conflict():  # not an error, because the job may load another torch
+        print(f"warning: {'; '.join(conflict)}", file=sys.stderr)
+    if conflict or not needs_check:
         return
     rank = {
         "RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(replica.ranks), "TORCHFT_LIGHTHOUSE": "unused",

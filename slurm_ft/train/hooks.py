@@ -20,7 +20,7 @@ from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches import torchtitan as titan_patches
 from slurm_ft.train.patches import wandb as wandb_patches
 from slurm_ft.train.patches.import_hooks import after_import
-from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.registry import applying, forward_warnings
 
 _stores: list[Any] = []
 """Keeps the replica's TCPStore alive until this process exits. Each attempt has its own port."""
@@ -29,6 +29,7 @@ _stores: list[Any] = []
 def install(channel: progress.Channel) -> None:
     """Installs all hooks in this rank."""
     faulthandler.register(progress.STACKS_SIGNAL, all_threads=True)
+    forward_warnings(lambda key, text: channel.send("warning", key=key, text=text))
     watch_torchft(channel)
     _watch_training(channel)
     # torchft's Manager expects a store at MASTER_ADDR:MASTER_PORT. Under torchrun, its agent serves one.

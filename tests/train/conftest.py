@@ -1,4 +1,4 @@
-"""Fixtures that run replicas as local processes. The tests are skipped without the `train` extra."""
+"""Fixtures that run replicas as local processes. Tests are skipped without the packages that they need."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     if MISSING:
         reason = f"needs {', '.join(MISSING)}: pip install 'slurm-ft[train]'"
         for item in items:
-            if Path(__file__).parent in item.path.parents:
+            if Path(__file__).parent in item.path.parents and ("torchft" in MISSING or "titan" in item.path.name):
                 item.add_marker(pytest.mark.skip(reason=reason))
 
 

@@ -1,6 +1,7 @@
 """Everything that depends on the internals of torch, torchft, torchtitan, datasets and W&B.
 
-    registry.py         every patch with its reason and tested versions, and the warnings
+    registry.py         every patch with its reason, and the warnings
+    versions.py         the supported versions
     <package>.py        monkey patches
     *_internals.py      accessors for private attributes
     *_bases.py          base classes that map private methods to public ones

@@ -3,23 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import glob
-import os
-import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-TESTED_VERSIONS = {
-    "torch": ("2.13", "2.14"),
-    "torchft": ("0.2.0",),
-    "torchtitan": ("0.3.0",),
-    "datasets": ("4.7",),
-    "accelerate": ("1.16",),
-    "deepspeed": ("0.20",),
-    "wandb": ("0.31",),
-}
-"""A version such as 2.13 covers its patch releases and builds, such as 2.13.1+rocm7."""
+from slurm_ft.train.patches.versions import AT_RISK, UNKNOWN, describe_supported, find_version, untested_warning
 
 
 class Patch(NamedTuple):
@@ -38,10 +26,6 @@ class Patch(NamedTuple):
     reason: str
     without: str
     required: bool = False
-
-    @property
-    def tested_versions(self) -> tuple[str, ...]:
-        return TESTED_VERSIONS[self.package]
 
 
 PATCHES = {
@@ -107,13 +91,20 @@ PATCHES = {
         package="torchft",
         target="Manager, DistributedDataParallel, DiLoCo and LocalSGD",
         reason="Replaces them with the subclasses in slurm_ft.train.ft and slurm_ft.train.local_sgd.",
-        without="commits are not fenced against network partitions, and a dead peer can crash or stall this rank",
+        without="commits are not fenced against network partitions, and a dead peer can crash or stall a rank",
     ),
     "manager_tracking": Patch(
         package="torchft",
         target="Manager.__init__ and ProcessGroup.configure",
         reason="Applies the run's timeouts, and tracks the members and connections of each quorum.",
-        without="this rank waits for the process group timeout when a peer's node is lost",
+        without="a rank waits for the process group timeout when a peer's node is lost",
+    ),
+    "quorum_handles": Patch(
+        package="torchft",
+        target="ProcessGroup.reconfigure",
+        reason="Detects a Lighthouse that is too old for the ranks of a nightly build.",
+        without="replicas cannot connect",
+        required=True,
     ),
     "manager_detection": Patch(
         package="torchft",
@@ -139,7 +130,7 @@ PATCHES = {
         package="torchft",
         target="process_group.create_store_client",
         reason="Connects to a quorum's store in short tries that can be aborted.",
-        without="this rank can wait for a dead replica's store beyond its timeout",
+        without="a rank can wait for a dead replica's store beyond its timeout",
     ),
     "timer_cleanup": Patch(
         package="torchft",
@@ -151,7 +142,7 @@ PATCHES = {
         package="torchft",
         target="ProcessGroupNCCL._create_pg and abort",
         reason="Turns off torch's error handling between replicas, makes the setup abortable, and relays aborts.",
-        without="torch's NCCL watchdog can kill this rank when a peer dies",
+        without="torch's NCCL watchdog can kill a rank when a peer dies",
     ),
     "abortable_work": Patch(
         package="torchft",
@@ -175,7 +166,7 @@ PATCHES = {
         package="torchft",
         target="DistributedDataParallel._comm_hook",
         reason="Finishes the backward pass after a failed all-reduce.",
-        without="a peer that dies during an all-reduce crashes this rank",
+        without="a peer that dies during an all-reduce crashes a rank",
     ),
     "first_error_only": Patch(
         package="torchft",
@@ -313,43 +304,44 @@ PATCHES = {
     ),
 }
 
-_seen: set[tuple[int, str]] = set()
+_checked: set[str] = set()
+_warnings: dict[str, str] = {}
+"""This process's warnings by patch or package name, including those from before a fork."""
+_forward: Callable[[str, str], None] | None = None
 
 
-def _is_first(key: str) -> bool:
-    """Returns True once per key and process. A rank that is forked from the zygote warns again, in its own log."""
-    entry = os.getpid(), key
-    first = entry not in _seen
-    _seen.add(entry)
-    return first
+def forward_warnings(callback: Callable[[str, str], None]) -> None:
+    """Calls `callback(key, text)` for each past and future warning that the run's status should show."""
+    global _forward
+    _forward = callback
+    for key, text in list(_warnings.items()):
+        callback(key, text)
 
 
-def _warn(message: str) -> None:
+def _log(text: str) -> None:
     # Not `warnings` or `logging`: training scripts silence those, or turn warnings into errors.
     with contextlib.suppress(OSError, ValueError):
-        print(f"slurm-ft: warning: {message}", file=sys.stderr, flush=True)
+        print(f"slurm-ft: warning: {text}", file=sys.stderr, flush=True)
 
 
-def imported_version(package: str) -> str:
-    """Returns the version of the copy of `package` that this process has imported, or "unknown"."""
-    module = sys.modules.get(package)
-    if version := getattr(module, "__version__", None):
-        return str(version)
-    # Nightly builds have another distribution name, and may shadow a release further down sys.path.
-    directory = glob.escape(os.path.dirname(getattr(module, "__file__", None) or package))
-    for suffix in ("_nightly", ""):
-        for metadata in glob.glob(f"{directory}{suffix}-*.dist-info"):
-            return metadata.removesuffix(".dist-info").rpartition("-")[2]
-    return "unknown"
+def _warn(key: str, text: str) -> None:
+    if key not in _warnings:
+        _warnings[key] = text
+        _log(text)
+        if _forward is not None:
+            _forward(key, text)
 
 
 def check_version(package: str) -> None:
     """Warns once if this process has imported an untested version of `package`."""
-    if package not in sys.modules or not _is_first(package):
+    if package not in sys.modules or package in _checked:
         return
-    version, tested = imported_version(package), TESTED_VERSIONS[package]
-    if not any(re.fullmatch(rf"{re.escape(prefix)}(\.\d+)*(\+.*)?", version) for prefix in tested):
-        _warn(f"{package} version {version} is untested; slurm-ft's patches are tested with {' and '.join(tested)}")
+    _checked.add(package)
+    text = untested_warning(package, find_version(package))
+    if text and package in AT_RISK:
+        _warn(package, text)
+    elif text:  # most runs have another version of these packages, so only a failed patch is worth a status line
+        _log(text)
 
 
 @contextlib.contextmanager
@@ -363,11 +355,11 @@ def applying(name: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if _is_first(name):
-            _warn(
-                f"the patch of {patch.target} failed with {patch.package} version {imported_version(patch.package)} "
-                f"({type(error).__name__}: {error}). Without it, {patch.without}. "
-                f"Tested versions: {', '.join(patch.tested_versions)}."
-            )
+        cause = f"{type(error).__name__}: {error}".splitlines()[0][:300]
+        _warn(
+            name,
+            f"{patch.without}: the patch of {patch.target} failed with {patch.package} version "
+            f"{find_version(patch.package) or UNKNOWN} ({cause}; supported: {describe_supported(patch.package)})",
+        )
         if patch.required:
             raise

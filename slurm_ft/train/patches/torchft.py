@@ -57,7 +57,16 @@ def before_manager_init(module: Any, callback: Callable[[], None]) -> None:
 
 def wrap_configure(group: Any, wrapper: Callable[..., Any]) -> None:
     """Routes a process group's configure() through `wrapper(original, ...)`. Part of the `manager_tracking` patch."""
-    group.configure = functools.partial(wrapper, group.configure)
+    if hasattr(group, "configure"):
+        group.configure = functools.partial(wrapper, group.configure)
+        return
+
+    @wrap(group, "reconfigure")  # its name after torchft 0.2.0
+    def reconfigure(original: Any, options: Any) -> Any:
+        with applying("quorum_handles"):
+            if not options.handles or not all(options.handles):
+                raise RuntimeError("the Lighthouse is too old; install the ranks' torchft beside slurm-ft")
+        return wrapper(original, options)
 
 
 @applying("store_client")

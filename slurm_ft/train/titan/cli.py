@@ -16,6 +16,7 @@ from slurm_ft.errors import EXIT_USAGE, SlurmFTError, UsageError
 from slurm_ft.option_types import POSITIVE_DURATION
 from slurm_ft.train.patches.datasets import reload_settings
 from slurm_ft.train.patches.torch_internals import DYNAMO_MODULE
+from slurm_ft.train.patches.versions import titan_conflict
 from slurm_ft.train.titan.options import MODES, UnavailableHere, check_schedule
 
 # Modules that the zygote imports before it forks ranks. torchtitan queries the GPU on import, which is unsafe before a
@@ -92,6 +93,8 @@ def needs_check(arguments: Sequence[str]) -> bool:
 def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
     """Runs the training in this process, as one rank."""
     _check_options(options)
+    if conflict := titan_conflict():
+        raise UnavailableHere(*conflict)
     prepare_environment()
     from torch import distributed
 

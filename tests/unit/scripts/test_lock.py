@@ -41,3 +41,13 @@ def test_a_version_is_locked_that_the_metadata_allows(need: Requirement) -> None
 def test_torch_is_locked_without_the_build_of_one_machine() -> None:
     assert all(re.fullmatch(r"[\d.]+", version) for version in locked()["torch"])
     assert not [name for name in locked() if name.startswith(("nvidia-", "cuda-"))]
+
+
+@pytest.mark.parametrize("version", ["2.10.0a0+git449b176", "2.11.0+rocm7.1", "2.15.0a0+8145d63.nv26.10", "2.17.0"])
+def test_extras_accept_the_torch_of_a_site(version):
+    needs = [need for need in required(("torchft", "torchtitan", "train")) if need.name == "torch"]
+    assert needs and all(need.specifier.contains(version) for need in needs)
+
+
+def test_torchft_extra_leaves_transformers_and_triton_alone():
+    assert not {need.name for need in required(("torchft",))} & {"torchtitan", "tokenizers", "wandb", "triton"}

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import slurm_ft.train
-from slurm_ft.train.patches import registry, status_page, torch, torchft
+from slurm_ft.train.patches import registry, status_page, torch, torchft, versions
 
 TRAIN = Path(slurm_ft.train.__file__).parent
 PATCH_SOURCE = "\n".join(file.read_text() for file in TRAIN.glob("patches/**/*.py"))
@@ -18,12 +18,13 @@ PRIVATE_IN_PATCHES = set(re.findall(r'[."](_[a-z]\w*)', PATCH_SOURCE))
 
 @pytest.fixture(autouse=True)
 def forget_warnings(monkeypatch):
-    monkeypatch.setattr(registry, "_seen", set())
+    for name, value in {"_checked": set(), "_warnings": {}, "_forward": None}.items():
+        monkeypatch.setattr(registry, name, value)
 
 
 def test_registry_lists_exactly_the_applied_patches():
     assert set(re.findall(r'applying\("(\w+)"\)', PATCH_SOURCE)) == set(registry.PATCHES)
-    assert {patch.package for patch in registry.PATCHES.values()} == set(registry.TESTED_VERSIONS)
+    assert {patch.package for patch in registry.PATCHES.values()} == set(versions.SUPPORTED_VERSIONS)
 
 
 def test_failed_patch_warns_once_with_the_consequence(capsys):
@@ -41,7 +42,7 @@ def test_required_patch_raises_if_its_target_was_renamed(capsys):
 
 
 @pytest.mark.parametrize(
-    ("version", "warnings"), [("2.13.0", 0), ("2.14.1+rocm7.0", 0), ("2.130.0", 1), ("2.8.0", 1), ("2.14.0.dev1", 1)]
+    ("version", "warnings"), [("2.10.0", 0), ("2.14.1+rocm7.0", 0), ("2.130.0", 1), ("2.8.0", 1), ("2.14.0.dev1", 1)]
 )
 def test_untested_version_warns_once(monkeypatch, capsys, version, warnings):
     monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(__version__=version))
@@ -53,13 +54,36 @@ def test_untested_version_warns_once(monkeypatch, capsys, version, warnings):
 def test_nightly_that_shadows_the_release_is_recognized(monkeypatch, tmp_path):
     (tmp_path / "torchft_nightly-2026.10.26.dist-info").mkdir()
     monkeypatch.setitem(sys.modules, "torchft", SimpleNamespace(__file__=f"{tmp_path}/torchft/__init__.py"))
-    assert registry.imported_version("torchft") == "2026.10.26"
+    assert versions.find_version("torchft") == "2026.10.26"
 
 
 @pytest.mark.parametrize("page", ["<html></html>", "<h3>Heartbeats</h3><li>replica_0 (12 ms)</li>"])
 def test_unknown_status_page_warns(capsys, page):
     assert status_page.parse(page) == ({}, {})
     assert "unknown format" in capsys.readouterr().err
+
+
+def test_warnings_of_the_zygote_are_forwarded_by_the_rank():
+    torch.patch_env_rendezvous(SimpleNamespace())
+    forwarded = {}
+    registry.forward_warnings(forwarded.__setitem__)
+    assert registry.PATCHES["env_rendezvous"].without in forwarded["env_rendezvous"]
+
+
+def test_reconfigure_of_torchft_nightly_is_watched():
+    group = SimpleNamespace(reconfigure=lambda options: "work")
+    torchft.wrap_configure(group, lambda original, options: ("watched", original(options)))
+    assert group.reconfigure(SimpleNamespace(handles=["a", "b"])) == ("watched", "work")
+    with pytest.raises(RuntimeError, match="Lighthouse is too old"):
+        group.reconfigure(SimpleNamespace(handles=["", ""]))
+
+
+def test_torchtitan_0_4_provides_every_name_in_use():
+    """CI has only torchtitan 0.3."""
+    sources = [file.read_text() for file in TRAIN.rglob("*.py")]
+    used = set(re.findall(r"upstream\.(\w+)", "".join(text for text in sources if "titan import upstream" in text)))
+    tree = ast.parse((TRAIN / "patches/titan/v0_4/__init__.py").read_text())
+    assert used == {node.name for node in ast.walk(tree) if isinstance(node, ast.alias)}
 
 
 def is_private(name):
@@ -81,7 +105,7 @@ def violations(source):
                 imported[alias.asname or alias.name.split(".")[0]] = path[0]
                 if any(map(is_private, path)):
                     yield node
-    upstream = {name for name, package in imported.items() if package in registry.TESTED_VERSIONS}
+    upstream = {name for name, package in imported.items() if package in versions.SUPPORTED_VERSIONS}
     stdlib = {name for name, package in imported.items() if package in sys.stdlib_module_names}
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef)]
     nested = {item.name for function in functions for item in function.body if isinstance(item, ast.FunctionDef)}

@@ -1,0 +1,79 @@
+"""Checks whether a Python and its torch, torchft and torchtitan work with slurm-ft."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import UsageError
+from slurm_ft.rank_command import BOOTSTRAP, is_python
+from slurm_ft.train.patches.versions import AT_RISK, find_version, titan_conflict, untested_warning
+
+PROBE_TIMEOUT = 300.0
+"""Seconds. The first import of torch from a shared file system can take minutes."""
+
+
+@dataclass
+class SoftwareReport:
+    """The result of `probe`. A version is None if the package is not installed."""
+
+    versions: dict[str, str | None] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
+    faults: list[str] = field(default_factory=list)
+
+
+def version_warnings(packages: Collection[str] = tuple(AT_RISK)) -> list[str]:
+    """Returns warnings about the versions of these packages in this Python, without importing them."""
+    warnings = [untested_warning(package, find_version(package)) for package in packages]
+    if "torchtitan" in packages and (conflict := titan_conflict()):
+        warnings.append("; ".join(conflict))
+    return list(filter(None, warnings))
+
+
+def run_warnings(spec: RunSpec) -> list[str]:
+    """Returns the version warnings of a run whose ranks use this Python's packages. Other ranks report their own."""
+    program = spec.replica.command[0]
+    if spec.replica.image or spec.replica.environment.keys() & {"PATH", "PYTHONPATH"}:
+        return []
+    if program == "titan":
+        return [untested_warning(package, find_version(package)) for package in AT_RISK]
+    if is_python(program) and Path(shutil.which(program) or "").parent == Path(sys.executable).parent:
+        return version_warnings(("torch", "torchft") if spec.replicas > 1 else ("torch",))
+    return []
+
+
+def probe(python: str, timeout: float) -> SoftwareReport:
+    """Runs train/probe.py in the interpreter `python`. Raises UsageError if it cannot be started."""
+    # Inside a job, the probe must not join the run.
+    environ = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_FT_", "TORCHFT_"))}
+    with tempfile.NamedTemporaryFile(prefix="slurm-ft-check-") as output:
+        try:
+            result = subprocess.run(
+                [python, BOOTSTRAP, "-m", "slurm_ft.train.probe", output.name],
+                env=environ,
+                stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=timeout,
+            )  # fmt: skip
+        except OSError as error:
+            raise UsageError(f"cannot run {python}: {error.strerror}", "pass a Python interpreter") from None
+        except subprocess.TimeoutExpired:
+            return SoftwareReport(faults=[f"the check of {python} timed out after {timeout:g} s"])
+        text = output.read()
+    if result.returncode or not text:
+        cause = result.stderr.strip().rpartition("\n")[2] or f"exit code {result.returncode}, no result"
+        return SoftwareReport(faults=[f"{python} cannot run slurm-ft's hooks: {cause}"])
+    report = SoftwareReport(**json.loads(text))
+    ranks, lighthouse = report.versions["torchft"], find_version("torchft")
+    if ranks not in (None, lighthouse):
+        report.warnings.append(
+            f"the Lighthouse uses the torchft beside slurm-ft ({lighthouse or 'not installed'}), and the ranks use "
+            f"{ranks}: replicas may form no quorum until both have the same version"
+        )
+    return report

@@ -1,0 +1,85 @@
+"""The supported versions of the packages that slurm-ft patches. Importable without them."""
+
+from __future__ import annotations
+
+import glob
+import importlib.util
+import os
+import re
+import sys
+
+SUPPORTED_VERSIONS = {
+    "torch": ("2.10", "2.11", "2.12", "2.13", "2.14", "2.15", "2.16"),
+    "torchft": ("0.2.0",),
+    "torchtitan": ("0.3.0", "0.4.0"),
+    "datasets": ("4.7",),
+    "accelerate": ("1.16",),
+    "deepspeed": ("0.20",),
+    "wandb": ("0.31",),
+}
+"""A version such as 2.13 covers its patch releases and builds, such as 2.13.1+rocm7, but not its prereleases."""
+
+AT_RISK = {
+    "torch": "restarts in place and the detection of diverged weights may not work",
+    "torchft": "fast recovery from a lost replica and the fencing of network partitions may not work",
+    "torchtitan": "healing and checkpoints may miss parts of the training state",
+}
+"""The packages on which recovery depends, and what an untested version puts at risk."""
+
+MIN_TORCH_FOR_TITAN = {(0, 3): (2, 13), (0, 4): (2, 15)}
+"""torchtitan does not declare which torch it needs, so pip cannot check this."""
+
+UNKNOWN = "unknown"
+
+
+def find_version(package: str) -> str | None:
+    """Returns the version of `package` that this process has imported or would import, or None if there is none."""
+    module = sys.modules.get(package)
+    if version := getattr(module, "__version__", None):
+        return str(version)
+    spec = importlib.util.find_spec(package) if module is None else None
+    file = spec.origin if spec else getattr(module, "__file__", None)
+    if file is None:
+        return None if module is None else UNKNOWN
+    # Nightly builds have another distribution name, and may shadow a release further down sys.path.
+    for suffix in ("_nightly", ""):
+        for path in glob.glob(f"{glob.escape(os.path.dirname(file))}{suffix}-*.dist-info"):
+            return os.path.splitext(path)[0].rpartition("-")[2]
+    from importlib import metadata  # slow, and only editable installs need it
+
+    try:
+        return metadata.version(package)
+    except metadata.PackageNotFoundError:
+        return UNKNOWN
+
+
+def describe_supported(package: str) -> str:
+    versions = SUPPORTED_VERSIONS[package]
+    return f"{versions[0]} to {versions[-1]}" if len(versions) > 2 else " and ".join(versions)
+
+
+def untested_warning(package: str, version: str | None) -> str:
+    """Returns the warning for this version of `package`, or "" if it is supported or None."""
+    patterns = (rf"{re.escape(prefix)}(\.\d+)*(\.post\d+)?(\+.*)?" for prefix in SUPPORTED_VERSIONS[package])
+    if version is None or re.fullmatch("|".join(patterns), version):
+        return ""
+    risk = f": {AT_RISK[package]}" if package in AT_RISK else ""
+    return f"{package} version {version} is untested (supported: {describe_supported(package)}){risk}"
+
+
+def _series(version: str | None) -> tuple[int, int] | None:
+    match = re.match(r"(\d+)\.(\d+)", version or "")
+    return (int(match[1]), int(match[2])) if match else None
+
+
+def titan_conflict() -> tuple[str, str] | None:
+    """Returns a message and a hint if the installed torch is too old for the installed torchtitan."""
+    torch, titan = find_version("torch"), find_version("torchtitan")
+    series, needed = _series(torch), MIN_TORCH_FOR_TITAN.get(_series(titan) or (0, 0))
+    if series is None or needed is None or series >= needed:
+        return None
+    fitting = [f"{major}.{minor}" for (major, minor), oldest in MIN_TORCH_FOR_TITAN.items() if series >= oldest]
+    return (
+        f"torchtitan {titan} needs torch {needed[0]}.{needed[1]} or newer, but this Python has torch {torch}",
+        f"pip install 'torchtitan=={fitting[-1]}.*'" if fitting else "use a newer torch, or ReplicatedOptimizer",
+    )

@@ -1,0 +1,59 @@
+"""Untested versions and failed patches, as `submit`, `status` and `check` show them."""
+
+import json
+
+import pytest
+
+from slurm_ft.train.patches.registry import PATCHES
+from tests.local.running import PYTHON
+
+UNTESTED, LOST = "torch version 9.0.0 is untested", PATCHES["load_tracking"].without
+
+
+def install(run, package, version, source=""):
+    """Shadows a package with an empty one, which lacks everything that slurm-ft patches."""
+    site = run.folder / "site"
+    (site / f"{package}-{version}.dist-info").mkdir(parents=True)
+    (site / package).mkdir()
+    (site / package / "__init__.py").write_text(source)
+    run.environment["PYTHONPATH"] = str(site)
+
+
+def test_each_warning_appears_once_for_all_ranks(run):
+    install(run, "torch", "9.0.0")
+    (run.folder / "train.py").write_text("import torch\n")
+    options = ("--cluster=local", "--replicas=2", "--ranks-per-node=2", f"--run-dir={run.paths.root}")
+    submit = run.call("submit", *options, "--", PYTHON, "train.py")
+    status = run.call("status", str(run.paths.root))
+    run.paths.state.unlink()
+    replayed = run.call("status", str(run.paths.root))
+    for result in (submit, status, replayed):
+        output = result.stdout + result.stderr
+        assert (result.returncode, output.count(UNTESTED), output.count(LOST)) == (0, 1, 1), output
+
+
+@pytest.mark.parametrize("command", [("check",), ("submit", "--cluster=local", "--dry-run", "--", PYTHON, "-c", "0")])
+def test_version_is_checked_without_importing_torch(run, command):
+    install(run, "torch", "9.0.0", "raise SystemExit")
+    assert run.call(*command).stderr.count(UNTESTED) == 1
+
+
+def test_check_fails_if_torch_cannot_be_imported(run):
+    install(run, "torch", "2.11.0", "raise ImportError('libamdhip64.so.7: cannot open shared object file')")
+    result = run.call("check", "--versions", "--json")
+    report = json.loads(result.stdout)
+    assert result.returncode == 1 and report["versions"]["torch"] == "2.11.0"
+    assert ["libamdhip64" in item["fault"] for item in report["faults"]] == [True]
+
+
+def test_titan_names_the_torchtitan_that_fits(run):
+    install(run, "torch", "2.13.0")
+    install(run, "torchtitan", "0.4.0")
+    result = run.call("submit", "--cluster=local", "--dry-run", "--", "titan")
+    assert "torchtitan 0.4.0 needs torch 2.15" in result.stderr and "torchtitan==0.3.*" in result.stderr
+
+
+@pytest.mark.slow
+def test_check_passes_with_the_installed_versions(run):
+    result = run.call("check", "--versions")
+    assert result.returncode == 0 and "work with slurm-ft" in result.stdout, result

@@ -147,6 +147,13 @@ class PatchWarning(_RankReport):
     text: str
 
 
+class NonFiniteGradient(_RankReport):
+    """A rank's own gradient was not finite. The node's other ranks are not reported for the same pass."""
+
+    type: Literal["nonfinite"]
+    step: int | None
+
+
 class Stepped(_RankReport):
     """A rank's optimizer has started to step."""
 
@@ -252,7 +259,7 @@ class CheckpointReport(_Report):
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
-    | PatchWarning
+    | PatchWarning | NonFiniteGradient
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 
@@ -399,7 +406,7 @@ class Start(_Message):
     port: int
     every: NotRequired[float]  # heartbeat interval in seconds; also implies that the controller accepts batches
     checkpoints: NotRequired[bool]  # the controller accepts `CheckpointReport`
-    transfers: NotRequired[bool]  # the controller accepts `Transfer` and `PatchWarning`
+    transfers: NotRequired[bool]  # the controller accepts `Transfer`, `PatchWarning` and `NonFiniteGradient`
     fencing: NotRequired[bool]  # ranks must have minority quorums confirmed
     kept: NotRequired[bool]  # ranks may restore their state from the keeper
 

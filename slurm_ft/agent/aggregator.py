@@ -7,6 +7,7 @@ depends neither on its number of ranks nor on the step time.
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from statistics import median
@@ -50,6 +51,7 @@ class _RankState:
     stale_loss: bool = False  # the next loss may come from a forward pass before the rank healed
     optimizer_steps: int = 0
     step_times: StepTimes | None = None
+    nonfinite_steps: deque[int | None] = field(default_factory=lambda: deque(maxlen=64))
 
     def record_step(self, now: float) -> None:
         if self.step_times is None:
@@ -72,7 +74,7 @@ class ReportAggregator:
             None if the controller does not support batching.
         heartbeat_interval: Seconds between heartbeats.
         first_rank: The lowest rank on this node.
-        transfers: Whether the controller accepts reports of state transfers and warnings.
+        transfers: Whether the controller accepts reports of state transfers, warnings and non-finite gradients.
     """
 
     attempt: int
@@ -136,6 +138,8 @@ class ReportAggregator:
         elif kind == "transfer" and self.transfers:
             fields = _select(packet, "type", "bytes", "seconds", "paused", "transport", "donors", "address")
             self.send(cast(Transfer, {**fields, **origin}))
+        elif kind == "nonfinite" and self.transfers:
+            self._on_nonfinite(state, packet.get("step"), origin)
         elif kind == "weights":
             self._on_weights(packet, origin)
         elif kind == "optimizer_steps":
@@ -144,6 +148,13 @@ class ReportAggregator:
             state.retrying = True
         elif kind == "pace":
             self.timings[rank] = packet
+
+    def _on_nonfinite(self, state: _RankState, step: int | None, origin: RankOrigin) -> None:
+        """Reports each try of a step once, for the first rank that has sent it."""
+        reported = max(other.nonfinite_steps.count(step) for other in self._ranks.values())
+        if state.nonfinite_steps.count(step) == reported:
+            self.send({"type": "nonfinite", **origin, "step": step})
+        state.nonfinite_steps.append(step)
 
     def _on_torchft_error(self, error: TorchftError) -> None:
         if not self.batching:

@@ -127,6 +127,8 @@ class Dispatcher:
             training.on_stepped(replica, report)
         elif report["type"] == "rank_done" or report["type"] == "rank_failed":
             training.on_rank_exit(replica, report)
+        elif report["type"] == "nonfinite":
+            self.supervisor.record(Kind.NONFINITE, replica, **{**protocol.payload(report), "host": peer.host})
         elif report["type"] == "weights":
             self.failures.on_weights(replica, report, time.monotonic())
         elif report["type"] == "checkpoint":

@@ -12,6 +12,7 @@ from slurm_ft.controller.alerts import Alerts
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.missing_ranks import MissingRanks
 from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core import nonfinite
 from slurm_ft.core.divergence import DivergenceDetector
 from slurm_ft.core.events import Kind
 from slurm_ft.core.failed_votes import FailedVotes
@@ -90,6 +91,8 @@ class FailureDetector:
         self._check_missing_ranks(now)
         self.divergence.check(now)
         self._stragglers.check(self._clock())
+        for kind, replica, data in nonfinite.check(self._supervisor.state, self._clock()):
+            self._supervisor.record(kind, replica, **data)
         self._alerts.check(self._supervisor.state, self._training.progress, now)
         if note := self.votes.check(self._supervisor.state, bool(self._training.progress.failed_votes), self._clock()):
             self._supervisor.note(**note)

@@ -39,7 +39,7 @@ def node_is_missing(r: Replica, policy: Policy) -> bool:
 def _bad_node(now: float, r: Replica, state: RunState, policy: Policy) -> str:
     if node_is_missing(r, policy):
         return r.suspects[0]
-    if r.failure and r.failure.cause == known_errors.GPU and r.failure.host in r.hosts:
+    if r.failure and (r.failure.cause == known_errors.GPU or r.failure.nonfinite) and r.failure.host in r.hosts:
         return r.failure.host
     failing = repeated_failures.failing_hosts(state.failures, now, policy.host)
     deaths = [host for t, host in r.deaths if now - t < policy.step.seconds or t > r.progressed]

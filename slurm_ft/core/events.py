@@ -78,6 +78,7 @@ class Kind(StrEnum):
     PROGRESS = "progress"
     TORCHFT_ERROR = "torchft_error"
     TRANSFER = "transfer"  # a rank has received its state from peers
+    NONFINITE = "nonfinite"  # a node has computed a non-finite gradient
     MEMBER = "member"
     SURVIVORS_TOLD = "survivors_told"  # the other replicas were notified of a failure
     SEPARATE = "separate"  # several replicas train without torchft

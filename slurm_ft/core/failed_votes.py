@@ -32,6 +32,8 @@ def remedy(error: str) -> str:
     """Returns advice for votes that fail with this error text, which comes from torch, torchft or the transport."""
     if not error:
         return "check that the program's min_replica_size is not above --min-replicas"
+    if "non-finite" in error:
+        return "`slurm-ft report` names the nodes; if it names all, check the data and the learning rate"
     if CONNECT.search(error):
         return "check the network between the replicas, or select another with --state-interface"
     if TRANSFER.search(error):

@@ -59,7 +59,7 @@ class Failure:
 
     `launch`: the job step did not start. `unhealthy`: the node failed its health check. `diverged`: the weights
     differed from the peers', so the keeper's copy must not be restored. `cause` is the class from known_errors.py, if
-    any.
+    any. `nonfinite`: the node is blamed for non-finite gradients.
     """
 
     t: float
@@ -74,6 +74,7 @@ class Failure:
     unhealthy: bool = False
     diverged: bool = False
     cause: str = ""
+    nonfinite: bool = False
 
     @property
     def unfit(self) -> bool:
@@ -212,6 +213,25 @@ class Straggler:
         return f"since {begun} {self.what}" if self.until is None else f"from {begun} to {ended} {self.what}"
 
 
+@dataclass(frozen=True)
+class NonFinite:
+    """The non-finite gradients of one node. `replica`, `rank` and `step` are those of the latest. `times` says when the
+    recent ones were reported, and `blamed` when the node was last given up for them."""
+
+    host: str
+    replica: int
+    rank: int = 0
+    step: int | None = None
+    count: int = 0
+    times: tuple[float, ...] = ()
+    blamed: float | None = None
+
+    @property
+    def description(self) -> str:
+        what = "a non-finite gradient" if self.count == 1 else f"{self.count} non-finite gradients, the last"
+        return f"replica {self.replica} on {self.host} had {what} at step {self.step}"
+
+
 RankId = tuple[int, int]
 """(replica, rank)."""
 
@@ -273,6 +293,7 @@ class RunState:
         giving_up: The controller itself decided to stop, because the run cannot recover.
         quorum_lowered: The Lighthouse no longer waits for `min_replicas`.
         late_writers: Replicas that were writing a checkpoint when the first replica finished.
+        nonfinite: The non-finite gradients of each node that has had one.
         nodes: On Kubernetes, maps each logical node (`pod0`) to the node of its latest pod.
     """
 
@@ -301,6 +322,7 @@ class RunState:
     giving_up: bool = False
     quorum_lowered: bool = False
     late_writers: frozenset[int] = frozenset()
+    nonfinite: Mapping[str, NonFinite] = field(default_factory=dict)
     nodes: Mapping[str, str] = field(default_factory=dict)
 
     @property

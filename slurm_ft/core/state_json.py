@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from slurm_ft.core import divergence
+from slurm_ft.core import divergence, nonfinite
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import Replica, RunState
 
@@ -26,7 +26,7 @@ def snapshot(
         "unfit": dict(state.unhealthy),
         "ended": state.ended,
         "stop": state.stop,
-        "notes": list(divergence.notes(state)),
+        "notes": [*divergence.notes(state), *nonfinite.notes(state, now)],
         "warnings": list(training.warnings.values()),
         "stalls": list(training.stall_notes(state, now)),
         "replicas": [_row(r, training, training.reason(state, r, reasons.get(r.id, ""))) for r in state.replicas],

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import reduce
 
-from slurm_ft.core import known_errors, phases, repeated_failures, saves
+from slurm_ft.core import known_errors, nonfinite, phases, repeated_failures, saves
 from slurm_ft.core.commits import from_record
 from slurm_ft.core.events import Event, Kind, fast_replace, get_reason, occurred_at
 from slurm_ft.core.reasons import Reason
@@ -122,6 +122,7 @@ def _failure(e: Event, launch: bool = False) -> Failure:
         traceback=str(data.get("traceback", "")),
         launch=launch,
         hung=data.get("hung") is True,
+        nonfinite=data.get("nonfinite") is True,
         diverged=data.get("parted") is True,
         cause=known_errors.classify(data) if e.kind is Kind.RANK_FAILED else "",
     )
@@ -476,6 +477,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.PHASES: _phases,
     Kind.SEPARATE: lambda state, _: replace(state, separate=True),
     Kind.WEIGHTS: _weights,
+    Kind.NONFINITE: nonfinite.observe,
     Kind.SAVE_REQUESTED: lambda state, event: replace(state, save=saves.requested(event)),
     Kind.SAVE_ASKED: _save_response,
     Kind.SAVED: _save_response,
@@ -584,6 +586,8 @@ def _after_failure(state: RunState, before: Replica, after: Replica, event: Even
         )
         if record.cause == known_errors.GPU and record.host:
             state = replace(state, faulty=state.faulty | {record.host})
+        if after.failure.nonfinite:
+            state = nonfinite.mark_blamed(state, record.host, event.t)
     return state
 
 

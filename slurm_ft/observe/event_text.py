@@ -91,6 +91,8 @@ class EventFormatter:
                 return data.get("attempt") == 1 and bool(data.get("committed")) and not data.get("again")
             case Kind.PHASE:  # torchft distributes the initial weights by healing
                 return data.get("attempt") == 1 and data.get("source_step") == 0
+            case Kind.NONFINITE:
+                return not self._is_due(event, event.replica)
             case Kind.TORCHFT_ERROR:  # every surviving rank reports the same failure
                 return not self._is_due(event, None)
         return False
@@ -111,6 +113,9 @@ class EventFormatter:
                 _not_committed(replicas, commits) for replicas, commits in from_record(event) if not commits.committed
             )
             return "; ".join(failed)
+        if kind is Kind.NONFINITE:
+            node = f"replica {event.replica} on {data.get('host', '?')}"
+            return f"{node} has a non-finite gradient at step {data.get('step', '?')}; it is not applied"
         if kind is Kind.QUORUM:
             return self._quorum_change(data)
         if kind is Kind.PROGRESS:

@@ -161,6 +161,7 @@ CAUSES = {
     "host lost": "node lost",
     "slow host": "straggler",
     "other weights": "diverged",
+    "non-finite": "non-finite gradients",
     "differ": "diverged",
     "failed votes": "failed repeatedly",
 }
@@ -420,6 +421,8 @@ def _cause(event: Event, launch: bool) -> str:
         return "no start" if launch else "slow host"
     if data.get("hung"):
         return "hang"
+    if data.get("nonfinite"):
+        return "non-finite"
     if data.get("parted"):
         return "other weights"
     if data.get("oom"):

@@ -14,7 +14,7 @@ from slurm_ft.core.checkpoints import Checkpoint
 from slurm_ft.core.divergence import sync_warnings
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import Failure, State
+from slurm_ft.core.state import Failure, NonFinite, State
 from slurm_ft.observe import ledger, results, runs, text, transfers
 from slurm_ft.observe.advice import advise
 from slurm_ft.observe.explain import failure_json, failure_lines, unhealthy_node_lines
@@ -69,6 +69,7 @@ class Report:
         resumes: For each job that resumed the run, its ID and notes on where it started and what changed.
         transfers: The state transfers between replicas, with their bytes, rate and transport.
         out_of_sync: Whether the replicas have diverged weights or train separate models.
+        nonfinite: The nodes that had non-finite gradients in the latest job.
     """
 
     snapshot: Snapshot
@@ -87,6 +88,7 @@ class Report:
     resumes: tuple[tuple[str, tuple[str, ...]], ...] = ()
     transfers: tuple[Transfer, ...] = ()
     out_of_sync: bool = False
+    nonfinite: tuple[NonFinite, ...] = ()
 
     @property
     def unhealthy(self) -> Mapping[str, str]:
@@ -132,6 +134,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         end_reason=ledger.end_reason,
         advice=tuple(advise(incidents, goodput, snapshot))[:MAX_ADVICE],
         out_of_sync=bool(sync_warnings(ledger.state)),
+        nonfinite=tuple(ledger.state.nonfinite.values()),
         unfit=ledger.state.unhealthy,
         checkpoints=ledger.checkpoints.results(),
         resumes=tuple(
@@ -171,6 +174,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     output += results.lines(report.checkpoints)
     output += note_lines(snapshot)
     output += [f"straggler: {text.clean(message)}" for message in report.past_stragglers]
+    output += [text.clean(node.description) for node in report.nonfinite if node.description not in snapshot.notes]
     rows = [text.cells(COLUMNS, values(row, now)) for row in snapshot.replicas]
     output += ["", *text.table(COLUMNS, rows, RIGHT), ""]
     for job_id, notes in report.resumes:
@@ -280,6 +284,10 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
         "resumes": [{"job_id": job_id, "notes": list(notes)} for job_id, notes in report.resumes],
         "advice": list(report.advice),
         "unfit_hosts": dict(report.unhealthy),
+        "nonfinite": [
+            {"replica": node.replica, "host": node.host, "count": node.count, "step": node.step}
+            for node in report.nonfinite
+        ],
         "slow_before": list(report.past_stragglers),
         "damaged_lines": report.damaged,
     }

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from slurm_ft.core import divergence
+from slurm_ft.core import divergence, nonfinite
 from slurm_ft.core.decide import decide, explain
 from slurm_ft.core.events import get_float, get_int, get_number
 from slurm_ft.core.spec import Policy
@@ -78,7 +78,7 @@ class Snapshot:
         ended: The run's exit code, or None if it has not ended.
         stop: Why the run is stopping or was stopped. Empty if no stop was requested.
         note: The controller's message for the headline of `slurm-ft status`.
-        notes: Warnings about diverged weights, replicas that do not synchronize, and stragglers.
+        notes: Warnings about diverged weights, replicas that do not synchronize, stragglers and non-finite gradients.
         weights_equal_at: The latest sync step at which the replicas' weights were verified to be equal.
         replicas: The status of each replica.
         stalls: Warnings that the run or a replica has stopped making progress.
@@ -223,7 +223,7 @@ def from_ledger(ledger: Ledger, now: float, policy: Policy | None = None) -> Sna
         started=ledger.began,
         ended=ledger.state.ended,
         stop=ledger.state.stop,
-        notes=divergence.notes(ledger.state),
+        notes=(*divergence.notes(ledger.state), *nonfinite.notes(ledger.state, now)),
         warnings=tuple(ledger.training.warnings.values()),
         stalls=ledger.training.stall_notes(ledger.state, now),
         replicas=tuple(_row_of(r, ledger, reasons.get(r.id, "")) for r in ledger.state.replicas),

@@ -1,0 +1,98 @@
+"""Counts non-finite gradients by node, and decides when a node is to blame for them.
+
+The ranks keep such gradients out of the weights, so nothing is restarted unless a spare node can help. A rank that gets
+nothing but non-finite gradients raises an error, which the restart policy handles like any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from statistics import median
+from typing import Any
+
+from slurm_ft.core.events import Event, Kind, get_int
+from slurm_ft.core.state import RANKS_RUN, NonFinite, Replica, RunState, State
+
+REPEATS, WINDOW = 3, 24 * 3600.0
+"""A node is blamed after this many non-finite gradients within this many seconds, if other replicas have none."""
+REPORT_DELAY = 2.0
+"""Seconds to wait for other nodes to report the same step."""
+NOTE_SECONDS = 3600.0
+MAX_NOTES = 3
+MAX_TIMES = 64
+
+Finding = tuple[Kind, int | None, dict[str, Any]]
+
+
+def observe(state: RunState, event: Event) -> RunState:
+    """Applies a NONFINITE event."""
+    if event.replica is None or not 0 <= event.replica < len(state.replicas):
+        return state
+    host = str(event.data.get("host", ""))
+    known = state.nonfinite.get(host) or NonFinite(host, event.replica)
+    entry = replace(
+        known,
+        replica=event.replica,
+        rank=get_int(event.data, "rank") or 0,
+        step=get_int(event.data, "step"),
+        count=known.count + 1,
+        times=(*known.times, event.t)[-MAX_TIMES:],
+    )
+    return replace(state, nonfinite={**state.nonfinite, host: entry})
+
+
+def mark_blamed(state: RunState, host: str, t: float) -> RunState:
+    """Records that a node is being replaced. Should it be used again, its count starts over."""
+    if host not in state.nonfinite:
+        return state
+    return replace(state, nonfinite={**state.nonfinite, host: replace(state.nonfinite[host], times=(), blamed=t)})
+
+
+def notes(state: RunState, now: float) -> tuple[str, ...]:
+    """Returns warnings about the nodes in use that have recently had a non-finite gradient."""
+    recent = [
+        entry.description
+        for entry in state.nonfinite.values()
+        if entry.times and now - entry.times[-1] < NOTE_SECONDS and entry.host in state.replicas[entry.replica].hosts
+    ]
+    if len(recent) > MAX_NOTES:
+        recent[MAX_NOTES:] = [f"{len(recent)} nodes in all had non-finite gradients; `slurm-ft report` lists them"]
+    return tuple(recent)
+
+
+def check(state: RunState, now: float) -> Iterator[Finding]:
+    """Yields the events that replace a faulty node, or that reinstate one that was blamed wrongly."""
+    if not state.nonfinite or state.stop or state.first_done is not None or len(state.replicas) < 2:
+        return
+    times = {host: [t for t in entry.times if now - t < WINDOW] for host, entry in state.nonfinite.items()}
+    counts = [max(len(times.get(host, ())) for host in r.hosts) for r in state.replicas]
+    typical = median(sorted(counts)[:-1])  # bad data and a diverging model affect all replicas alike
+    for r, count in zip(state.replicas, counts, strict=True):
+        if count < REPEATS or r.state not in RANKS_RUN:
+            continue
+        # NaN spreads through the collectives of a replica, so several of its nodes may report the same fault.
+        host, *others = (host for host in r.hosts if 2 * len(times.get(host, ())) > count)
+        if former := _replaced_nodes(r, state, now):
+            for name in (name for name in former if name in state.lost):
+                text = f"non-finite gradients continue without {name}, which is a spare again; check the data and model"
+                yield Kind.NOTE, r.id, {"text": text}
+                yield Kind.HOST_RETURNED, None, {"host": name}
+            continue
+        stands_out = not others and count >= REPEATS * (1 + typical)
+        if stands_out and now - times[host][REPEATS - 1] >= REPORT_DELAY and _can_replace(r, state):
+            rank = state.nonfinite[host].rank
+            origin = {"attempt": r.attempt, "rank": rank, "host": host, "nonfinite": True}
+            yield Kind.RANK_FAILED, r.id, {**origin, "what": f"rank {rank} repeatedly had non-finite gradients"}
+            return
+
+
+def _replaced_nodes(r: Replica, state: RunState, now: float) -> list[str]:
+    blamed = (entry for entry in state.nonfinite.values() if entry.blamed is not None and now - entry.blamed < WINDOW)
+    return [entry.host for entry in blamed if entry.replica == r.id and entry.host not in r.hosts]
+
+
+def _can_replace(r: Replica, state: RunState) -> bool:
+    """Returns whether there is a spare and a peer to heal from, and no checkpoint would be interrupted."""
+    has_donor = any(peer.state is State.TRAINING and not peer.unreachable for peer in state.replicas if peer is not r)
+    return bool(state.good_spare) and has_donor and not r.writing and not state.is_writing(r)

@@ -1,0 +1,84 @@
+"""Which node is blamed for non-finite gradients, with the real Supervisor."""
+
+import pytest
+
+from slurm_ft.agent.aggregator import ReportAggregator
+from slurm_ft.core import nonfinite
+from slurm_ft.core.events import Kind
+from slurm_ft.observe import report
+from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.ledger import Ledger
+from tests.stories.test_restart_policy import recover, training
+
+
+def check(world):
+    for kind, replica, data in nonfinite.check(world.supervisor.state, world.now):
+        world.take(kind, replica, **data)
+        if kind is Kind.RANK_FAILED:
+            recover(world, replica)
+            world.progress(replica)
+
+
+def bad_steps(world, count, *nodes, seconds=10.0):
+    """`nodes` are pairs of a replica and an index into its nodes."""
+    for step in range(count):
+        for replica, index in nodes:
+            world.take(Kind.NONFINITE, replica, rank=index, host=world.replica(replica).hosts[index], step=step + 4)
+            check(world)
+        world.wait(seconds)
+        check(world)
+
+
+def test_a_node_is_named_at_once_and_replaced_when_it_repeats():
+    world = training(3, hosts=2, spares=2)
+    bad_steps(world, 2, (1, 1))
+    assert "replica 1 on node3 has a non-finite gradient at step 5" in EventFormatter().line(world.recorded[-1])
+    notes = report.compute(Ledger(world.recorded)).snapshot.notes
+    assert notes == ("replica 1 on node3 had 2 non-finite gradients, the last at step 5",)
+    world.restart()
+    bad_steps(world, 1, (1, 1))
+    assert world.replica(1).hosts == ("node2", "spare0")
+    assert world.supervisor.state.bad_hosts == {"node3"}
+    result = report.compute(Ledger(world.recorded))
+    assert not result.snapshot.notes and [incident.cause for incident in result.incidents] == ["non-finite"]
+    assert "replica 1 on node3 had 3 non-finite gradients, the last at step 4" in report.lines(result)
+    assert report.to_json(result)["nonfinite"] == [{"replica": 1, "host": "node3", "count": 3, "step": 4}]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "spares", "nodes", "seconds"),
+    [
+        pytest.param(3, 0, [(1, 0)], 10, id="no spare"),
+        pytest.param(1, 1, [(0, 0)], 10, id="no peer"),
+        pytest.param(3, 1, [(0, 0), (1, 0), (2, 1)], 10, id="all replicas"),
+        pytest.param(3, 1, [(1, 0), (1, 1)], 10, id="all nodes of a replica"),
+        pytest.param(3, 1, [(1, 0)], nonfinite.WINDOW / 2, id="rarely"),
+    ],
+)
+def test_nothing_is_restarted_unless_a_spare_can_help(replicas, spares, nodes, seconds):
+    world = training(replicas, hosts=2, spares=spares)
+    effects = list(world.effects)
+    bad_steps(world, 10, *nodes, seconds=seconds)
+    assert world.effects == effects
+
+
+def test_two_faulty_nodes_do_not_hide_each_other():
+    world = training(5, spares=2)
+    bad_steps(world, 3, (1, 0), (3, 0))
+    check(world)
+    assert world.supervisor.state.bad_hosts == {"node1", "node3"}
+
+
+def test_bad_data_in_one_replica_costs_no_spare():
+    world = training(3, spares=2)
+    bad_steps(world, 20, (1, 0))
+    state = world.supervisor.state
+    assert (world.replica(1).attempt, state.spares, state.bad_hosts) == (2, ("spare1", "node1"), set())
+
+
+def test_the_ranks_of_a_node_count_once_and_a_retried_step_counts_again():
+    sent = []
+    aggregator = ReportAggregator(1, sent.append)
+    for rank, step in [(0, 4), (1, 4), (1, 4), (0, 4), (0, 5), (0, 6), (1, 5), (1, 6)]:
+        aggregator.handle_packet(rank, {"type": "nonfinite", "step": step})
+    assert [message["step"] for message in sent] == [4, 4, 5, 6]

@@ -45,6 +45,7 @@ nav:
   - Tutorials:
       - quickstart.md
       - training-scripts.md
+      - training-loops.md
       - titan.md
   - How-to guides:
       - sbatch-scripts.md

@@ -11,9 +11,9 @@ import sys
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import TensorDataset
 
-from slurm_ft.train import ReplicatedOptimizer, StepSampler, last_save, on_save, report
+from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer, last_save, on_save, report
 
 STEPS = int(sys.argv[1]) if len(sys.argv) > 1 else 2000
 
@@ -36,18 +36,16 @@ on_save(lambda step: optimizer.save(f"{output}/checkpoints/step-{step}", blockin
 if last := last_save():
     optimizer.load(last.path)
 
-# Replace this with your dataset. StepSampler derives each batch from the training step, so a restarted rank resumes at
-# the right position. Every rank of every replica gets different samples.
+# Replace this with your dataset. Each step trains the same examples, whichever replicas fail. By default a step has one
+# micro-batch per rank; set global_batch_size to accumulate more.
 inputs = torch.randn(10_000, 32, generator=torch.Generator().manual_seed(0))
 data = TensorDataset(inputs, inputs.sin().sum(1, keepdim=True))
-loader = DataLoader(data, batch_sampler=StepSampler(data, 32, optimizer))
+loader = GlobalBatchLoader(data, 32, optimizer)
 
-for x, y in loader:
-    if optimizer.current_step() >= STEPS:
-        break
-    loss = torch.nn.functional.mse_loss(model(x.to(device)), y.to(device))
-    optimizer.zero_grad()
-    loss.backward()
+while optimizer.current_step() < STEPS:
+    for x, y in loader:  # this rank's micro-batches of one step, and more if a replica is absent
+        loss = torch.nn.functional.mse_loss(model(x.to(device)), y.to(device))
+        loss.backward()
     optimizer.step()
     report(step=optimizer.current_step(), loss=loss.item())
 

@@ -163,6 +163,14 @@ class Stepped(_RankReport):
     saved: float | None  # when the loaded file was written
 
 
+class DataMode(_RankReport):
+    """The program commits every training step; see `train.progress.report_exact_data`."""
+
+    type: Literal["data_mode"]
+    exact: bool
+    skipped_step: int | None
+
+
 class Weights(_Report):
     """Summaries of the weights at sync step `step`, by rank, for detecting divergence."""
 
@@ -259,7 +267,7 @@ class CheckpointReport(_Report):
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
-    | PatchWarning | NonFiniteGradient
+    | PatchWarning | NonFiniteGradient | DataMode
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 

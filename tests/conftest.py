@@ -66,6 +66,7 @@ SLOW = (
     "native/test_headers.py",
     "native/test_sanitizers.py",
     "train/test_lighthouse.py",
+    "train/test_same_model.py",
     "train/test_titan.py",
     "train/test_titan_saves.py",
 )

@@ -74,7 +74,7 @@ class ReportAggregator:
             None if the controller does not support batching.
         heartbeat_interval: Seconds between heartbeats.
         first_rank: The lowest rank on this node.
-        transfers: Whether the controller accepts reports of state transfers, warnings and non-finite gradients.
+        transfers: Whether the controller accepts reports of transfers, warnings, non-finite gradients and data modes.
     """
 
     attempt: int
@@ -140,6 +140,9 @@ class ReportAggregator:
             self.send(cast(Transfer, {**fields, **origin}))
         elif kind == "nonfinite" and self.transfers:
             self._on_nonfinite(state, packet.get("step"), origin)
+        elif kind == "data_mode" and self.transfers and not rank:
+            exact, skipped = bool(packet.get("exact")), packet.get("skipped_step")
+            self.send({"type": "data_mode", **origin, "exact": exact, "skipped_step": skipped})
         elif kind == "weights":
             self._on_weights(packet, origin)
         elif kind == "optimizer_steps":

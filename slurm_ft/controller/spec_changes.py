@@ -146,5 +146,6 @@ def data_position(old: RunSpec, new: RunSpec) -> str:
     effect = "forward and skips" if after > before else "back and repeats"
     return (
         f"total ranks {before} -> {after}. StepSampler's position is step x ranks x batch size: with "
-        f"the same batch size it jumps {effect} examples. Other loaders must reshard by themselves"
+        f"the same batch size it jumps {effect} examples. GlobalBatchLoader keeps its position; other loaders "
+        "must reshard by themselves"
     )

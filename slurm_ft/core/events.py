@@ -80,6 +80,7 @@ class Kind(StrEnum):
     TRANSFER = "transfer"  # a rank has received its state from peers
     NONFINITE = "nonfinite"  # a node has computed a non-finite gradient
     MEMBER = "member"
+    DATA_MODE = "data_mode"
     SURVIVORS_TOLD = "survivors_told"  # the other replicas were notified of a failure
     SEPARATE = "separate"  # several replicas train without torchft
     WEIGHTS = "weights"  # the weights have diverged, or are equal again

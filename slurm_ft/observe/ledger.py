@@ -36,6 +36,8 @@ class Attempt:
     newest: float | None = None
     end: float | None = None
     succeeded: bool = False
+    healed_at: set[int] = field(default_factory=set)
+    """The sync steps in which it received a peer's state."""
     checkpointed_at: float | None = None
     """When the checkpoint that the next attempt resumed from was written. Work before this time was not lost."""
     votes: list[Vote] = field(default_factory=list)
@@ -63,6 +65,9 @@ class SessionLedger:
     code: int | None = None
     job_id: str = ""
     resume_notes: list[str] = field(default_factory=list)
+    exact_data: bool | None = None
+    """Whether failures skip no data. None unless the program has reported that it commits every training step."""
+    skipped_steps: set[int] = field(default_factory=set)
 
     @property
     def last_progress(self) -> float | None:
@@ -180,6 +185,12 @@ class Ledger:
             attempt.record_progress(occurred_at(event))
             if (step := get_int(data, "step")) is not None:
                 attempt.samples.append((occurred_at(event), step))
+        elif kind is Kind.PHASE and attempt and data.get("source") == "peer":
+            attempt.healed_at.add(get_int(data, "source_step") or 0)
+        elif kind is Kind.DATA_MODE:
+            session.exact_data = data.get("exact") is True
+            if (step := get_int(data, "skipped_step")) is not None:
+                session.skipped_steps.add(step)
         elif kind is Kind.COMMIT:
             return [self._commit(attempt, event)]
         self._end_attempt(session, before, event)

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Any
@@ -21,6 +21,7 @@ from slurm_ft.observe.explain import failure_json, failure_lines, unhealthy_node
 from slurm_ft.observe.goodput import Goodput, measure
 from slurm_ft.observe.incidents import OUTCOMES, STAGES, VOTES, Incident
 from slurm_ft.observe.ledger import Ledger, SessionLedger
+from slurm_ft.observe.skipped import Skipped, count_skipped
 from slurm_ft.observe.status import RIGHT, Snapshot, from_ledger, headline, note_lines, row_json, values
 from slurm_ft.observe.text import exit_meaning
 from slurm_ft.observe.transfers import Transfer
@@ -70,6 +71,7 @@ class Report:
         transfers: The state transfers between replicas, with their bytes, rate and transport.
         out_of_sync: Whether the replicas have diverged weights or train separate models.
         nonfinite: The nodes that had non-finite gradients in the latest job.
+        skipped: The batches that failures kept from being trained, or None without torchft.
     """
 
     snapshot: Snapshot
@@ -89,6 +91,7 @@ class Report:
     transfers: tuple[Transfer, ...] = ()
     out_of_sync: bool = False
     nonfinite: tuple[NonFinite, ...] = ()
+    skipped: Skipped | None = None
 
     @property
     def unhealthy(self) -> Mapping[str, str]:
@@ -130,6 +133,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         goodput=goodput,
         tokens=sum(ledger.tokens.values()),
         steps=_steps(ledger.sessions),
+        skipped=count_skipped(ledger.sessions),
         failures=tuple((r.id, r.first_failure) for r in failed if r.first_failure is not None),
         end_reason=ledger.end_reason,
         advice=tuple(advise(incidents, goodput, snapshot))[:MAX_ADVICE],
@@ -145,7 +149,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
     )
 
 
-def _steps(sessions: Iterable[SessionLedger]) -> StepTotals | None:
+def _steps(sessions: Sequence[SessionLedger]) -> StepTotals | None:
     attempts = [attempt for session in sessions for attempt in session.attempts.values()]
     votes = [vote.commits for vote in {vote for attempt in attempts for vote in attempt.votes}]  # deduplicate
     if not votes:
@@ -160,7 +164,10 @@ def _steps(sessions: Iterable[SessionLedger]) -> StepTotals | None:
         return StepTotals(len(committed), len(tried), "torchft")
     samples = [step for attempt in attempts for _, step in attempt.samples]
     newest = max((commits.train[1] for commits in trained if commits.train and commits.committed), default=0)
-    return StepTotals(newest, max(*samples, *(commits.train[1] for commits in trained if commits.train), 0), "training")
+    reached = max(*samples, *(commits.train[1] for commits in trained if commits.train), 0)
+    if sessions[-1].exact_data is not None:  # a script may report a step only after its commit, or not every step
+        newest = max([newest, *(min(reached, commits.last + 1) for commits in votes if commits.committed)])
+    return StepTotals(newest, reached, "training")
 
 
 def lines(report: Report, alive: bool | None = None) -> list[str]:
@@ -185,6 +192,8 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
         output += incident_lines(incident, synchronized and incident.replica >= 0)
     output += transfers.lines(report.transfers)
     output += [_goodput_line(report), *_time_lines(report.goodput, report.sessions)]
+    if report.skipped and report.skipped.total:
+        output.append(report.skipped.describe())
     for replica, failure in report.failures:
         output += ["", *failure_lines(replica, failure)]
     output += unhealthy_node_lines(report.unhealthy)
@@ -281,6 +290,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
         },
         "tokens": report.tokens,
         "steps": None if report.steps is None else vars(report.steps),
+        "skipped_batches": None if report.skipped is None else vars(report.skipped),
         "resumes": [{"job_id": job_id, "notes": list(notes)} for job_id, notes in report.resumes],
         "advice": list(report.advice),
         "unfit_hosts": dict(report.unhealthy),

@@ -16,10 +16,15 @@ def all_finite(state: Any, allow_inf: bool = False) -> bool:
     """
     checks: dict[torch.device, list[torch.Tensor]] = {}
     for tensor in _tensors(state):
-        # The extremes propagate NaN, and need no temporary of the tensor's size.
-        extremes = torch.stack(torch.aminmax(tensor.float() if tensor.element_size() == 1 else tensor))
-        checks.setdefault(tensor.device, []).append(~extremes.isnan() if allow_inf else extremes.isfinite())
+        values = extremes(tensor)
+        checks.setdefault(tensor.device, []).append(~values.isnan() if allow_inf else values.isfinite())
     return all(bool(torch.stack(results).all()) for results in checks.values())
+
+
+def extremes(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns the minimum and maximum. They propagate NaN, and need no temporary of the tensor's size."""
+    tensor = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    return torch.stack(torch.aminmax(tensor.float() if tensor.element_size() == 1 else tensor))
 
 
 def _tensors(state: Any) -> Iterator[torch.Tensor]:

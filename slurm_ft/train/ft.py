@@ -386,6 +386,10 @@ class Manager(ManagerBase):
             self._view.logger.warn(message)
             self.report_error(RuntimeError(message))
 
+    def waiting(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context whose duration straggler detection does not count as this rank's work."""
+        return self._timer.waiting()
+
     def wait_quorum(self) -> None:
         """Waits for the quorum that `start_quorum` has requested."""
         with self._timer.waiting():

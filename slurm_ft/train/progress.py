@@ -188,6 +188,18 @@ def report_vote_error(error: BaseException) -> None:
         agent.send("torchft_error", error=f"{type(error).__name__}: {first_line}"[:500])
 
 
+def report_exact_data(exact: bool = True, skipped_step: int | None = None) -> None:
+    """Reports that this program commits every training step, and whether it trains all data despite failures.
+
+    Args:
+        exact: False if the batches of absent replicas and failed steps are skipped.
+        skipped_step: A training step whose global batch was skipped nevertheless, because its gradient is not finite.
+    """
+    agent = channel()
+    if agent is not None:
+        agent.send("data_mode", exact=exact, skipped_step=skipped_step)
+
+
 class TorchftHandler(logging.Handler):
     """Sends torchft's structured records to the agent. Field names are those of torchft 0.2.0."""
 

@@ -1,33 +1,29 @@
 """An optimizer wrapper that makes all replicas train one model, with DDP or FSDP inside each replica.
 
-    from slurm_ft.train import ReplicatedOptimizer, StepSampler
+    from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer
 
     model = DistributedDataParallel(model)                 # or fully_shard(model)
     optimizer = ReplicatedOptimizer(model, torch.optim.AdamW(model.parameters()))
-    loader = DataLoader(data, batch_sampler=StepSampler(data, 32, optimizer))
+    loader = GlobalBatchLoader(data, 32, optimizer)
 
-The training loop stays unchanged. In `optimizer.step()`, each rank joins a quorum, averages its gradients with the same
-rank of the other replicas, and votes, so that either all ranks of a replica apply the step or none does. A replica that
-is behind receives a peer's state, including the step that determines its data position. The quorum does not overlap
-with computation, so a peer never reads state that a forward pass is writing.
+In each training step, every rank joins a quorum, averages its gradients with the same rank of the other replicas, and
+votes, so that either all ranks of a replica apply the step or none does. A replica that is behind receives a peer's
+state. The implementation is in replication/.
 """
 
 from __future__ import annotations
 
-import itertools
+import json
 import os
-import sys
-import threading
-import traceback
-from collections.abc import Mapping
+import warnings
+import weakref
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
 
 import torch
-import torch.distributed.checkpoint as dcp
 import torchft
-from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
@@ -35,60 +31,62 @@ from torch.nn.parallel import DistributedDataParallel
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train import survivors
-from slurm_ft.train.address import own_address
-from slurm_ft.train.bucketing import all_reduce
-from slurm_ft.train.checkpoint_writer import DeferredWriter, ReplacingWriter
-from slurm_ft.train.finite import all_finite
+from slurm_ft.train.address import own_address, state_address
 from slurm_ft.train.ft import Manager
+from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
 from slurm_ft.train.pending_checkpoint import absolute
 from slurm_ft.train.progress import report_phase
-from slurm_ft.train.saver import NOT_FINITE, local_saver
-from slurm_ft.train.shards import (
-    State,
-    Stateful,
-    load_model_state,
-    load_optimizer_state,
-    local_shard,
-    model_state,
-    optimizer_state,
-    parameters_of,
-)
+from slurm_ft.train.replication.checkpoints import Checkpoints
+from slurm_ft.train.replication.optimizers import ONE_WRAPPER, OptimizerList
+from slurm_ft.train.replication.state import TrainingState
+from slurm_ft.train.replication.sync_step import SyncStep
+from slurm_ft.train.saver import local_saver
+from slurm_ft.train.shards import State, Stateful
 from slurm_ft.train.transport.peer import PeerTransport
 
 GROUPS = {"cpu": torchft.ProcessGroupGloo, "cuda": torchft.ProcessGroupNCCL, "xpu": torchft.ProcessGroupXCCL}
 """The process group class that connects the replicas, by device type."""
+LOOP_KEY = "slurm_ft"
+"""The key of the step, data position and loss scale in `state_dict()`. torch's optimizers ignore it."""
 
-_write_numbers = itertools.count()
+_instances: weakref.WeakSet[ReplicatedOptimizer] = weakref.WeakSet()
 
 
-class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
+class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[misc]
     """Wraps an optimizer so that all replicas step together, with averaged gradients.
 
     Args:
         model: The model, already on its device and wrapped in DDP or FSDP.
-        optimizer: An optimizer over the model's parameters.
+        optimizer: An optimizer over the model's parameters, or a list of optimizers that step together.
         extra: Other training state by name, such as a scheduler: objects with `state_dict` and `load_state_dict`.
         manager: A torchft Manager. By default, one is created from the rank's environment variables.
 
     Raises:
-        UsageError: The replica has several ranks but the model uses neither DDP nor FSDP, or there is no Lighthouse.
+        UsageError: The replica has several ranks but the model uses neither DDP nor FSDP, there is no Lighthouse, or
+            the process already has a ReplicatedOptimizer.
     """
 
     def __init__(
         self,
         model: torch.nn.Module,
-        optimizer: torch.optim.Optimizer,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
         extra: Mapping[str, Stateful] | None = None,
         manager: Manager | None = None,
     ) -> None:
         _check_data_parallel(model)
-        super().__init__(manager or make_manager(parameters_of(optimizer)[0].device.type), optimizer)
-        self.model, self.extra = model, dict(extra or {})
-        self._averaged = False
-        self._initial_weights: State = {}  # the common initial weights, until the first vote
-        self.manager.register_state_dict_fn("replicated", self._load_peer_state, self._peer_state)
-        self._in_quorum = False  # whether this process has ever joined a quorum
-        self._background: threading.Thread | None = None
+        _check_only_instance(manager)
+        optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
+        if not optimizers:
+            raise UsageError("the list of optimizers is empty: pass at least one")
+        state = TrainingState(model, optimizers, dict(extra or {}))
+        if manager is None:
+            manager = make_manager(state.device.type)
+            manager.receive_in_place()
+        super().__init__(manager, optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers))
+        self.model, self.sync = model, SyncStep(manager, state)
+        self._checkpoints = Checkpoints(manager, state)
+        _instances.add(self)
+        observe_grad_scalers(_before_scale, _before_unscale, _after_scaler_step)
 
     def __getattr__(self, name: str) -> Any:
         """Forwards to the wrapped optimizer, for torch's schedulers and hooks."""
@@ -96,14 +94,31 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
             raise AttributeError(name)
         return getattr(self.optim, name)
 
+    @property
+    def extra(self) -> dict[str, Stateful]:
+        """Other training state by name, which is sent to restarted replicas and written to checkpoints."""
+        return self.sync.state.extra
+
+    @extra.setter
+    def extra(self, extra: dict[str, Stateful]) -> None:
+        self.sync.state.extra = extra
+
     def current_step(self) -> int:
         """Returns the number of committed training steps. Base the loop counter and the data position on it."""
-        return int(self.manager.current_step())
+        return self.sync.current_step()
 
     # -- training step
 
+    def _check_outside_loader(self, method: str) -> None:
+        if self.sync.state.buffers is not None:
+            raise UsageError(
+                f"{method}() was called before GlobalBatchLoader had yielded all micro-batches of the step: run only "
+                "the forward and backward pass inside `for batch in loader`, and call optimizer.step() after that loop"
+            )
+
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Resets the gradients, like `torch.optim.Optimizer.zero_grad`."""
+        self._check_outside_loader("zero_grad")
         self.optim.zero_grad(set_to_none)
 
     def step(self, closure: None = None) -> bool:
@@ -113,90 +128,68 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
             closure: Must be None.
 
         Returns:
-            Whether the step was applied. After False, as when a replica was lost, continue with the next batch.
+            Whether the step committed. After False, as when a replica was lost, continue with the next batch.
 
         Raises:
-            UsageError: A closure was passed.
+            UsageError: A closure was passed, or the replicas have different learning rates.
+            FloatingPointError: This replica's gradient was not finite 20 times in a row.
         """
         if closure is not None:
             raise UsageError("ReplicatedOptimizer does not support closures: call step() without one")
-        if not self._averaged:
-            self.average_gradients()
-        committed = self._vote()
-        if committed:
+        self._check_outside_loader("step")
+        if self.sync.outcome is None:
+            self.sync.average()
+        committed = bool(self.sync.outcome)
+        if self.sync.applies:
             self.optim.step()
-        return committed
-
-    def _vote(self) -> bool:
-        self._averaged = False
-        committed = bool(self.manager.should_commit())
-        if committed and self._initial_weights:
-            load_model_state(self.model, self._initial_weights)
-        self._initial_weights = {}
+        self.sync.finish()
         return committed
 
     def average_gradients(self) -> None:
         """Averages the gradients across replicas ahead of `step`. Call it before gradient clipping, for example."""
-        # A GradScaler skipped step(), as it did in all replicas since their averages are equal.
-        if self._averaged:
-            self._vote()
-        self.manager.start_quorum()
-        self.manager.wait_quorum()
-        self._in_quorum = True
-        parameters = [parameter for parameter in parameters_of(self.optim) if parameter.requires_grad]
-        unused = [parameter.grad is None for parameter in parameters]
-        for parameter in parameters:
-            if parameter.grad is None:
-                parameter.grad = torch.zeros_like(parameter)
-        gradients = [local_shard(parameter.grad) for parameter in parameters]
-        if self.current_step() == 0:
-            self._broadcast_initial_weights(gradients)
-        used = torch.tensor([float(not none) for none in unused], device=gradients[0].device)
-        all_reduce(self.manager, [*gradients, used], torch.distributed.ReduceOp.AVG)
-        if any(unused):
-            for parameter, share in zip(parameters, used.tolist(), strict=True):
-                if not share:  # unused in every replica, so the optimizer must skip it
-                    parameter.grad = None
-        self._averaged = True
+        self._check_outside_loader("average_gradients")
+        if self.sync.outcome is not None:
+            if self.sync.global_batch:  # the loader has averaged them
+                return
+            self.sync.finish()  # the script skipped step(), as it did in all replicas since their averages are equal
+        self.sync.average()
 
-    def _broadcast_initial_weights(self, gradients: list[torch.Tensor]) -> None:
-        """Fetches the first replica's weights, which the first commit applies.
+    # -- checkpoints
 
-        torchft's `init_sync` gives rank i the weights of replica i, so the ranks of one replica would start with
-        different models.
+    def state_dict(self) -> State:
+        """Returns the wrapped optimizer's state with the step, data position and loss scale, for a script's own
+        checkpoints.
+
+        Raises:
+            UsageError: This replica has restarted, and has its peers' step but not their weights yet.
         """
-        own = model_state(self.model)
-        first = {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in own.items()}
-        if self.manager.participating_rank() != 0:
-            for tensor in first.values():
-                tensor.zero_()
-        flat = [tensor.view(-1).view(torch.uint8) for tensor in first.values()]
-        all_reduce(self.manager, flat, torch.distributed.ReduceOp.SUM)
-        if not all(torch.equal(own[name], first[name]) for name, _ in self.model.named_parameters()):
-            for gradient in gradients:  # they belong to the weights that are being replaced
-                gradient.zero_()
-        self._initial_weights = first
+        if (preview := self.sync.active_preview()) and preview.shown:
+            raise UsageError(
+                f"this restarted replica does not have the weights of step {preview.step} yet: write checkpoints "
+                "after optimizer.step() has returned True, or use optimizer.save()"
+            )
+        loop = self.sync.state.loop_state() | {"torchft": self.manager.state_dict()}
+        return {**self.optim.state_dict(), LOOP_KEY: json.dumps(loop)}
 
-    # -- the state, for peers and on disk
+    def load_state_dict(self, state_dict: State) -> None:
+        """Resumes from a script's own checkpoint.
 
-    def _peer_state(self) -> State:
-        return {
-            "model": model_state(self.model),
-            "optimizer": optimizer_state(self.optim),
-            "extra": {name: part.state_dict() for name, part in self.extra.items()},
-        }
+        Args:
+            state_dict: The result of `state_dict`. That of a plain optimizer lacks the step, which causes a warning.
+        """
+        self._undo_preview()
+        self.optim.load_state_dict({key: value for key, value in state_dict.items() if key != LOOP_KEY})
+        if LOOP_KEY in state_dict:
+            loop = json.loads(state_dict[LOOP_KEY])
+            self.manager.load_state_dict(loop["torchft"])
+            self.sync.state.load_loop_state(loop)
+        elif not self.manager.current_step():
+            message = "this state has no step, so current_step() and the data start at 0"
+            warnings.warn(f"{message}: save the ReplicatedOptimizer's state_dict(), or use its save()", stacklevel=2)
 
-    def _load_peer_state(self, state: State) -> None:
-        load_model_state(self.model, state["model"])
-        load_optimizer_state(self.optim, state["optimizer"])
-        for name, part in self.extra.items():
-            part.load_state_dict(state["extra"][name])
-
-    def _checkpoint_state(self) -> State:
-        """Returns the training state in the form that torch.distributed.checkpoint takes."""
-        model, optimizer = get_state_dict(self.model, self.optim)
-        extra = {name: part.state_dict() for name, part in self.extra.items()}
-        return {"model": model, "optimizer": optimizer, "extra": extra, "torchft": self.manager.state_dict()}
+    def _undo_preview(self) -> None:
+        if self.sync.preview:
+            self.sync.preview.undo()
 
     def save(self, path: str | os.PathLike[str], *, blocking: bool = True, final: bool = False) -> str:
         """Writes a checkpoint with torch.distributed.checkpoint.
@@ -212,6 +205,7 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
         Returns:
             The absolute path of the checkpoint.
         """
+        self.sync.state.roll_back(final=False)
         folder, written = absolute(os.fspath(path)), Future[bool]()
         if not self._is_writer(final):
             written.set_result(False)
@@ -221,7 +215,7 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
             return folder
         report_phase("checkpoint")
         try:
-            self._write(folder, blocking, written)
+            self._checkpoints.write(folder, blocking, written)
         except BaseException as failure:
             written.set_exception(failure)
             raise
@@ -229,63 +223,44 @@ class ReplicatedOptimizer(torchft.Optimizer):  # type: ignore[misc]
         return folder
 
     def _is_writer(self, final: bool) -> bool:
-        if final and not self._in_quorum:  # resumed at the last step, so no quorum has chosen one
+        if self.sync.active_preview():  # the peers have a newer state
+            return False
+        if final and self.manager.last_quorum is None:  # resumed at the last step, so no quorum has chosen one
             return int(os.environ.get(env.REPLICA_GROUP_ID, "0")) == 0
-        return bool(self.manager.participating_rank() == 0 and self.current_step() > 0)
-
-    def _write(self, folder: str, blocking: bool, written: Future[bool]) -> None:
-        if self._background is not None:
-            self._background.join()  # at most one copy of the state is in memory
-        remote = "://" in folder  # torch chooses the writer for a URL
-        if not self._is_finite():
-            print(f"slurm-ft: {folder} is not written: {NOT_FINITE}", file=sys.stderr)
-            written.set_exception(FloatingPointError(NOT_FINITE))
-        elif blocking or remote:
-            storage = None if remote else ReplacingWriter(folder)
-            dcp.save(self._checkpoint_state(), checkpoint_id=folder, storage_writer=storage)
-            written.set_result(True)
-        else:
-            writer = DeferredWriter(folder, str(next(_write_numbers)))
-            dcp.save(self._checkpoint_state(), storage_writer=writer)
-            # Python waits for this thread before it exits.
-            self._background = threading.Thread(target=_flush, args=(writer, written), name="checkpoint", daemon=False)
-            self._background.start()
-
-    def _is_finite(self) -> bool:
-        """Returns whether the state is finite in all ranks of the replica. This is a collective."""
-        trained = [parameter for parameter in parameters_of(self.optim) if parameter.requires_grad]
-        finite = all_finite([trained, self.optim.state]) and all_finite(list(self.model.buffers()), allow_inf=True)
-        if not torch.distributed.is_initialized():
-            return finite
-        results = [finite] * torch.distributed.get_world_size()
-        torch.distributed.all_gather_object(results, finite)
-        return all(results)
+        return self.sync.is_first() and self.current_step() > 0
 
     def load(self, path: str | os.PathLike[str]) -> None:
         """Resumes from a checkpoint. Call it in all ranks, before the first training step.
 
         Args:
-            path: A checkpoint that `save` has written, possibly with another number of ranks.
+            path: A checkpoint that `save` has written, possibly with another number of ranks. One without optimizer
+                state causes a warning.
         """
-        state = self._checkpoint_state()
-        optimizer = {"optimizer": state.pop("optimizer")}
-        dcp.load(state, checkpoint_id=path)
-        # A parameter that never had a gradient has no optimizer state in the checkpoint.
-        dcp.load(optimizer, checkpoint_id=path, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
-        set_state_dict(self.model, self.optim, model_state_dict=state["model"], optim_state_dict=optimizer["optimizer"])
-        for name, part in self.extra.items():
-            part.load_state_dict(state["extra"][name])
-        self.manager.load_state_dict(state["torchft"])
+        self._undo_preview()
+        self._checkpoints.load(os.fspath(path))
 
 
-def _flush(writer: DeferredWriter, written: Future[bool]) -> None:
-    try:
-        writer.flush()
-    except BaseException as failure:
-        traceback.print_exc()
-        written.set_exception(failure)
-    else:
-        written.set_result(True)
+def _before_scale(scaler: Any) -> None:
+    for optimizer in _instances:
+        optimizer.sync.state.loss_scale.before_scale(scaler)
+
+
+def _before_unscale(optimizer: Any) -> None:
+    """Averages first, so that the scalers of all replicas see the same overflow."""
+    if isinstance(optimizer, ReplicatedOptimizer) and optimizer.sync.outcome is None:
+        optimizer.average_gradients()
+
+
+def _after_scaler_step(optimizer: Any) -> None:
+    if isinstance(optimizer, ReplicatedOptimizer) and optimizer.sync.outcome is not None:  # skipped for an overflow
+        optimizer.sync.finish()
+
+
+def _check_only_instance(manager: Manager | None) -> None:
+    """Raises UsageError for a second wrapper that would step alongside the first. Their quorums would mix."""
+    several = int(os.environ.get(env.NUM_REPLICA_GROUPS, "1")) > 1
+    if any(other.manager is manager or (several and not manager and not other.manager.syncs) for other in _instances):
+        raise UsageError(f"this process already has a ReplicatedOptimizer: {ONE_WRAPPER}")
 
 
 def _check_data_parallel(model: torch.nn.Module, environ: Mapping[str, str] = os.environ) -> None:
@@ -306,15 +281,15 @@ def make_manager(device: str, environ: Mapping[str, str] = os.environ) -> Manage
             "there is no Lighthouse (TORCHFT_LIGHTHOUSE is unset): start the script with slurm-ft "
             "(on one machine: slurm-ft submit --cluster local --replicas 2 -- python train.py)"
         )
-    address = own_address(environ)
-    limit = timedelta(seconds=survivors.default_timeouts(environ).get("timeout", 60.0))
+    timeouts = survivors.default_timeouts(environ)
+    limit, group_limit = (timedelta(seconds=timeouts.get(name, 60.0)) for name in ("timeout", "process_group"))
     return Manager(
-        pg=GROUPS[device](),
+        pg=GROUPS[device](timeout=group_limit),
         min_replica_size=int(environ.get(env.MIN_REPLICAS) or 1),
         load_state_dict=None,
         state_dict=None,
-        init_sync=False,  # see _broadcast_initial_weights
-        hostname=address,
+        init_sync=False,  # see SyncStep._adopt_initial_weights
+        hostname=own_address(environ),
         replica_id=f"replica_{environ.get(env.REPLICA_GROUP_ID, '0')}",
-        checkpoint_transport=PeerTransport(limit, host=address),
+        checkpoint_transport=PeerTransport(limit, host=state_address(environ)),
     )

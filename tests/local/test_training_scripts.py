@@ -60,6 +60,9 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
     assert weights[0] == weights[1]
     assert name == "train_fsdp" or weights[0][0] == weights[0][1]
 
+    report = run.call("report", str(run.paths.root)).stdout
+    assert "committed training steps {0}/{0}".format(saved["step"] + 20) in report and "skipped data" not in report
+
     final = run.paths.root / "checkpoints" / "final"
     assert f"final model (training step {saved['step'] + 20}): {final}" in stderr
     assert digest_of_rank_0(final, sharded=name == "train_fsdp") == weights[0][0]

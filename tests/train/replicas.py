@@ -30,7 +30,13 @@ Event = dict[str, Any]
 
 CONTEXT = multiprocessing.get_context("forkserver")
 CONTEXT.set_forkserver_preload(
-    ["slurm_ft.train.patches.torchtitan_compat", "slurm_ft.train.config_registry", "torchft.local_sgd", "torch._dynamo"]
+    [
+        "slurm_ft.train.patches.torchtitan_compat",
+        "slurm_ft.train.config_registry",
+        "torchft.local_sgd",
+        "torch._dynamo",
+        "slurm_ft.train.replicated",
+    ]
 )
 
 

@@ -194,8 +194,152 @@ def bundled() -> None:
     """Small tensors share a bucket up to the limit, and a large one gets its own."""
     import torch
 
-    from slurm_ft.train.bucketing import buckets
+    from slurm_ft.train.replication.collectives import buckets
 
     tensors = [torch.zeros(size, dtype=dtype) for dtype in (torch.float32, torch.bfloat16) for size in (2, 3, 40, 1, 0)]
-    actual = [[tensor.numel() for tensor in bucket] for bucket in buckets(tensors, limit=40)]
+    actual = [[tensors[index].numel() for index in bucket] for bucket in buckets(tensors, limit=40)]
     assert actual == [[2, 3], [40], [2, 3], [40], [1], [1]], actual
+
+
+def linear(lr: float = 0.1) -> tuple[Any, Any]:
+    import torch
+
+    from slurm_ft.train import ReplicatedOptimizer
+
+    torch.distributed.init_process_group("gloo")
+    net = torch.nn.Linear(1, 1)
+    return net, ReplicatedOptimizer(net, torch.optim.AdamW(net.parameters(), lr=lr))
+
+
+def own_learning_rate() -> None:
+    net, optimizer = linear(lr=1 + int(os.environ["REPLICA_GROUP_ID"]))
+    net.weight.sum().backward()
+    optimizer.step()
+
+
+def misuse(folder: Any) -> None:
+    import pytest
+    import torch
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    from slurm_ft.errors import UsageError
+    from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer, StreamLoader
+
+    net, optimizer = linear()
+    os.environ["NUM_REPLICA_GROUPS"] = "2"
+    second, data = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))]), range(8)
+
+    def step_with(part: Any) -> None:
+        optimizer.extra = {"part": part}
+        optimizer.step()
+
+    for hint, mistake in [
+        ("one wrapper", lambda: ReplicatedOptimizer(net, second)),
+        ("one wrapper", lambda: ReplicatedOptimizer(net, second, manager=optimizer.manager)),
+        ("one wrapper", lambda: step_with(second)),
+        ("StreamLoader", lambda: step_with(StatefulDataLoader(data))),
+        ("StreamLoader", lambda: GlobalBatchLoader(iter(data), 2, optimizer)),
+        ("StatefulDataLoader", lambda: StreamLoader(data, optimizer)),
+        ("multiple of 2", lambda: GlobalBatchLoader(data, 2, optimizer, 3)),
+        ("positive", lambda: GlobalBatchLoader(data, 0, optimizer)),
+        ("remove sampler", lambda: GlobalBatchLoader(data, 2, optimizer, sampler=data)),
+        ("after that loop", lambda: [optimizer.step() for _ in GlobalBatchLoader(data, 2, optimizer)]),
+        ("after that loop", lambda: [optimizer.zero_grad() for _ in GlobalBatchLoader(data, 2, optimizer)]),
+    ]:
+        with pytest.raises(UsageError, match=hint):
+            mistake()
+    send("trained")
+
+
+def bad_data(folder: Any) -> None:
+    """A batch that is always non-finite costs one update. Nothing but such batches is an error."""
+    import pytest
+    import torch
+
+    from slurm_ft.train import GlobalBatchLoader
+
+    net, optimizer = linear()
+    data = torch.tensor([[1.0], [torch.nan], [2.0]])
+    loader = GlobalBatchLoader(data, 1, optimizer, shuffle=False)
+
+    def step() -> list[int]:
+        for x in loader:
+            net(x).sum().backward()
+        assert optimizer.step()
+        return loader.trained
+
+    assert [step() for _ in range(3)] == [[0], [], [2]]
+    assert optimizer.state[net.weight]["step"] == 2
+    data.fill_(torch.nan)
+    with pytest.raises(FloatingPointError):
+        for _ in range(10):
+            step()
+    assert net.weight.isfinite().all()
+    send("trained")
+
+
+def incomplete_checkpoints(folder: Any) -> None:
+    import pytest
+    import torch.distributed.checkpoint as dcp
+
+    net, optimizer = linear()
+    dcp.save({"model": net.state_dict(), "torchft": optimizer.manager.state_dict()}, checkpoint_id=folder / "weights")
+    with pytest.warns(UserWarning, match="has no optimizer state"):
+        optimizer.load(folder / "weights")
+    assert not optimizer.state
+    with pytest.warns(UserWarning, match="has no step"):
+        optimizer.load_state_dict(optimizer.optim.state_dict())
+    net.weight.sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    optimizer.save(folder / "partial")
+    optimizer.state.clear()
+    optimizer.load(folder / "partial")
+    assert optimizer.state[net.weight]["step"] == 1 and net.bias not in optimizer.state
+    send("trained")
+
+
+def sampler_positions(folder: Any) -> None:
+    """Neither a batch that the script fetches ahead nor an evaluation moves the position."""
+    from slurm_ft.train import StepSampler
+
+    net, optimizer = linear()
+    sampler = StepSampler(range(100), 2, optimizer)
+    batches, evaluation = iter(sampler), iter(StepSampler(range(50), 2, optimizer))
+    next(batches)
+    for _ in range(3):
+        next(batches), next(batches), next(evaluation)
+        net.weight.sum().backward()
+        optimizer.step()
+    assert next(iter(sampler)) == sampler.batch(6)
+    send("trained")
+
+
+def overlap(kind: str) -> None:
+    import torch
+    import torch.distributed as dist
+
+    from slurm_ft.train import ReplicatedOptimizer
+    from slurm_ft.train.replication import sync_step
+
+    sync_step.QUORUM_PATIENCE = 600
+    dist.init_process_group("gloo")
+    net = torch.nn.Sequential(*(torch.nn.Linear(512, 512, bias=False) for _ in range(3)))
+    if kind == "ddp":
+        net = torch.nn.parallel.DistributedDataParallel(net, bucket_cap_mb=1)
+    else:
+        for module in (*net, net):
+            torch.distributed.fsdp.fully_shard(module, mesh=dist.init_device_mesh("cpu", (RANKS,)))
+    optimizer = ReplicatedOptimizer(net, torch.optim.SGD(net.parameters()))
+    sent, allreduce = [], optimizer.manager.allreduce
+    optimizer.manager.allreduce = lambda tensor, **kwargs: (sent.append(tensor.numel()), allreduce(tensor, **kwargs))[1]
+    for _ in range(3):
+        sent.clear()
+        optimizer.zero_grad()
+        for _ in range(2):
+            net(torch.ones(1, 512)).sum().backward()
+        early = list(sent)
+        assert optimizer.step()
+    assert early == [512 * 512 // RANKS] * 3 and sum(sent) - sum(early) < 100, (early, sent)
+    send("trained")
+    dist.barrier()

@@ -78,3 +78,22 @@ def test_setups_that_would_diverge_are_rejected(in_fork):
 
 def test_small_tensors_are_reduced_together(in_fork):
     in_fork(workers.bundled)
+
+
+@pytest.mark.parametrize("program", ["misuse", "bad_data", "incomplete_checkpoints", "sampler_positions"])
+def test_single_replica(start_run, tmp_path, program):
+    run = start_run(1)
+    trained(run, run.start(getattr(workers, program), tmp_path, replica=0))
+
+
+@KINDS
+def test_each_gradient_is_sent_once_and_during_the_backward_pass(start_run, kind):
+    run = start_run(1)
+    trained(run, run.start(workers.overlap, kind, replica=0, ranks=2))
+
+
+def test_different_learning_rates_are_an_error(start_run):
+    run = start_run(2, min_replicas=2)
+    ranks = [run.start(workers.own_learning_rate, replica=replica)[0] for replica in range(2)]
+    assert run.join(ranks[1:]) == [1]
+    assert 'register the scheduler with `optimizer.extra["schedule"]' in run.log(1)

@@ -45,8 +45,7 @@ def test_healed_rank_catches_up(workers: int) -> None:
     assert next(loader).tolist() == whole[2]
     training.step = 50  # healed
     actual = [batch.tolist() for batch in islice(loader, 4)]
-    ahead = 2 * workers  # asked for before
-    assert actual[ahead:] == whole[50 : 54 - ahead]
+    assert actual == whole[50:54]
 
 
 def test_too_small_dataset_is_rejected() -> None:

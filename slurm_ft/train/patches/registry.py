@@ -87,6 +87,19 @@ PATCHES = {
         without="the keeper can hold a state whose step count does not match its weights",
         required=True,
     ),
+    "grad_scaler": Patch(
+        package="torch",
+        target="GradScaler.scale, unscale_ and step",
+        reason="Lets ReplicatedOptimizer average gradients before the overflow check, and replicate the scale.",
+        without="replicas skip different steps and use different loss scales",
+        required=True,
+    ),
+    "loader_prefetch": Patch(
+        package="torch",
+        target="DataLoader.__iter__",
+        reason="Discards the batches that workers prefetched from a StepSampler before a heal.",
+        without="a restarted replica trains batches of earlier steps",
+    ),
     "subclasses": Patch(
         package="torchft",
         target="Manager, DistributedDataParallel, DiLoCo and LocalSGD",

@@ -63,3 +63,10 @@ def read_checkpoint_metadata(path: str) -> Any:
     from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader
 
     return FsspecReader(path).read_metadata()
+
+
+def checkpoint_names(model: Any, name: str) -> set[str]:
+    """Returns a parameter's keys in a distributed checkpoint, which omit the prefixes of wrappers such as DDP."""
+    from torch.distributed.checkpoint.state_dict import _get_fqns
+
+    return set(_get_fqns(model, name))

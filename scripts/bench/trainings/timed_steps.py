@@ -1,0 +1,73 @@
+"""The rank program of scripts/bench/step_overhead: timed_steps.py ddp|fsdp ROUNDS SECONDS."""
+
+import json
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+
+from slurm_ft.train import ReplicatedOptimizer
+
+LAYERS, WIDTH = 8, 512
+KIND, ROUNDS, SECONDS = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
+
+
+class Layer(torch.nn.Linear):
+    def forward(self, x):
+        time.sleep(SECONDS / LAYERS / 3)
+        y = super().forward(x)
+        y.register_hook(lambda _: time.sleep(SECONDS / LAYERS * 2 / 3))
+        return y
+
+
+def bytes_sent():
+    rows = [line.replace(":", " ").split() for line in Path("/proc/net/dev").read_text().splitlines()[2:]]
+    return sum(int(row[9]) for row in rows if row[0] != "lo")
+
+
+def build(mesh):
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(Layer(WIDTH, WIDTH, bias=False) for _ in range(LAYERS)))
+    if KIND == "ddp":
+        group = mesh.get_group() if mesh.ndim == 1 else None
+        model = torch.nn.parallel.DistributedDataParallel(model, process_group=group, bucket_cap_mb=1)
+    else:
+        for module in (*model, model):
+            fully_shard(module, mesh=mesh)
+    return model, torch.optim.SGD(model.parameters(), lr=0.01)
+
+
+def step(model, optimizer):
+    began, before = time.monotonic(), bytes_sent()
+    optimizer.zero_grad()
+    model(torch.randn(1, WIDTH)).sum().backward()
+    optimizer.step()
+    return time.monotonic() - began, bytes_sent() - before
+
+
+def main():
+    run, ranks = Path(os.environ["SLURM_FT_RUN"]), int(os.environ["WORLD_SIZE"])
+    rank = int(os.environ["REPLICA_GROUP_ID"]) * ranks + int(os.environ["RANK"])
+    # The default process group spans both replicas here, for the baseline.
+    dist.init_process_group("gloo", store=dist.FileStore(str(run / "store")), rank=rank, world_size=2 * ranks)
+    mesh = dist.init_device_mesh("cpu", (2, ranks), mesh_dim_names=("across", "within"))
+    model, optimizer = build(mesh["within"])
+    methods = {
+        "plain DDP" if KIND == "ddp" else "plain HSDP": build(mesh),
+        f"ReplicatedOptimizer, {KIND.upper()}": (model, ReplicatedOptimizer(model, optimizer)),
+    }
+    samples = {name: [] for name in methods}
+    for turn in range(ROUNDS):
+        for name, method in methods.items():
+            samples[name] += [step(*method) for _ in range(5 if turn else 7)][-4:]
+    if rank == 0:
+        (run / "steps.json").write_text(json.dumps(samples))
+    dist.barrier()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""The parts of ReplicatedOptimizer. sync_step.py has the protocol between replicas and is the place to start."""

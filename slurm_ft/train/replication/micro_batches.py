@@ -1,0 +1,96 @@
+"""Loads micro-batches by their position in an endless sequence of shuffled epochs."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import random
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, default_collate
+
+
+def seed_all(*key: object, device: torch.device | None = None) -> None:
+    """Seeds the generators of Python, numpy, torch's CPU and the current accelerator from `key`."""
+    seed = int.from_bytes(hashlib.blake2b(repr(key).encode(), digest_size=7).digest(), "little")
+    random.seed(seed)
+    torch.default_generator.manual_seed(seed)
+    if numpy := sys.modules.get("numpy"):
+        numpy.random.seed(seed % 2**32)
+    if device is not None and device.type != "cpu":
+        runtime = torch.get_device_module(device)
+        with runtime.device(device):
+            runtime.manual_seed(seed)
+
+
+class Order:
+    """The dataset indices of all epochs in a row. A batch may span two epochs, so no example is dropped."""
+
+    def __init__(self, examples: int, seed: int, shuffle: bool) -> None:
+        self._examples, self._seed, self._shuffle = examples, seed, shuffle
+        self._epochs: dict[int, torch.Tensor] = {}
+
+    def indices(self, position: int, count: int) -> list[int]:
+        result: list[int] = []
+        while len(result) < count:
+            epoch, first = divmod(position + len(result), self._examples)
+            last = min(self._examples, first + count - len(result))
+            result += self._permutation(epoch)[first:last].tolist() if self._shuffle else range(first, last)
+        return result
+
+    def _permutation(self, epoch: int) -> torch.Tensor:
+        if epoch not in self._epochs:
+            self._epochs = {other: order for other, order in self._epochs.items() if abs(other - epoch) == 1}
+            generator = torch.Generator().manual_seed(self._seed + epoch)
+            self._epochs[epoch] = torch.randperm(self._examples, generator=generator, device="cpu")
+        return self._epochs[epoch]
+
+
+class _SeededBatches:
+    """A dataset of whole micro-batches, whose random augmentation does not depend on the worker that loads them."""
+
+    def __init__(self, data: Any, seed: int, collate: Callable[[Any], Any]) -> None:
+        self._data, self._seed, self._collate = data, seed, collate
+
+    def __getitem__(self, key: tuple[int, list[int]]) -> Any:
+        position, indices = key
+        seed_all(self._seed, "load", position)
+        fetch_many = getattr(self._data, "__getitems__", None)
+        return self._collate(fetch_many(indices) if fetch_many else [self._data[index] for index in indices])
+
+
+class _Keys:
+    """A sampler whose keys can be replaced."""
+
+    keys: Iterator[tuple[int, list[int]]]
+
+    def __iter__(self) -> Iterator[tuple[int, list[int]]]:
+        return self.keys
+
+
+def _unchanged(batch: Any) -> Any:
+    return batch
+
+
+class MicroBatches:
+    """A DataLoader that prefetches along a forecast of positions, and starts over when the forecast turns out wrong."""
+
+    def __init__(self, data: Any, order: Order, size: int, seed: int, options: dict[str, Any]) -> None:
+        self._order, self._size, self._sampler = order, size, _Keys()
+        dataset = _SeededBatches(data, seed, options.pop("collate_fn", None) or default_collate)
+        options.setdefault("persistent_workers", bool(options.get("num_workers")))
+        self._loader = DataLoader(dataset, batch_size=None, sampler=self._sampler, collate_fn=_unchanged, **options)
+        self._expected: Iterator[int] = iter(())
+        self._batches: Iterator[Any] = iter(())
+
+    def load(self, forecast: Iterator[int]) -> Any:
+        """Returns the micro-batch at the first position of `forecast`."""
+        position = next(forecast)
+        if next(self._expected, None) != position:
+            self._expected, later = itertools.tee(forecast)
+            self._sampler.keys = ((p, self._order.indices(p, self._size)) for p in itertools.chain([position], later))
+            self._batches = iter(self._loader)
+        return next(self._batches)

@@ -143,7 +143,8 @@ class SyncStep:
     def reject(self, reason: str) -> None:
         """Votes against this step. The process group stays open, because peers may still be receiving the reason."""
         if self.manager.errored() is None:
-            ManagerBase.report_error(self.manager, RuntimeError(reason))
+            ManagerBase.report_error(self.manager, error := RuntimeError(reason))
+            progress.report_vote_error(error)
 
     # -- the quorum
 

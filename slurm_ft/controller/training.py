@@ -67,7 +67,7 @@ class TrainingTracker:
         expected = state.rank_counts[stage] if stage < len(state.rank_counts) else count
         if self._is_current(replica, report["attempt"]) and count != expected:
             fewer, more = sorted((count, expected))
-            what = f"{report['name']} starts {fewer} ranks on one node and {more} on another; all need the same number"
+            what = f"{report['name']} starts {more} ranks on one node and {fewer} on another; all need the same number"
             # The node with fewer ranks has probably lost a GPU. It is known only if it is the one that reports.
             host = state.hosts[report["index"]] if count == fewer else ""
             rank = report["index"] * state.ranks_per_host

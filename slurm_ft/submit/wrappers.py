@@ -5,6 +5,7 @@ The result only selects defaults and hints. The launcher's options are interpret
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePath
@@ -87,8 +88,17 @@ def programs(argv: Sequence[str], variables: Mapping[str, str], depth: int = 0) 
 
 
 def find_launcher(argv: Sequence[str], variables: Mapping[str, str]) -> tuple[str, ...]:
-    """Returns the arguments of the supported launcher that the command always runs, or ()."""
-    certain = (program.argv for program in programs(argv, variables) if not program.conditional)
+    """Returns the arguments of the supported launcher that the command runs, or ().
+
+    A launcher in a branch does not count if the script may run its Python program directly instead.
+    """
+    found = list(programs(argv, variables))
+    others = [item.argv for item in found if not detect_launcher(item.argv)]
+    has_alternative = any(
+        (is_python(args[0]) and "-c" not in args[:3]) or args[0].startswith("$") or args[0].endswith(".py")
+        for args in others
+    )
+    certain = (item.argv for item in found if not (item.conditional and has_alternative))
     return next((args for args in certain if detect_launcher(args) in SUPPORTED_LAUNCHERS), ())
 
 
@@ -98,7 +108,12 @@ def requested_nodes(launcher: Sequence[str]) -> int | None:
     options = " ".join(launcher[:end])
     if values := re.findall(r" --(?:nnodes?|num[-_]machines|num_nodes)[ =](?:\S*:)?(\S+)", options):
         return int(values[-1]) if values[-1].isdecimal() else None
-    if config := re.search(r" --config[-_]file[ =](\S+)", options):
-        machines = re.search(r"""num_machines["']?: *(\d+)""", read_script(config[1]) or "")
-        return int(machines[1]) if machines else None
+    if detect_launcher(launcher) == "accelerate":
+        home = os.path.expanduser(os.environ.get("HF_HOME", "~/.cache/huggingface"))
+        config = re.search(r" --config[-_]file[ =](\S+)", options)
+        text = read_script(config[1] if config else f"{home}/accelerate/default_config.yaml")
+        if machines := re.search(r"""num_machines["']?: *(\d+)""", text or ""):
+            return int(machines[1])
+        if config and text is None:
+            return None
     return None if re.search(r" (--hostfile|-H)\b|(^| )[^- ]\S* \$", options) else 1

@@ -118,7 +118,7 @@ def test_torchrun_in_a_wrapper_follows_the_replica(run):
 
 
 def test_launched_ranks_restart_and_the_wrapper_continues_only_after_success(run):
-    script = 'echo $$ > shell-$RANK; python quick.py 2 "$0" | cat; echo $SLURM_FT_ATTEMPT >> after'
+    script = 'python quick.py 2 "$0" | cat; echo $SLURM_FT_ATTEMPT >> after'
     run.start("--nodes-per-replica=2", command=["bash", "-c", script, str(run.program)])
     first = [run.trains(0, 1, rank) for rank in range(4)]
     run.inject(0, "kill", rank=3)
@@ -154,7 +154,7 @@ def test_each_of_several_tasks_starts_its_own_rank(run):
     ("option", "count", "message"),
     [
         ("--ranks-per-node=2", "3", "quick starts 3 processes, but the command runs 2 times on each node"),
-        ("--nodes-per-replica=2", "$((RANK + 1))", "quick starts 1 ranks on one node and 2 on another"),
+        ("--nodes-per-replica=2", "$((RANK + 1))", "quick starts 2 ranks on one node and 1 on another"),
     ],
 )
 def test_conflicting_process_counts_fail(run, option, count, message):

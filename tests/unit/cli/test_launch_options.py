@@ -19,6 +19,7 @@ def spec_of(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "node.sh").write_text('RUN="torchrun --nnodes $SLURM_NNODES"\n$RUN a.py')
     (tmp_path / "maybe.sh").write_text('if [ -z "$RANK" ]; then torchrun a.py; else python a.py; fi')
+    (tmp_path / "main.sh").write_text("main() { torchrun --nnodes 5 a.py; }; main")
     (tmp_path / "two.yaml").write_text("num_machines: 2")
 
     def build(line, **job):
@@ -52,6 +53,7 @@ def spec_of(monkeypatch, tmp_path):
         ("-- accelerate launch --config_file two.yaml a.py", {}, (1, 2, 1)),
         ("-- deepspeed --hostfile hosts a.py", {}, (1, 5, 1)),
         ("--spares 1 -- bash node.sh", {}, (1, 4, 1)),
+        ("-- bash main.sh", {}, (1, 5, 1)),
         ("-- bash maybe.sh", {}, (5, 1, 4)),
     ],
 )

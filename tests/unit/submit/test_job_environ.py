@@ -43,7 +43,7 @@ def test_job_submitted_by_a_rank_does_not_inherit_its_identity() -> None:
     )
     rank_environ = rank_environment({"SLURM_JOB_ID": "7"}, context, {}) | {env.MAJORITY: "2"}  # the Planner adds this
     names = {item.name for item in env.VARIABLES if item.set_by == "agent"}
-    assert names <= set(variables_to_drop(rank_environ)) | {env.STEP}
+    assert names <= set(variables_to_drop(rank_environ | {env.TASK: "0@s", env.BASH_ENV: "a.sh"})) | {env.STEP}
     assert variables_to_drop({"RANK": "0", "MASTER_ADDR": "x", env.LIGHTHOUSE: "mine", env.RUNS: "r"}) == {}
     assert "TORCHELASTIC_RUN_ID" in variables_to_drop({"TORCHELASTIC_RUN_ID": "none"})
 

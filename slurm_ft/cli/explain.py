@@ -40,7 +40,7 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, as_
     click.echo(status.headline(reading.snapshot, now, alive))
     queue = "" if snapshot.started is not None else describe_job(paths, snapshot)
     shown = explain.lines(explained, reading.snapshot, policy, alive, queue) + unhealthy_node_lines(
-        ledger.state.unhealthy
+        ledger.state.unhealthy_nodes, reading.snapshot.cluster
     )
     for line in (*shown, *explain.lost_host_lines(ledger.state.lost), *explain.timeout_lines(policy, ledger)):
         click.echo(line)

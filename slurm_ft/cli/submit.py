@@ -28,7 +28,6 @@ from slurm_ft.errors import UsageError
 from slurm_ft.event_log import log_size
 from slurm_ft.files import write_json
 from slurm_ft.health.software import run_warnings
-from slurm_ft.option_types import Quantity
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
 from slurm_ft.slurm.units import sbatch_memory, sbatch_time
@@ -69,7 +68,7 @@ class SubmitCommand(Configured, GroupedCommand):
 @click.option(
     "--time",
     "time_limit",
-    type=Quantity("duration", sbatch_time),
+    metavar="DURATION",
     help="The job's time limit, such as 8h or 8:00:00. A bare number is in minutes.",
 )
 @click.option("--partition", "-p", help="Slurm partition.")
@@ -77,9 +76,7 @@ class SubmitCommand(Configured, GroupedCommand):
 @click.option("--qos", help="Slurm quality of service.")
 @click.option("--gpus-per-node", type=int, help="GPUs per node.")
 @click.option("--cpus-per-node", type=int, help="CPUs per node.")
-@click.option(
-    "--mem", type=Quantity("size", sbatch_memory), help="Memory per node, such as 64G. A bare number is in MiB."
-)
+@click.option("--mem", metavar="SIZE", help="Memory per node, such as 64G. A bare number is in MiB.")
 @click.option("--sbatch-arg", "sbatch_args", multiple=True, metavar="--OPTION=VALUE",
               help="Pass an extra option to sbatch. Repeatable.")  # fmt: skip
 @click.option(
@@ -114,6 +111,8 @@ def submit_command(**options: Any) -> None:
     for name in KUBERNETES_ONLY:
         if is_explicit(name):
             raise UsageError(f"--{name.replace('_', '-')} is for Kubernetes", "add `--cluster kubernetes`")
+    if options["cluster"] != "local":
+        _convert_for_sbatch(options)
     if script is not None and options["cluster"] != "local":
         _submit_script(script, options)
         return
@@ -132,6 +131,15 @@ def submit_command(**options: Any) -> None:
     if submitted is None:
         return
     _show(options, spec.name, submitted.job_id, submitted.paths, cluster, since, submitted.cluster)
+
+
+def _convert_for_sbatch(options: dict[str, Any]) -> None:
+    """Rewrites --time and --mem in sbatch's formats. Local runs ignore both, so this is not their click type."""
+    for name, flag, convert in (("time_limit", "--time", sbatch_time), ("mem", "--mem", sbatch_memory)):
+        try:
+            options[name] = options[name] and convert(options[name])
+        except UsageError as error:
+            raise UsageError(f"{flag}: {error.message}", error.hint) from None
 
 
 def _gpus(options: dict[str, Any], cluster: str) -> int | None:

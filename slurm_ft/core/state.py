@@ -341,6 +341,11 @@ class RunState:
         return frozenset(self.nodes.get(host, host) for host in self.bad_hosts)
 
     @property
+    def unhealthy_nodes(self) -> dict[str, str]:
+        """`unhealthy`, under the names that the cluster's scheduler knows."""
+        return {self.nodes.get(host, host): error for host, error in self.unhealthy.items()}
+
+    @property
     def good_spare(self) -> str:
         """The first spare that has not been found bad, or ''."""
         return next((host for host in self.spares if host not in self.faulty), "")

@@ -429,7 +429,8 @@ def _host_placed(state: RunState, event: Event) -> RunState:
         return state
     if host in state.bad_hosts:
         state = replace(state, faulty=state.faulty - {host} | {previous})
-    return _end_straggler(_update_health(state, event), host, event.t)
+    unhealthy = {previous if name == host else name: error for name, error in state.unhealthy.items() if name != node}
+    return _end_straggler(replace(state, unhealthy=unhealthy), host, event.t)
 
 
 def _weights(state: RunState, event: Event) -> RunState:

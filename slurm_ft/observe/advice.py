@@ -33,7 +33,8 @@ def _same_host(incidents: tuple[Incident, ...], snapshot: Snapshot) -> str:
     host, count = hosts.most_common(1)[0]
     if count < 3 or count * 2 <= len(incidents):
         return ""
-    return f"{count} of {len(incidents)} incidents were on {host}: avoid this node with sbatch's --exclude={host}"
+    how = "a nodeAffinity in --pod-template" if snapshot.cluster == "kubernetes" else f"sbatch's --exclude={host}"
+    return f"{count} of {len(incidents)} incidents were on {host}: avoid this node with {how}"
 
 
 def _given_up(incidents: tuple[Incident, ...]) -> str:

@@ -220,13 +220,12 @@ def failure_json(failure: Failure | None) -> dict[str, Any] | None:
     }
 
 
-def unhealthy_node_lines(unhealthy: Mapping[str, str]) -> list[str]:
+def unhealthy_node_lines(unhealthy: Mapping[str, str], cluster: str = "slurm") -> list[str]:
     """Lists the unhealthy nodes, each with the command to drain it. Only administrators may run that command."""
     output = ["", "unhealthy nodes; ask your administrators to check or drain them:"] if unhealthy else []
     for host, what in sorted(unhealthy.items()):
         reason = shlex.quote(text.clean(f"slurm-ft: {what}"))  # the prefix shows administrators the source
-        output += [
-            f"  {text.clean(f'{host}: {what}')}",
-            f"      scontrol update NodeName={host} State=DRAIN Reason={reason}",
-        ]
+        drain = f"scontrol update NodeName={host} State=DRAIN Reason={reason}"
+        command = f"kubectl cordon {host}" if cluster == "kubernetes" else drain
+        output += [f"  {text.clean(f'{host}: {what}')}", f"      {command}"]
     return output

@@ -139,7 +139,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         advice=tuple(advise(incidents, goodput, snapshot))[:MAX_ADVICE],
         out_of_sync=bool(sync_warnings(ledger.state)),
         nonfinite=tuple(ledger.state.nonfinite.values()),
-        unfit=ledger.state.unhealthy,
+        unfit=ledger.state.unhealthy_nodes,
         checkpoints=ledger.checkpoints.results(),
         resumes=tuple(
             (session.job_id, tuple(session.resume_notes)) for session in ledger.sessions if session.resume_notes
@@ -196,7 +196,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
         output.append(report.skipped.describe())
     for replica, failure in report.failures:
         output += ["", *failure_lines(replica, failure)]
-    output += unhealthy_node_lines(report.unhealthy)
+    output += unhealthy_node_lines(report.unhealthy, report.snapshot.cluster)
     if report.damaged:
         output += [
             "",

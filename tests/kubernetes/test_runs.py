@@ -21,6 +21,7 @@ from tests.waiting import wait_until
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "user_steps.py"
 COUNTER = Path(__file__).with_name("counter.py")
+TIMEOUT = 300  # seconds; pods start slowly on a busy machine
 
 
 class Job:
@@ -54,7 +55,9 @@ class Job:
         def matching() -> list[Event]:
             return [event for event in self.events(kind, replica) if predicate(event)]
 
-        return wait_until(matching, 120, f"{kind} of replica {replica}", lambda: bool(self.events(Kind.RUN_ENDED)))[0]
+        return wait_until(matching, TIMEOUT, f"{kind} of replica {replica}", lambda: bool(self.events(Kind.RUN_ENDED)))[
+            0
+        ]
 
     def pods(self, *labels: str) -> list[dict[str, object]]:
         selector = ",".join((f"slurm-ft/run={self.name}", *labels))
@@ -82,7 +85,7 @@ def submit(kubernetes: KubeCluster, tmp_path: Path) -> Iterator[Callable[..., Jo
         print(job.slurm_ft("explain", str(job.folder)))
         path = f"/apis/batch/v1/namespaces/default/jobs/{job.name}?propagationPolicy=Background"
         kubernetes.api(path, method="DELETE")
-        wait_until(lambda job=job: not job.pods(), 60, "its pods are gone")  # type: ignore[misc]
+        wait_until(lambda job=job: not job.pods(), TIMEOUT, "its pods are gone")  # type: ignore[misc]
 
 
 def test_rank_agent_and_pod_failures_recover_while_peers_commit(
@@ -105,7 +108,7 @@ def test_rank_agent_and_pod_failures_recover_while_peers_commit(
     assert recovered.t < job.events(Kind.STEP_EXITED, 1)[0].t
     assert "incidents: 3" in job.slurm_ft("report", str(job.folder))
     job.slurm_ft("stop", str(job.folder))
-    wait_until(lambda: job.status().get("failed"), 60, "the Job ends with the run")
+    wait_until(lambda: job.status().get("failed"), TIMEOUT, "the Job ends with the run")
 
 
 def test_run_survives_the_loss_of_the_heads_node(kubernetes: KubeCluster, submit: Callable[..., Job]) -> None:
@@ -120,7 +123,7 @@ def test_run_survives_the_loss_of_the_heads_node(kubernetes: KubeCluster, submit
         job.until(Kind.COMMIT, None, lambda event: event.t > failover.t)
         assert f"node: {node}" in job.slurm_ft("report", str(job.folder))
         job.slurm_ft("stop", str(job.folder))
-        wait_until(lambda: job.status().get("failed"), 120, "the Job ends despite the lost node")
+        wait_until(lambda: job.status().get("failed"), TIMEOUT, "the Job ends despite the lost node")
     finally:
         kubernetes.revive_node(node)
 
@@ -148,7 +151,7 @@ def test_run_resumes_after_a_drain_a_suspension_and_a_second_submit(kubernetes, 
     job = submit(source=COUNTER, run_dir="$(HOME)-$(JOB_UID)")
 
     def wait_for_attempt(number):
-        wait_until(lambda: len(job.events(Kind.PROGRESSED)) == number, 120, f"attempt {number} trains")
+        wait_until(lambda: len(job.events(Kind.PROGRESSED)) == number, TIMEOUT, f"attempt {number} trains")
 
     wait_for_attempt(1)
     node = job.until(Kind.HOST_PLACED, None).data["node"]
@@ -160,15 +163,15 @@ def test_run_resumes_after_a_drain_a_suspension_and_a_second_submit(kubernetes, 
     assert job.events(Kind.STEP_EXITED)[0].data["node"] == node != job.events(Kind.HOST_PLACED)[-1].data["node"]
 
     kubectl(kubernetes, "patch", "job", job.name, '--patch={"spec": {"suspend": true}}')
-    wait_until(lambda: not job.pods(), 120, "the suspended Job has released its pods")
+    wait_until(lambda: not job.pods(), TIMEOUT, "the suspended Job has released its pods")
     kubectl(kubernetes, "patch", "job", job.name, '--patch={"spec": {"suspend": false}}')
     wait_for_attempt(3)
 
     job.slurm_ft("stop", str(job.folder))
-    wait_until(lambda: job.status().get("failed"), 120, "the stopped Job has ended")
+    wait_until(lambda: job.status().get("failed"), TIMEOUT, "the stopped Job has ended")
     (job.folder / "finish").touch()
     second = submit(source=COUNTER, run_dir=job.folder.name)
-    wait_until(lambda: second.status().get("succeeded"), 120, "the second Job has finished")
+    wait_until(lambda: second.status().get("succeeded"), TIMEOUT, "the second Job has finished")
     saved = [event.data["step"] for event in job.events(Kind.SAVE_ENDED)]
     assert len(saved) == 3 and list(map(int, (job.folder / "starts").read_text().split())) == [0, *saved]
 
@@ -181,6 +184,7 @@ def test_spare_avoids_the_bad_node_and_a_sidecar_does_not_keep_the_job(kubernete
     (tmp_path / "empty.py").touch()
     options = f"--pod-template={tmp_path / 'pod.yaml'}", "--spares=1", "--health-check=test $RUN_NODE_NAME != node1"
     job = submit(*options, source=tmp_path / "empty.py")
-    wait_until(lambda: job.status().get("succeeded"), 120, "the Job has finished", lambda: "failed" in job.status())
+    wait_until(lambda: job.status().get("succeeded"), TIMEOUT, "the Job has finished", lambda: "failed" in job.status())
     placed = [(event.data["host"], event.data["node"]) for event in job.events(Kind.HOST_PLACED)]
     assert placed[:2] == [("pod0", "node1"), ("pod1", "node2")]
+    assert "kubectl cordon node1" in job.slurm_ft("report", str(job.folder))

@@ -88,6 +88,7 @@ def test_bad_node_stays_avoided_after_its_pod_has_moved():
     run.record(Kind.STEP_EXITED, 0)
     run.train(0, "gpu7")
     assert run.watch.avoided_nodes() == run.supervisor.state.bad_nodes == {"gpu0"}
+    assert run.supervisor.state.unhealthy_nodes == {"gpu0": "no GPU"}
 
 
 @pytest.mark.parametrize("has_peer", [True, False])

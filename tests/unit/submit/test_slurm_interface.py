@@ -194,8 +194,8 @@ def test_job_is_found_by_name_if_sbatch_hides_its_id(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("slurm_ft.submit.sbatch.SlurmClient", lambda cluster="": slurm(squeue=output))
     assert submitted_job("Welcome to the cluster!\n12;north\nYour quota is fine.\n", "x") == SubmittedJob("12", "north")
     assert submitted_job("", "x") == SubmittedJob("8")
-    for output in ("8\nNode hours left:\n11873\n", "11873\n8\n", "5\nSubmitted batch job 8\n11873\n"):
-        assert submitted_job(output, "x") == SubmittedJob("8")
+    for printed in ("8\nNode hours left:\n11873\n", "11873\n8\n", "5\nSubmitted batch job 8\n11873\n"):
+        assert submitted_job(printed, "x") == SubmittedJob("8")
     with pytest.raises(LaunchError, match="printed no job ID"):
         submitted_job("", "z")
 

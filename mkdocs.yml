@@ -58,6 +58,7 @@ nav:
       - kubernetes.md
       - keeper.md
       - staging.md
+      - compile-caches.md
       - health.md
       - monitoring.md
       - python-api.md
@@ -76,6 +77,7 @@ nav:
       - environment.md
       - settings.md
       - restart-policy.md
+      - timeouts.md
       - report.md
       - run-folder.md
       - versions.md

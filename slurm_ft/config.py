@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.text_files import parse_toml, read_text_file
+from slurm_ft.timeout_settings import parse_timeout
 from slurm_ft.units import parse_duration
 
 PROJECT_FILE = "slurm-ft.toml"
@@ -54,6 +55,7 @@ KEYS = (
     Key("srun_args", "texts", "extra options for every srun that slurm-ft starts, such as GPU binding"),
     Key("scratch", "text", "node-local directory for caches; $NAME and ~ are expanded", (env.SCRATCH_ROOT,)),
     Key("stage", "text", "node-local directory to copy the Python environment to", (env.STAGE,)),
+    Key("state_interface", "text", "network interface for state transfers: see settings.md", (env.STATE_INTERFACE,)),
     Key("health_check", "text", "command that fails on an unhealthy node: see health.md", (env.HEALTH_CHECK,)),
     Key("spare_check", "duration", "time between health checks of an idle spare node", (env.SPARE_CHECK,), 300),
     Key("image", "text", "the container image that ranks run in: see containers.md", (env.IMAGE,)),
@@ -79,6 +81,7 @@ class Layer:
     network: Mapping[str, str] = field(default_factory=dict)
     sources: Mapping[str, str] = field(default_factory=dict)
     profile: str = ""
+    timeouts: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -97,6 +100,7 @@ class Settings:
     single: Mapping[str, Value]
     lists: Mapping[str, tuple[Value, ...]]
     network: Mapping[str, Value]
+    timeouts: Mapping[str, Value]
 
     def get_list(self, name: str) -> tuple[str, ...]:
         return tuple(item.value for item in self.lists[name])
@@ -183,7 +187,7 @@ def parse(text: str, origin: str) -> Layer:
         data = parse_toml(text)
     except tomllib.TOMLDecodeError as error:
         raise UsageError(f"{origin} is not TOML: {error}", 'values are written as name = "value"') from None
-    known = [*BY_NAME, *TABLES, "profile"]
+    known = [*BY_NAME, *TABLES, "timeouts", "profile"]
     for name in data:
         if name not in known:
             close = difflib.get_close_matches(name, known, 1)
@@ -194,7 +198,16 @@ def parse(text: str, origin: str) -> Layer:
     profile_name = data.get("profile", "")
     if not isinstance(profile_name, str):
         raise UsageError(f"{origin}: invalid profile {profile_name!r}", _profiles_hint())
-    return Layer(origin, values, network, sources, profile_name)
+    return Layer(origin, values, network, sources, profile_name, _timeouts(data.get("timeouts", {}), origin))
+
+
+def _timeouts(table: Any, origin: str) -> dict[str, float]:
+    if not isinstance(table, dict):
+        raise UsageError(f"{origin}: timeouts must be a table", 'write [timeouts], and below it collective = "5m"')
+    try:
+        return dict(parse_timeout(f"{name}={value}") for name, value in table.items())
+    except UsageError as error:
+        raise UsageError(f"{origin}: [timeouts]: {error.message}", error.hint) from None
 
 
 def _validate(key: Key, value: Any, origin: str) -> Any:
@@ -254,7 +267,8 @@ def combine(loaded: list[Layer], environ: Mapping[str, str]) -> Settings:
             network[name] = Value(text, layer.origin, layer.sources.get(name, ""))
     single |= dict(_from_variables(environ))
     single["runs"] = replace(single["runs"], value=expand_path(single["runs"].value, environ))
-    return Settings(single, lists, network)
+    timeouts = {name: Value(seconds, layer.origin) for layer in loaded for name, seconds in layer.timeouts.items()}
+    return Settings(single, lists, network, timeouts)
 
 
 def _from_variables(environ: Mapping[str, str]) -> Iterator[tuple[str, Value]]:
@@ -288,6 +302,10 @@ def sample() -> str:
         "# Variables for RCCL, NCCL and libfabric, applied unless the user has set them.",
         "[network]",
         '# NCCL_SOCKET_IFNAME = "..."',
+        "",
+        "# Defaults for --timeout NAME=DURATION: see timeouts.md.",
+        "[timeouts]",
+        '# collective = "5m"',
         "",
         "# Optional: where each value above is documented.",
         "[sources]",

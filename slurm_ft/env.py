@@ -56,6 +56,8 @@ SIGNAL = "SLURM_FT_SIGNAL"
 CHAIN = "SLURM_FT_CHAIN"
 TRANSPORT_KEY = "SLURM_FT_TRANSPORT_KEY"
 STATE_TRANSPORT = "SLURM_FT_STATE_TRANSPORT"
+STATE_INTERFACE = "SLURM_FT_STATE_INTERFACE"
+STATE_ADDRESS = "SLURM_FT_STATE_ADDRESS"
 MESH = "SLURM_FT_MESH"
 LOG_LEVEL = "SLURM_FT_LOG_LEVEL"
 
@@ -110,6 +112,7 @@ VARIABLES = (
     Variable(MIN_REPLICAS, "agent", "the run's `--min-replicas`"),
     Variable(SAVES, "agent", "the run's `--save-every` and `--keep-saves`, for slurm_ft.train (JSON)"),
     Variable(MAJORITY, "agent", "the smallest quorum that commits without the controller's confirmation"),
+    Variable(STATE_ADDRESS, "agent", "the node's address for state transfers, if it has a separate fast network"),
     Variable(KEEPER, "agent", "the socket of the node's keeper for slurm_ft.train.keep, with `--keeper`"),
     Variable(KEEPER_MODE, "agent", "the run's `--keeper`: live, snapshot, both or off; also set for health checks"),
     Variable("RANK", "agent", "the rank within its replica, from 0"),
@@ -132,7 +135,7 @@ VARIABLES = (
     Variable(REPLICA_GROUP_ID, "agent", "the replica's index for torchft, unless you set it"),
     Variable(NUM_REPLICA_GROUPS, "agent", "the number of replicas, unless you set it"),
     Variable(QUORUM_RETRIES, "agent", "how often torchft retries an unreachable Lighthouse, unless you set it"),
-    Variable(TIMEOUTS, "agent", "default timeouts for torchft's Manager (JSON, seconds)"),
+    Variable(TIMEOUTS, "agent", "the run's timeouts that apply inside a rank (JSON, seconds)"),
     Variable(ERROR_FILE, "agent", "the file to which a failing rank writes its traceback"),
     Variable(WANDB_ID, "agent", "the rank's W&B run, the same in all attempts and jobs, unless you set it"),
     Variable(WANDB_RESUME, "agent", "allow: W&B resumes its run after a restart, unless you set it"),
@@ -184,6 +187,7 @@ VARIABLES = (
     Variable(SPARES, "user", "the default for the option of the same name"),
     Variable(GPU_CPUS, "user", "the default for the option of the same name"),
     Variable(SCRATCH_ROOT, "user", "overrides the setting `scratch`"),
+    Variable(STATE_INTERFACE, "user", "the default for the option of the same name"),
     Variable(STAGE, "user", "the default for the option of the same name"),
     Variable(HEALTH_CHECK, "user", "the default for the option of the same name"),
     Variable(SAVE_EVERY, "user", "the default for the option of the same name"),

@@ -6,7 +6,7 @@ state.json                  a snapshot of the run's state, replaced at most once
 lease/                      the head's lease, one file per epoch (slurm_ft/lease.py)
 session.json                the allocation details that a new head needs after a failover
 controller.log, head.log, keeper.log, staging.log    output of slurm-ft's own processes
-secret/                     mode 0700: CURVE keys, the controller's address, caches of the parsed event log
+secret/                     mode 0700: CURVE keys, the controller's address, caches of the event log and of compilers
 control/                    requests from `inject` and `stop`, one file each
 keepers/<host>.json         the address of each node's keeper (--copies)
 peers/<replica>.<rank>      the address at which each rank serves its state to restarted replicas
@@ -60,6 +60,8 @@ class RunPaths:
         self.previous_spec = self.secret / "previous_run.json"
         self.save_seconds = self.secret / "save_seconds"
         self.save_deadline = self.secret / "save_deadline"
+        self.networks = self.secret / "networks"
+        self.compile_caches = self.secret / "compile_caches"
         self.history = self.secret / "history"
         self.ledger = self.secret / "ledger"
         self.control = self.root / "control"

@@ -300,6 +300,7 @@ class Hello(AgentIdentity):
     gpus: list[str]
     first: int  # sequence number of the oldest report that the agent can resend
     lost: NotRequired[int]  # reports dropped because the outbox was full
+    warning: NotRequired[str]  # about the setup of its node
 
 
 class SaverDefaults(TypedDict):

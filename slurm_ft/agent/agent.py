@@ -15,6 +15,7 @@ import socket
 import sys
 import time
 from collections.abc import Coroutine
+from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
@@ -65,6 +66,7 @@ from slurm_ft.protocol import (
 )
 from slurm_ft.rank_command import needs_launcher_hook
 from slurm_ft.slurm import job_signals
+from slurm_ft.state_network import select_network
 from slurm_ft.storage import retry
 from slurm_ft.train.progress import STACKS_SIGNAL
 
@@ -81,6 +83,8 @@ STACK_DUMP_WAIT = 0.5
 """Seconds that ranks get to dump their stacks. The signal handler runs immediately, even while the GIL is held."""
 HEALTH_CHECK_FRACTION = 0.5
 """Fraction of `agent_timeout` that a health check may take, so that it ends before the controller times out."""
+RESTORE_FRACTION = 0.25
+"""Fraction of `launch_timeout` after which ranks start although the compile caches are still being restored."""
 FIRST_HEALTH_CHECK_FRACTION = 0.25
 """Extra time for the first health check of a job step, as a fraction of `launch_timeout`. No ranks are waiting yet."""
 
@@ -169,7 +173,8 @@ class Agent:
             else Ranks(self._on_rank_exit, self._planner.preload())
         )
         self._ranks.on_exit = self._on_rank_exit
-        if await self._check_health():
+        healthy, _ = await asyncio.gather(self._check_health(), self._prepare_node())
+        if healthy:
             self._send_hello()
             self._spawn(self._receive_loop())
             self._spawn(self._heartbeat_loop())
@@ -189,6 +194,17 @@ class Agent:
         self._client.send({"type": "leaving", "code": code})
         self._client.close()
         return code
+
+    async def _prepare_node(self) -> None:
+        """Selects the network for state and restores the compile caches, while the zygote imports the program."""
+        spec = self._spec
+        if spec.replicas > 1 and spec.cluster != "local":
+            environ, nodes = {**os.environ, **spec.replica.environment}, spec.hosts - spec.spares
+            select = partial(select_network, self._paths, environ, self._host, "agent", self._address(), nodes)
+            self._planner = replace(self._planner, network=await self._files.do(select))
+        if cache := self._planner.compile_cache:
+            await cache.restore(spec.policy.launch_timeout * RESTORE_FRACTION)
+            self._spawn(cache.keep_published(self._replica, lambda: self._aggregator.trained))
 
     def _address(self) -> str:
         """Returns this node's address on the route to the controller, cached in case the run folder is unavailable."""
@@ -240,6 +256,7 @@ class Agent:
                 "gpus": self._gpus,
                 "first": self._outbox.first,
                 "lost": self._outbox.lost,
+                "warning": self._planner.network.warning,
             }
         )
 

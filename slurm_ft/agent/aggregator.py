@@ -108,6 +108,12 @@ class ReportAggregator:
         """Whether the attempt is in steady state, where progress is sent only with heartbeats."""
         return self.batching or self._samples > UNBATCHED_COMMITS
 
+    @property
+    def trained(self) -> bool:
+        """Whether a rank has completed a training step in this attempt."""
+        ranks = self._ranks.values()
+        return any(rank.votes or rank.optimizer_steps or (rank.step_times and rank.step_times.steps) for rank in ranks)
+
     def handle_packet(self, rank: int, packet: Packet) -> None:
         """Processes a packet from a rank. Its `m` field is a timestamp on this node's monotonic clock."""
         state = self._ranks.setdefault(rank, _RankState())

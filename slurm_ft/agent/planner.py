@@ -10,11 +10,12 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from slurm_ft import config, env, lease, topology
 from slurm_ft.affinity import gpu_numbers, rank_cpus
+from slurm_ft.agent.compile_cache import CompileCache, node_cache
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.preload import host_has_gpu, modules_to_preload
 from slurm_ft.agent.zygote_client import ZygoteSpec
@@ -23,10 +24,12 @@ from slurm_ft.containers.runtimes import Container, prepare_container
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import RunSpec, parse_cpus
 from slurm_ft.gpu_visibility import apply_visibility, step_mask, visibility
+from slurm_ft.interfaces import GLOO
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.paths import RunPaths
 from slurm_ft.rank_command import HOOK_DIR, detect_launcher, needs_launcher_hook, rank_argv, with_launcher_hook
 from slurm_ft.staging.layout import StagedEnvironment
+from slurm_ft.state_network import StateNetwork
 
 
 @dataclass(frozen=True)
@@ -63,6 +66,7 @@ class Planner:
     platform: str
     gpus: int
     bus_ids: Sequence[str] = ()
+    network: StateNetwork = field(default_factory=StateNetwork)
 
     def preload(self) -> ZygoteSpec | None:
         """Returns how to start the zygote, or None if none is needed. Ranks in a container always need one."""
@@ -155,6 +159,10 @@ class Planner:
         return plans
 
     @functools.cached_property
+    def compile_cache(self) -> CompileCache | None:
+        return node_cache(self.paths, self.spec, self.index, os.environ)
+
+    @functools.cached_property
     def _staged(self) -> StagedEnvironment:
         """The staged Python environment on this node."""
         return StagedEnvironment.from_environ(os.environ) if self.spec.stage else StagedEnvironment()
@@ -193,7 +201,7 @@ class Planner:
             lighthouse=self.lighthouse,
             error_file=str(self.paths.error(self.replica, attempt, rank)),
             host=host,
-            timeouts=timeouts.encode(timeouts.torchft_defaults(self.spec.policy)),
+            timeouts=timeouts.encode(timeouts.rank_timeouts(self.spec.policy)),
             quorum_retries=timeouts.quorum_retries(self.spec.policy),
             scratch=config.expand_path(self.spec.host.scratch, os.environ),
             keeper=str(socket_path(self.paths.root, host)) if replica.keeper != "off" else "",
@@ -204,6 +212,11 @@ class Planner:
         )
         visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
         environ, no_proxy_hosts = apply_visibility(os.environ, visible), [*self.hosts, first_host]
+        if self.compile_cache:
+            environ = self.compile_cache.variables(local_rank, {**environ, **replica.environment}) | environ
+        environ.pop(env.STATE_ADDRESS, None)  # that of an outer run
+        if self.network.address:
+            environ = {GLOO: self.network.interface, **environ, env.STATE_ADDRESS: self.network.address}
         environment = self._staged.environment(rank_environment(environ, context, replica.environment, no_proxy_hosts))
         if self._leaves_threads_to_launcher():
             del environment["OMP_NUM_THREADS"]

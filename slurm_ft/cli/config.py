@@ -73,6 +73,10 @@ def _lines(settings: config.Settings, show_origin: bool) -> Iterator[str]:
     for name, item in settings.network.items():
         note = "  # overridden by your environment" if show_origin and name in os.environ else ""
         yield _line(f"{name} = {json.dumps(item.value, ensure_ascii=False)}", item, show_origin) + note
+    if settings.timeouts:
+        yield "\n[timeouts]"
+    for name, item in settings.timeouts.items():
+        yield _line(f"{name} = {item.value:g}", item, show_origin)
 
 
 def _line(text: str, item: config.Value, show_origin: bool) -> str:
@@ -90,4 +94,5 @@ def _as_json(settings: config.Settings) -> dict[str, object]:
         "settings": {name: entry(item) for name, item in settings.single.items()}
         | {name: [entry(item) for item in items] for name, items in settings.lists.items()},
         "network": {name: entry(item) for name, item in settings.network.items()},
+        "timeouts": {name: entry(item) for name, item in settings.timeouts.items()},
     }

@@ -68,8 +68,11 @@ def _given_options(options: dict[str, Any]) -> dict[str, Any]:
     os.environ.update(job_script_environ(os.environ))
     lines = parse_options(job_script_args(os.environ), "# SLURM_FT lines")
     overrides = parse_options(shlex.split(os.environ.get(env.OPTIONS, "")), f"${env.OPTIONS}")
-    environment = [*lines.get("environment", ()), *explicit.get("environment", ()), *overrides.get("environment", ())]
-    return lines | explicit | overrides | {"environment": environment}
+    layers = lines, explicit, overrides
+    repeated = {
+        name: [item for layer in layers for item in layer.get(name, ())] for name in ("environment", "timeouts")
+    }
+    return lines | explicit | overrides | repeated
 
 
 class RunCommand(Configured, GroupedCommand):

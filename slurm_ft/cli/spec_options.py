@@ -16,6 +16,7 @@ import click
 from slurm_ft import config, env
 from slurm_ft.agent.launchers import strip_launcher
 from slurm_ft.cli.common import DRY_RUN_HELP, RUNS_HELP, VERBOSE_HELP, F, is_explicit
+from slurm_ft.cli.timeout_option import TIMEOUT, with_timeouts
 from slurm_ft.core.spec import (
     CONTAINER_RUNTIMES,
     ON_DIVERGENCE,
@@ -32,8 +33,6 @@ from slurm_ft.option_types import DURATION, POSITIVE_DURATION
 from slurm_ft.rank_command import detect_launcher, expand_titan, is_python, program_index, split_program_flag
 
 _DEFAULTS = Policy()
-LOCAL_ORPHAN_TIMEOUT = 120.0
-"""Shorter for local runs, which have no head failover and no shared file system to wait for."""
 
 _OPTIONS = (
     click.option("--name", help="Name of the run.  [default: the program's name]"),
@@ -59,14 +58,19 @@ _OPTIONS = (
                  help="Restart a replica that makes no progress for at least DURATION while its peers advance. 0 "
                       "disables hang detection.  [default: "
                       f"{_DEFAULTS.hang_after:g}, but only warn if the program uses neither torchft nor report()]"),
-    click.option("--outage-timeout", type=DURATION, default=_DEFAULTS.outage_timeout, show_default=True,
+    click.option("--outage-timeout", type=DURATION,
                  help="Once training has started, wait up to DURATION for storage, the network or lost nodes to "
-                      "recover."),
-    click.option("--reconnect-timeout", type=DURATION, default=_DEFAULTS.reconnect_timeout, show_default=True,
-                 help="Wait up to DURATION for an unreachable node to reconnect if no spare node can replace it."),
-    click.option("--slow-after", type=DURATION, default=_DEFAULTS.slow_after, show_default=True,
+                      "recover."
+                      f"  [default: {_DEFAULTS.outage_timeout:g}]"),
+    click.option("--reconnect-timeout", type=DURATION,
+                 help="Wait up to DURATION for an unreachable node to reconnect if no spare node can replace it."
+                      f"  [default: {_DEFAULTS.reconnect_timeout:g}]"),
+    click.option("--slow-after", type=DURATION,
                  help="Report a node as a straggler after it has been slower than its peers for DURATION. 0 disables "
-                      "detection."),
+                      "detection."
+                      f"  [default: {_DEFAULTS.slow_after:g}]"),
+    click.option("--timeout", "timeouts", type=TIMEOUT, multiple=True, metavar="NAME=DURATION",
+                 help="Set one of the timeouts in docs/timeouts.md, such as collective=5m. Repeatable."),
     click.option("--replace-slow", is_flag=True, help="Replace stragglers with spare nodes."),
     click.option("--on-divergence", type=click.Choice(ON_DIVERGENCE), default=_DEFAULTS.on_divergence,
                  show_default=True, help="What to do when the replicas' weights diverge."),
@@ -76,9 +80,10 @@ _OPTIONS = (
     click.option("--keep-saves", type=click.IntRange(min=0), metavar="N",
                  help="Delete all but the newest N checkpoints and the final one; 0 keeps all.  "
                       "[default: 2 for titan and the templates, else all]"),
-    click.option("--save-within", type=POSITIVE_DURATION, default=_DEFAULTS.save_within, show_default=True,
+    click.option("--save-within", type=POSITIVE_DURATION,
                  help="Fixed time for the checkpoint before a stop or the time limit. The default is extended while "
-                      "the ranks make progress."),
+                      "the ranks make progress."
+                      f"  [default: {_DEFAULTS.save_within:g}]"),
     click.option("--save-signal", default="", metavar="SIGNAL",
                  help="Signal that makes your program save a checkpoint, such as SIGUSR1. Not needed with "
                       "slurm_ft.train.  [default: none]"),
@@ -104,6 +109,11 @@ _OPTIONS = (
     click.option("--state-transport", default="", metavar="TRANSPORT",
                  help="How a restarted replica fetches a peer's state: auto, tcp, fabric (libfabric) or "
                       "fabric:PROVIDER.  [default: auto]"),
+    click.option("--state-interface", default="", metavar="NAME",
+                 help="Network interface for state transfers, in the syntax of NCCL_SOCKET_IFNAME, or `none` for the "
+                      "route to the head node.  [default: that of gloo or NCCL, else the fastest]"),
+    click.option("--compile-cache/--no-compile-cache", default=True, show_default=True,
+                 help="Keep the caches of Inductor, Triton and MIOpen across restarts, nodes and jobs."),
     click.option("--image", default="", metavar="IMAGE",
                  help="Run the ranks in this container image: a file or a URI such as docker://rocm/pytorch."),
     click.option("--bind", "binds", multiple=True, metavar="SRC[:DEST[:ro]]",
@@ -126,7 +136,7 @@ def spec_options(function: F) -> F:
 
 
 HOST_SETTINGS = ("health_check", "gpu_cpus", "stage")
-SETTINGS = (*HOST_SETTINGS, "on_event", "image", "container_runtime", "save_every")
+SETTINGS = (*HOST_SETTINGS, "on_event", "image", "container_runtime", "save_every", "state_interface")
 """The settings that provide defaults for these options."""
 
 
@@ -157,24 +167,15 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
     """Builds the RunSpec from the options. Raises SpecError listing every problem."""
     command = tuple(options["command"])
     image = options["image"] if cluster != "local" or is_explicit("image") else ""
-    orphan_timeout = max(_DEFAULTS.orphan_timeout, options["outage_timeout"])  # isolated agents wait out an outage too
     policy = Policy(
         min_replicas=options["min_replicas"],
         in_place=Budget(options["restarts_in_place"], _DEFAULTS.in_place.seconds),
         step=Budget(options["restarts_by_step"], _DEFAULTS.step.seconds),
-        hang_after=_DEFAULTS.hang_after if options["hang_after"] is None else options["hang_after"],
-        hang_after_given=options["hang_after"] == _DEFAULTS.hang_after,
-        outage_timeout=options["outage_timeout"],
-        reconnect_timeout=options["reconnect_timeout"],
-        slow_after=options["slow_after"],
         replace_slow=options["replace_slow"],
         on_divergence=options["on_divergence"],
-        save_within=options["save_within"],
-        save_within_given=is_explicit("save_within") and options["save_within"] == _DEFAULTS.save_within,
         save_every=options["save_every"],
         keep_saves=_DEFAULTS.keep_saves if options["keep_saves"] is None else options["keep_saves"],
         requeue=options["requeue"],
-        orphan_timeout=LOCAL_ORPHAN_TIMEOUT if cluster == "local" else orphan_timeout,
     )
     return RunSpec(
         name=options["name"] or default_name(command),
@@ -183,7 +184,8 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
             options["nodes_per_replica"],
             ranks_per_node,
             parse_env_options(options["environment"])
-            | _variable_if_set(env.STATE_TRANSPORT, options["state_transport"]),
+            | _variable_if_set(env.STATE_TRANSPORT, options["state_transport"])
+            | _variable_if_set(env.STATE_INTERFACE, options["state_interface"]),
             options["zygote"],
             _signal_name(options["save_signal"]),
             options["keeper"],
@@ -192,11 +194,12 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
             (*config.settings(os.environ, Path.cwd()).get_list("binds"), *options["binds"]) if image else (),
             options["copies"],
             _periodic_signal(options),
+            compile_cache=options["compile_cache"],
         ),
         replicas=replicas,
         spares=options["spares"],
         cluster=cluster,
-        policy=policy,
+        policy=with_timeouts(policy, options, cluster),
         host=_host_spec(options, cluster),
         on_event=options["on_event"],
         force_resume=options["force_resume"],

@@ -90,7 +90,7 @@ class Controller:
         state, record, launcher.note = supervisor.get_state, supervisor.record, supervisor.note
 
         # Monitoring
-        hangs = HangDetector(policy.hang_after, policy.min_replicas, policy.restarts_unreported)
+        hangs = HangDetector(policy.hang_after, policy.min_replicas, policy.restarts_unreported, policy.startup_timeout)
         prober = HostProber(tasks.spawn)
         self.training = training = TrainingTracker(supervisor, recorder, hangs, clock)
         self.failures = failures = FailureDetector(paths, spec, supervisor, peers, training, hangs, clock)
@@ -123,7 +123,7 @@ class Controller:
 
         # Output
         comment = JobComment(launcher.allocation)
-        self.notifier = notifier = Notifier(spec.on_event, paths, spec.name)
+        self.notifier = notifier = Notifier(spec.on_event, paths, spec.name, policy.on_event_timeout)
         self.state_writer = StateWriter(
             paths.state, files, clock, supervisor, recorder, training, failures.divergence, comment
         )

@@ -52,6 +52,7 @@ class Dispatcher:
     def __post_init__(self) -> None:
         self._on_disk: dict[AgentKey, int] = {}  # sequence number of the last report written
         self._dropped: dict[AgentKey, int] = {}  # reports that an agent could not buffer
+        self._warnings: set[str] = set()
         self._acks: dict[bytes, protocol.Ack] = {}
 
     async def run(self, server: AgentServer) -> None:
@@ -169,6 +170,9 @@ class Dispatcher:
             self.supervisor.note(
                 f"agent on {peer.host} dropped {dropped} messages while the controller was unreachable"
             )
+        if (warning := message.get("warning")) and warning not in self._warnings:  # most nodes would repeat it
+            self._warnings.add(warning)
+            self.supervisor.note(f"{peer.host}: {warning}")
         self.prober.probe(message.get("address", ""))  # learn whether the node answers probes while it is healthy
         self.deliveries.skip_to(peer.key, message["first"])
         self.peers.send(name, {"type": "alive"})

@@ -35,7 +35,6 @@ from slurm_ft.lease import RENEW, Deposed, Lease
 from slurm_ft.paths import RunPaths
 from slurm_ft.storage import retry
 
-LIGHTHOUSE_START_TIMEOUT = 30.0
 LIGHTHOUSE_BACKOFF = 30.0
 """Seconds before a crash-looping Lighthouse is restarted."""
 DEPOSED_GRACE = 5.0
@@ -216,7 +215,7 @@ class Head:
 
     async def _require_address(self) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LIGHTHOUSE_START_TIMEOUT):
+            async with asyncio.timeout(self._policy.launch_timeout):
                 await self._wait_for_address()
         if not self._lighthouse_address:
             raise LaunchError("torchft's Lighthouse did not start", f"see {self._paths.head_log}")

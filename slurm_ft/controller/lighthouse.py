@@ -130,8 +130,7 @@ def main() -> None:
     address = f"http://{options.host}:{server.address().rpartition(':')[2]}"
     seen = highest_seen(options.events)
     if seen or options.port:  # a restart
-        straggler_wait = min(join_timeout, options.heartbeat_timeout_ms / 1000)
-        reached = advance(torchft, address, seen + MARGIN, options.min_replicas, straggler_wait)
+        reached = advance(torchft, address, seen + MARGIN, options.min_replicas, options.heartbeat_timeout_ms / 1000)
         print(f"slurm-ft: the Lighthouse continues from quorum ID {reached}; the last one was {seen}", flush=True)
     write_atomic(options.address_file, f"{address}\n", 0o600)
     args = log, estimate, join_timeout, options.address_file

@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 
 from slurm_ft import env
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RunState, State
 from slurm_ft.launch.health_check import KILL_TIMEOUT, check_argv, check_environment
 from slurm_ft.launch.process import describe_exit
@@ -25,8 +26,6 @@ from slurm_ft.paths import RunPaths
 log = logging.getLogger("slurm_ft.controller")
 
 SCHEMA = 1
-COMMAND_TIMEOUT = 30.0
-"""Seconds that the command may take for one notification."""
 FINAL_TIMEOUT = 10.0
 """Seconds for all pending notifications at the end of the run, during which the nodes stay allocated."""
 MAX_PENDING = 20
@@ -61,7 +60,8 @@ def notice(event: Event, before: RunState) -> tuple[str, str] | None:
 class Notifier:
     """Runs the command for one notification at a time, passed as JSON on standard input."""
 
-    def __init__(self, command: str, paths: RunPaths, name: str) -> None:
+    def __init__(self, command: str, paths: RunPaths, name: str, timeout: float = Policy.on_event_timeout) -> None:
+        self._timeout = timeout
         self._command, self._paths, self._name = command, paths, name
         self._pending: deque[bytes] = deque(maxlen=MAX_PENDING)
         self._task: asyncio.Task[None] | None = None
@@ -123,14 +123,14 @@ class Notifier:
         assert process.stdin is not None and process.stdout is not None
         ended = False
         try:
-            async with asyncio.timeout(COMMAND_TIMEOUT):
+            async with asyncio.timeout(self._timeout):
                 process.stdin.write(text)
                 process.stdin.close()
                 output = await _last_line(process.stdout)
                 code = await process.wait()
             ended = True
         except TimeoutError:
-            return f"did not end within {COMMAND_TIMEOUT:g} s and was killed"
+            return f"did not end within {self._timeout:g} s and was killed"
         finally:
             if not ended:
                 with contextlib.suppress(ProcessLookupError):

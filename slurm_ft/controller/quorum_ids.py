@@ -5,18 +5,20 @@ from __future__ import annotations
 import contextlib
 import re
 import uuid
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+
+from slurm_ft.train.lighthouse import Status, fetch_status
 
 MARGIN = 100
 """Quorum IDs to skip, because the latest quorums may not be in the event log yet."""
 RPC_TIMEOUT = timedelta(seconds=30)
 HEARTBEAT_INTERVAL = timedelta(milliseconds=100)
 REGISTER_TIMEOUT = timedelta(milliseconds=20)
-THREADS, MAX_TRIES = 16, 6
+THREADS, MAX_TRIES = 16, 10
 READ_BUFFER_BYTES = 1 << 20
 SESSION_START = b'"event":"run_started"'
 QUORUM_ID = re.compile(rb'"quorum_id":(\d+)')
@@ -33,7 +35,7 @@ def highest_seen(events: Path) -> int:
     return highest
 
 
-def advance(torchft: ModuleType, address: str, above: int, members: int, straggler_wait: float = 1.0) -> int:
+def advance(torchft: ModuleType, address: str, above: int, members: int, heartbeat_timeout: float = 1.0) -> int:
     """Advances the quorum ID of an unpublished Lighthouse to at least `above`, and returns it.
 
     torchft's Manager reconfigures its process group only when the quorum ID changes, and a restarted Lighthouse counts
@@ -42,8 +44,8 @@ def advance(torchft: ModuleType, address: str, above: int, members: int, straggl
     The Lighthouse increments the ID whenever a member reports a failed commit, so one dummy member does that. It counts
     as alive for one more heartbeat timeout, which delays the first real quorum until all replicas have reconnected.
 
-    `torchft` is the extension module, `members` the minimum quorum size, and `straggler_wait` the seconds for which the
-    Lighthouse waits for a silent member. Raises RuntimeError or TimeoutError if the Lighthouse does not respond.
+    `torchft` is the extension module, `members` the minimum quorum size, and `heartbeat_timeout` is in seconds.
+    Raises RuntimeError or TimeoutError if the Lighthouse does not respond.
     """
     server = torchft.ManagerServer(
         replica_id=f"slurm-ft-{uuid.uuid4()}",
@@ -62,43 +64,45 @@ def advance(torchft: ModuleType, address: str, above: int, members: int, straggl
         # quorums: the first admits them, and the second, which may only shrink, has none of the same ones to admit.
         size = members
         while size > 1:
-            lighthouse = torchft.LighthouseClient(address, connect_timeout=RPC_TIMEOUT)
-            size = _filled_quorum(client, lighthouse, members - 1, straggler_wait).replica_world_size
+            size = _filled_quorum(torchft, address, client, members - 1, heartbeat_timeout).replica_world_size
         reached = 0
         while reached < above:
-            reached = int(_quorum(client, RPC_TIMEOUT).quorum_id)
+            reached = int(_quorum(client).quorum_id)
         return reached
     finally:
         server.shutdown()
 
 
-def _quorum(client: Any, timeout: timedelta) -> Any:
+def _quorum(client: Any) -> Any:
     return client._quorum(
         group_rank=0,
         step=0,
         checkpoint_metadata="",
         shrink_only=True,
-        timeout=timeout,
+        timeout=RPC_TIMEOUT,
         commit_failures=1,
         init_sync=False,
     )
 
 
-def _filled_quorum(client: Any, lighthouse: Any, placeholders: int, straggler_wait: float) -> Any:
+def _filled_quorum(torchft: ModuleType, address: str, client: Any, placeholders: int, heartbeat_timeout: float) -> Any:
     """Returns a quorum for which new placeholders make up the minimum size."""
-    names = [f"slurm-ft-placeholder:{uuid.uuid4().hex[:12]}" for _ in range(placeholders)]
+    lighthouse = torchft.LighthouseClient(address, connect_timeout=RPC_TIMEOUT)
+    missing = names = [f"slurm-ft-placeholder:{uuid.uuid4().hex[:12]}" for _ in range(placeholders)]
 
-    def register(name: str, timeout: timedelta) -> None:
-        # A request that times out stays registered, and is not sent the list of all members.
-        with contextlib.suppress(TimeoutError, RuntimeError):
-            lighthouse.quorum(name, timeout)
+    def send_heartbeats(first: int) -> None:
+        for name in names[first::THREADS]:
+            lighthouse.heartbeat(name)
 
-    with ThreadPoolExecutor(THREADS) as pool:
-        for tries in range(MAX_TRIES):  # on a busy node, a request may time out before it has arrived
-            wait([pool.submit(register, name, REGISTER_TIMEOUT * 2**tries) for name in names])
-            quorum: Future[Any] = pool.submit(_quorum, client, timedelta(seconds=straggler_wait + 2**tries))
-            while wait([quorum], straggler_wait / 3).not_done:
-                wait([pool.submit(lighthouse.heartbeat, name) for name in names])
-            if quorum.exception() is None:
+    with ThreadPoolExecutor(THREADS + 1) as pool:
+        # A request that times out stays registered, and is not sent the list of all members. On a busy node it may
+        # time out before it has arrived.
+        for tries in range(MAX_TRIES):
+            wait([pool.submit(lighthouse.quorum, name, REGISTER_TIMEOUT * 2**tries) for name in missing])
+            status = fetch_status(address, RPC_TIMEOUT.total_seconds()) or Status()
+            if not (missing := [name for name in missing if name not in status.heartbeats]):
                 break
+        quorum = pool.submit(_quorum, client)
+        while wait([quorum], heartbeat_timeout / 5).not_done:
+            wait([pool.submit(send_heartbeats, first) for first in range(THREADS)])
     return quorum.result()

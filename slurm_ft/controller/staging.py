@@ -39,8 +39,6 @@ BUSY = "the Python environment is being copied to the nodes"
 NO_COPY = "no copy of the Python environment on"
 ARCHIVE_DIRECTORY = ".environments"
 """The directory of packed environments, next to the run folders."""
-STAGING_TIMEOUT = 900.0
-"""Seconds for all of staging. Beyond that, it costs more time than it saves."""
 SLOW_NODE_GRACE = 10.0
 """Slow nodes get twice the time of the fastest node, plus this many seconds."""
 POLL_INTERVAL = 0.1
@@ -98,13 +96,13 @@ class Staging:
         """Returns once staging has succeeded or failed on each node."""
         if not self.busy:
             return
-        began = time.monotonic()
+        began, timeout = time.monotonic(), self._spec.policy.staging_timeout
         try:
-            async with asyncio.timeout(STAGING_TIMEOUT):
+            async with asyncio.timeout(timeout):
                 archive = await self._pack()
                 missing = await self._distribute(archive, tuple(hosts))
         except TimeoutError:
-            self._note(f"{NO_COPY} any node: it took longer than {STAGING_TIMEOUT:.0f} s")
+            self._note(f"{NO_COPY} any node: it took longer than {timeout:.0f} s (--timeout staging=DURATION)")
         except (LaunchError, OSError) as error:
             self._note(f"{NO_COPY} any node: {error}")
         else:

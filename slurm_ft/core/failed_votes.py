@@ -39,7 +39,7 @@ def remedy(error: str) -> str:
     if TRANSFER.search(error):
         return "if transfers stall, raise --timeout transfer=DURATION"
     if TIMEOUT.search(error) or error == ABORTED:
-        return "if a replica is slow, raise --timeout collective=DURATION, or the timeout that the program sets itself"
+        return "if a replica is slow, raise --timeout collective=DURATION"
     return "see the first error in `slurm-ft logs`"
 
 

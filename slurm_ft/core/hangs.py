@@ -122,15 +122,19 @@ def deadlocked(
     return dict(sorted(stalled.items(), key=lambda item: -item[1])[:1])
 
 
+def startup_limit(hang_after: float, longest: float = 0.0) -> float:
+    """Returns the default startup timeout. `longest` is the longest startup that has succeeded."""
+    return max(MIN_STARTUP_TIMEOUT, 2 * hang_after, 3 * longest)
+
+
 def stuck_at_start(
-    started: Mapping[int, float], joined: Iterable[int], peers_train: bool, now: float, hang_after: float
+    started: Mapping[int, float], joined: Iterable[int], peers_train: bool, now: float, limit: float
 ) -> dict[int, float]:
     """Returns the replicas that hang during startup, each with the seconds since its ranks started.
 
     `started` has the start times of the replicas without progress. Those in `joined` have created their torchft Manager
     and are exempt, because they must wait for their peers' next sync step.
     """
-    limit = max(MIN_STARTUP_TIMEOUT, 2 * hang_after)
     return {r: now - t for r, t in started.items() if peers_train and r not in set(joined) and now - t > limit}
 
 
@@ -147,7 +151,10 @@ STEPLESS_PHASES = frozenset({CHECKPOINT, "eval"})
 class HangDetector:
     """Tracks the progress of all replicas. The arguments come from `Policy`; `now` is always monotonic time."""
 
-    def __init__(self, hang_after: float, min_replicas: int, restarts_unreported: bool = False) -> None:
+    def __init__(
+        self, hang_after: float, min_replicas: int, restarts_unreported: bool = False, startup_timeout: float = 0.0
+    ) -> None:
+        self._startup_timeout = startup_timeout
         self._restarts_unreported = restarts_unreported
         self._reporting: set[int] = set()
         self._stepped_at: dict[int, float] = {}  # each replica's last optimizer step
@@ -216,7 +223,8 @@ class HangDetector:
         started = {r.id: r.since for r in state.replicas if r.state is State.RUNNING}
         if started and state.collective and state.first_done is None:
             peers_train = any(r.state is State.TRAINING for r in state.replicas)
-            stuck = stuck_at_start(started, progress.members, peers_train, wall, self._hang_after)
+            limit = self._startup_timeout or startup_limit(self._hang_after, state.longest_startup)
+            stuck = stuck_at_start(started, progress.members, peers_train, wall, limit)
             for number, seconds in stuck.items():
                 yield number, seconds, f"hang: training did not start within {seconds:.0f} s"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import islice
-from statistics import median
+from statistics import median_low
 
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.hangs import STEPLESS_PHASES, StepTimes
@@ -17,7 +17,7 @@ STEPS = 4
 """Step times until a write begins: the current step, two for the ranks to agree, and a margin."""
 WRITES = 3
 """Write times until it ends: a periodic checkpoint in progress, the requested one, and a margin."""
-RECENT_WRITES = 3
+RECENT_WRITES, MIN_SAMPLES = 3, 5
 
 
 class _Changes:
@@ -39,10 +39,10 @@ class _Changes:
 
     @property
     def seconds(self) -> float:
-        """The usual time between changes in the slowest replica, or 0. The first interval may include compilation, and
-        counts only while no other is known."""
-        samples = [times.usual for times in self.times.values() if times.usual]
-        return max(map(median, samples or [list(t.steps) for t in self.times.values() if t.steps]), default=0.0)
+        """The usual time between changes in the slowest replica, or 0. A replica's first intervals may include startup
+        and compilation, so they count only while no replica has more."""
+        samples = [times.steps for times in self.times.values() if times.steps]
+        return max(map(median_low, [steps for steps in samples if len(steps) >= MIN_SAMPLES] or samples), default=0.0)
 
 
 class SaveTime:
@@ -78,10 +78,10 @@ class SaveTime:
         longest_write = max(policy.save_timeout, WRITES * self._write_seconds)
         deadlines = [save.began + self.seconds]
         deadlines += [write.t + longest_write for write in state.writes.active(state.running)]
-        stall = max(policy.save_within, STEPS * self._steps.seconds)
-        if state.collective or not self._steps.seconds:  # a sync step may be waiting for a transfer or a hung peer
+        step_seconds = self._steps.seconds
+        stall = max(policy.save_within, STEPS * step_seconds)
+        if state.collective or not step_seconds:  # a sync step may be waiting for a transfer or a hung peer
             stall += policy.hang_after or HANG_AFTER
-        # Ranks that only got a signal never respond, so their training steps bring the end no closer.
         responders = {number for number, _ in save.ranks}
         for number in responders | {number for number, _ in save.signalled}:
             replica, times = state.replicas[number], self._steps.times.get(number)
@@ -91,4 +91,7 @@ class SaveTime:
                 deadlines.append(save.began + longest_write)
             elif times and number in responders:
                 deadlines.append(min(times.moved_at + stall, save.began + policy.save_timeout))
+            elif times and save.began - stall < times.moved_at < now - 2 * step_seconds:
+                # Ranks that only got a signal report nothing. If their steps pause after it, they are writing.
+                deadlines.append(save.began + longest_write)
         return min(max(deadlines), now + policy.save_within)

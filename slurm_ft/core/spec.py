@@ -208,6 +208,16 @@ class Policy:
         reconnect_timeout: How long an unreachable node keeps its ranks if no spare node can replace it.
         save_within_given: Whether the user set `save_within` explicitly, even to its default value.
         save_timeout: How long ranks that make progress may take to start a requested checkpoint, and to write it.
+        connect_timeout: How long a rank may take to connect to a torchft server. 0 derives it from `hang_after`.
+        collective_timeout: How long a collective between replicas may make no progress. 0 leaves it to the program.
+        manager_timeout: The default `timeout` of torchft's Manager. 0 derives it from `collective_timeout`.
+        quorum_timeout: How long a rank waits for a quorum. 0 derives it from `hang_after`.
+        transfer_timeout: How long a state transfer or a keeper's copy may stall.
+        startup_timeout: How long a replica may take to create its Manager while its peers train. 0 derives it from
+            `hang_after` and from earlier startups.
+        staging_timeout: How long staging may take before the nodes use the shared environment.
+        keeper_timeout: How long a rank waits for its keeper, and for the other ranks to restore their state.
+        on_event_timeout: How long one call of the `on_event` command may take.
     """
 
     min_replicas: int = 1
@@ -239,6 +249,15 @@ class Policy:
     reconnect_timeout: float = 120.0
     save_within_given: bool = False
     save_timeout: float = 3600.0
+    connect_timeout: float = 0.0
+    collective_timeout: float = 0.0
+    manager_timeout: float = 0.0
+    quorum_timeout: float = 0.0
+    transfer_timeout: float = 10.0
+    startup_timeout: float = 0.0
+    staging_timeout: float = 900.0
+    keeper_timeout: float = 1800.0
+    on_event_timeout: float = 30.0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
@@ -273,11 +292,15 @@ class Policy:
         problems = [problem for name in ("in_place", "step", "host") for problem in getattr(self, name).problems(name)]
         times = (
             "launch_timeout", "kill_grace", "stop_grace", "save_within", "agent_timeout", "finish_grace",
-            "orphan_timeout", "save_timeout",
+            "orphan_timeout", "save_timeout", "transfer_timeout", "staging_timeout", "keeper_timeout",
+            "on_event_timeout",
         )  # fmt: skip
+        derived = ("connect_timeout", "collective_timeout", "manager_timeout", "quorum_timeout", "startup_timeout")
         return problems + self.lighthouse.problems() + _failed_checks(
             *((not getattr(self, name) > 0, f"{name} is {getattr(self, name)}", "give a time in seconds above 0")
               for name in times),
+            *((not 0 <= getattr(self, name) < math.inf, f"{name} is {getattr(self, name)}",
+               "a time in seconds, or 0 for the default") for name in derived),
             (self.head_timeout < MIN_HEAD_TIMEOUT, f"head_timeout is {self.head_timeout}",
              f"at least {MIN_HEAD_TIMEOUT:g} s, so that a crashed controller can restart before a failover begins"),
             (self.launches_at_once < 1, f"launches_at_once is {self.launches_at_once}", "at least 1"),
@@ -322,6 +345,7 @@ class ReplicaSpec:
         binds: Extra bind mounts for the container, each as `SRC[:DEST[:ro]]`.
         copies: 2 also stores keeper snapshots on another node.
         periodic_signal: Also send `save_signal` for periodic checkpoints. The program must keep training after it.
+        compile_cache: Keep the caches of Inductor, Triton and MIOpen across restarts, nodes and jobs.
     """
 
     command: tuple[str, ...]
@@ -336,6 +360,7 @@ class ReplicaSpec:
     binds: tuple[str, ...] = ()
     copies: int = 1
     periodic_signal: bool = False
+    compile_cache: bool = True
 
     @property
     def ranks(self) -> int:

@@ -292,6 +292,7 @@ class RunState:
         faulty: Nodes that had a hardware error or were found bad in an earlier job.
         giving_up: The controller itself decided to stop, because the run cannot recover.
         quorum_lowered: The Lighthouse no longer waits for `min_replicas`.
+        longest_startup: The most seconds that a replica has taken from the start of its ranks to its torchft Manager.
         late_writers: Replicas that were writing a checkpoint when the first replica finished.
         nonfinite: The non-finite gradients of each node that has had one.
         nodes: On Kubernetes, maps each logical node (`pod0`) to the node of its latest pod.
@@ -323,6 +324,7 @@ class RunState:
     quorum_lowered: bool = False
     late_writers: frozenset[int] = frozenset()
     nonfinite: Mapping[str, NonFinite] = field(default_factory=dict)
+    longest_startup: float = 0.0
     nodes: Mapping[str, str] = field(default_factory=dict)
 
     @property

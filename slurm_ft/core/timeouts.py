@@ -63,15 +63,25 @@ class Timeout(NamedTuple):
     description: str
 
 
-def torchft_defaults(policy: Policy) -> dict[str, int]:
-    """Returns default timeouts for torchft's Manager and process group, in whole seconds."""
+def torchft_defaults(policy: Policy) -> dict[str, float]:
+    """Returns default timeouts for torchft's Manager and process group, in seconds."""
     hang = policy.hang_after or HANG_AFTER
-    group = _clamp(5, hang / 5, 60)
+    group = policy.collective_timeout or _clamp(5, hang / 5, 60)
     return {
-        "connect_timeout": _clamp(2, hang / 30, 10),
+        "connect_timeout": policy.connect_timeout or _clamp(2, hang / 30, 10),
         "process_group": group,
-        "timeout": group + max(2, group // 2),
-        "quorum_timeout": round(_quorum_timeout(policy) + _longest_pause(policy)),
+        "timeout": policy.manager_timeout or group + max(2, group // 2),
+        "quorum_timeout": policy.quorum_timeout or round(_quorum_timeout(policy) + _longest_pause(policy)),
+    }
+
+
+def rank_timeouts(policy: Policy) -> dict[str, float]:
+    """Returns all timeouts that ranks apply. `collective` is 0 unless it overrides the program's own value."""
+    return torchft_defaults(policy) | {
+        "collective": policy.collective_timeout,
+        "transfer": policy.transfer_timeout,
+        "keeper": policy.keeper_timeout,
+        "save": policy.save_timeout,
     }
 
 
@@ -88,7 +98,7 @@ def _longest_pause(policy: Policy) -> float:
 
 def quorum_retries(policy: Policy) -> int:
     """Returns the number of quorum retries, scaled with the timeout to keep the retry interval constant."""
-    return round(QUORUM_RETRIES * (1 + _longest_pause(policy) / _quorum_timeout(policy)))
+    return round(QUORUM_RETRIES * torchft_defaults(policy)["quorum_timeout"] / _quorum_timeout(policy))
 
 
 def _clamp(low: int, value: float, high: int) -> int:
@@ -102,6 +112,7 @@ def hierarchy(policy: Policy, own: Mapping[str, float] | None = None, in_a_job: 
     `orphan_timeout` is omitted: agents exit sooner there, because Slurm will not clean up after them.
     """
     torchft = {**torchft_defaults(policy), **(own or {})}
+    torchft["process_group"] = policy.collective_timeout or torchft["process_group"]
     server = policy.lighthouse
     timeouts = [
         Timeout("heartbeat", server.heartbeat_timeout_ms / 1000, "lighthouse.heartbeat_timeout_ms",
@@ -142,6 +153,6 @@ CONSEQUENCES = {
 }
 
 
-def encode(defaults: Mapping[str, int]) -> str:
+def encode(defaults: Mapping[str, float]) -> str:
     """Serializes the default timeouts, which the agent passes to the bootstrap of its ranks."""
     return json.dumps(dict(defaults), separators=(",", ":"))

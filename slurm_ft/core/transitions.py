@@ -506,6 +506,8 @@ def _update_health(state: RunState, event: Event) -> RunState:
 def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunState:
     if event.kind is Kind.RANKS_STARTED and "meet" in event.data:
         return state.with_replica(ranks_taken_over(replica, event))
+    if event.kind is Kind.MEMBER and replica.state is State.RUNNING:
+        return replace(state, longest_startup=max(state.longest_startup, occurred_at(event) - replica.since))
     if event.kind is Kind.PROGRESS:
         return state.with_replica(_with_training_step(replica, event.data.get("step")))
     if event.kind is Kind.COMMIT:

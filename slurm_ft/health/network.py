@@ -3,50 +3,21 @@
 from __future__ import annotations
 
 import ctypes
-import fcntl
-import os
-import socket
-import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from slurm_ft import gpus
+from slurm_ft.interfaces import GLOO, SOCKET, ipv4_address, match_names
 from slurm_ft.nccl_plugins import network_plugins, requested_plugins
 
-SOCKET = "NCCL_SOCKET_IFNAME"
-GLOO = "GLOO_SOCKET_IFNAME"
 HCA = "NCCL_IB_HCA"
 PLUGIN_SYMBOLS = tuple(f"ncclNetPlugin_v{number}" for number in range(12, 3, -1))
 """A network plugin exports one of these symbols, depending on its version of NCCL's ext-net interface."""
 
 
-SIOCGIFADDR = 0x8915
-"""The ioctl from <linux/sockios.h> that returns an interface's IPv4 address."""
-
-
 def has_rdma(root: Path = Path("/")) -> bool:
     """Returns whether the node has a network that needs locked memory: InfiniBand, RoCE or Slingshot."""
     return any(any((root / "sys/class" / name).glob("*")) for name in ("infiniband", "cxi", "cxi_user"))
-
-
-def match_names(pattern: str, names: Sequence[str]) -> dict[str, list[str]]:
-    """Maps each item of a pattern in NCCL_SOCKET_IFNAME syntax to the names that it matches.
-
-    Items are prefixes, or exact names if the list starts with `=`. A list that starts with `^` is an exclusion and
-    counts as one item. Names may have the form DEVICE:PORT.
-    """
-    exclude, pattern = pattern.startswith("^"), pattern.removeprefix("^")
-    exact, pattern = pattern.startswith("="), pattern.removeprefix("=")
-    items = [item.strip() for item in pattern.split(",") if item.strip()]
-
-    def matches(item: str, name: str) -> bool:
-        prefix, _, number = item.partition(":")
-        device, _, port = name.partition(":")
-        return (device == prefix if exact else device.startswith(prefix)) and (not number or port in ("", number))
-
-    if exclude:
-        return {f"^{pattern}": [name for name in names if not any(matches(item, name) for item in items)]}
-    return {item: [name for name in names if matches(item, name)] for item in items}
 
 
 def interfaces(root: Path = Path("/")) -> dict[str, bool]:
@@ -139,13 +110,4 @@ def _plugin_fault(name: str, load: Callable[[str], object]) -> str:
 def fabric_address(environ: Mapping[str, str], root: Path = Path("/")) -> str:
     """Returns the IPv4 address of the first interface in NCCL_SOCKET_IFNAME that is up, or ''."""
     names = [name for names in match_names(environ.get(SOCKET, ""), list(interfaces(root))).values() for name in names]
-    return next((text for name in names if interfaces(root)[name] and (text := _ipv4(name))), "")
-
-
-def _ipv4(name: str) -> str:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            result = fcntl.ioctl(probe, SIOCGIFADDR, struct.pack("256s", os.fsencode(name)[:15]))
-        except OSError:
-            return ""
-    return socket.inet_ntoa(result[20:24])
+    return next((text for name in names if interfaces(root)[name] and (text := ipv4_address(name))), "")

@@ -44,7 +44,7 @@ class KeeperClient:
         self._socket = connection
 
     @classmethod
-    def connect(cls, path: str | Path, timeout: float = 2.0) -> Self:
+    def connect(cls, path: str | Path, timeout: float = 2.0, reply_timeout: float = REPLY_TIMEOUT) -> Self:
         """Connects, waiting up to `timeout` seconds for a keeper that is still starting.
 
         Raises OSError if no keeper is listening, or if the socket's directory is not private to this user.
@@ -64,7 +64,7 @@ class KeeperClient:
                 connection.close()
                 raise
             else:
-                connection.settimeout(REPLY_TIMEOUT)
+                connection.settimeout(reply_timeout)
                 return cls(connection)
 
     def __enter__(self) -> Self:

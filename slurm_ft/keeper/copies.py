@@ -119,10 +119,18 @@ class Replicator:
     """Exchanges snapshots with other keepers. Failed transfers are logged and do not affect training."""
 
     def __init__(
-        self, store: MemoryStore, registry: KeeperRegistry, host: str, address: str, switch: str, key: bytes
+        self,
+        store: MemoryStore,
+        registry: KeeperRegistry,
+        host: str,
+        address: str,
+        switch: str,
+        key: bytes,
+        stall: float = STALL_TIMEOUT,
     ) -> None:
         """Binds the listening socket. Raises OSError."""
         self._store, self._registry, self._host, self._key = store, registry, host, key
+        self._stall = stall
         self._listener = _Listener(self)
         self._address = KeeperAddress(address, self._listener.socket.getsockname()[1], switch)
         self.unauthenticated = 0
@@ -257,7 +265,7 @@ class Replicator:
         with socket.create_connection((peer.address, peer.port), timeout=CONNECT_TIMEOUT) as stream:
             for level, option, value in KEEPALIVE:
                 stream.setsockopt(level, option, value)
-            connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, STALL_TIMEOUT)
+            connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, self._stall)
             client_handshake(connection, self._key)
             connection.deadline = math.inf
             yield connection
@@ -309,7 +317,7 @@ class Replicator:
 
     def serve(self, stream: socket.socket) -> None:
         """Authenticates another keeper's connection and handles its request."""
-        connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, STALL_TIMEOUT)
+        connection = Connection(stream, time.monotonic() + HANDSHAKE_SECONDS, self._stall)
         with self._lock:
             self.unauthenticated += 1
         try:

@@ -24,7 +24,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
+from slurm_ft.files import read_json
 from slurm_ft.keeper.address import make_private_directory, socket_path
 from slurm_ft.keeper.copies import PURPOSE, Replicator
 from slurm_ft.keeper.neighbors import KeeperRegistry, switch_of
@@ -44,6 +46,7 @@ from slurm_ft.keeper.store import MemoryStore
 from slurm_ft.paths import RunPaths
 from slurm_ft.peer_stream import address_towards, derived_key
 from slurm_ft.slurm import job_signals
+from slurm_ft.state_network import select_network
 from slurm_ft.stdio import ignore_stdio_errors
 
 MAX_CONNECTIONS = 512
@@ -235,9 +238,15 @@ def acquire_lock(directory: Path) -> int | None:
 def start_replicator(paths: RunPaths, store: MemoryStore, host: str) -> Replicator | None:
     """Starts replication to a neighbor. On failure, logs the error and returns None; local storage still works."""
     try:
+        spec = RunSpec.from_json(read_json(paths.spec))
         address = address_towards(paths.endpoint.read_text())
+        if spec.cluster != "local":
+            environ = {**os.environ, **spec.replica.environment}
+            address = select_network(paths, environ, host, "keeper", address, spec.hosts).address or address
         key = derived_key(paths.transport_secret, PURPOSE)
-        replicator = Replicator(store, KeeperRegistry(paths), host, address, switch_of(os.environ), key)
+        replicator = Replicator(
+            store, KeeperRegistry(paths), host, address, switch_of(os.environ), key, spec.policy.transfer_timeout
+        )
     except (OSError, UsageError) as error:
         print(f"slurm-ft keeper: cannot replicate the snapshots of {host}: {error}", file=sys.stderr)
         return None

@@ -18,25 +18,14 @@ from slurm_ft.observe import text
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import Snapshot, explain_all, note_lines
 from slurm_ft.observe.text import exit_meaning
+from slurm_ft.timeout_settings import SETTINGS
 
 TRACEBACK_LINES = 40
 
 TIMES = {
-    "launch_timeout": "time for the agents of a new job step to connect",
-    "agent_timeout": "time without a heartbeat before an agent counts as lost",
-    "reconnect_timeout": "how long an unreachable node keeps its ranks if no spare node can replace it",
-    "outage_timeout": "how long a run that has trained waits for storage, the network or missing nodes",
-    "kill_grace": "time between SIGTERM and SIGKILL for the remaining ranks of a failed replica",
-    "save_within": "time for ranks to save a checkpoint before the run stops",
-    "save_timeout": "time for ranks that make progress to start a requested checkpoint, and to write it",
-    "stop_grace": "time between SIGTERM and SIGKILL when the run stops",
-    "finish_grace": "time for the other replicas to exit after the first one finishes",
-    "head_timeout": "time without a controller heartbeat before the agents elect a new head",
-    "orphan_timeout": "time without a controller before an agent ends its ranks and the job",
-    "hang_after": "time without progress, while its peers advance, before a replica counts as hung; 0 disables",
-    "slow_after": "how long a node must be slower than its peers to be reported as a straggler; 0 disables",
-    "backoff": "delay before the second restart without progress; doubles with each further restart",
-    "backoff_max": "maximum delay before a restart",
+    setting.field: setting.meaning + (f"; 0 is {setting.zero}" if setting.zero else "")
+    for setting in SETTINGS.values()
+    if hasattr(Policy, setting.field)
 }
 
 

@@ -19,8 +19,10 @@ from slurm_ft.observe.text import elapsed, plural
 from slurm_ft.plan.rates import Rates
 from slurm_ft.plan.simulate import Cause, Outcome, Recovery, Setting, Simulation
 
-MAX_REPLICAS = 4096
-"""The largest run for which the controller has been measured."""
+MAX_REPLICAS = 512
+"""The most replicas that the Lighthouse supports. A larger quorum takes about as long as the heartbeat timeout."""
+QUORUM_SECONDS = 2.1e-6
+"""The Lighthouse's CPU time for one quorum, per squared replica count (scripts/bench/scale)."""
 STATE_MEMORY_FRACTION = 0.5
 """The fraction of GPU memory available for the training state. Activations and buffers need the rest."""
 PEAK_MEMORY_FRACTION = 0.85
@@ -137,6 +139,7 @@ def plan(inputs: PlanInputs) -> Plan:
     replicas = (inputs.hosts - spares) // nodes
     bandwidth, state = nodes * inputs.network, inputs.state or 0.0
     syncing = 2 * WEIGHTS_FRACTION * state / bandwidth if replicas > 1 else 0.0
+    syncing += QUORUM_SECONDS * replicas**2 if syncing else 0.0
     sync, why_sync = _sync(inputs, syncing)
     setting = Setting(
         replicas=replicas,
@@ -162,6 +165,7 @@ def plan(inputs: PlanInputs) -> Plan:
         "spares": Choice(str(spares), why_spares),
         "least replicas": Choice(str(minimum), _why_min_replicas(inputs, replicas, minimum)),
         "synchronise": Choice("every step" if sync == 1 else f"every {sync} steps", why_sync),
+        "quorum": _quorum(replicas),
     }
     if inputs.state is not None:
         choices["save"] = Choice(f"every {plural(steps, 'step')}", f"or {format_duration(every)}: {why_save}")
@@ -205,8 +209,15 @@ def _nodes(inputs: PlanInputs) -> tuple[int, str]:
     if max(needed, fewest) < for_peak <= inputs.hosts // 2:  # otherwise the plan warns if it cannot fit
         return for_peak, "the fewest nodes that fit the peak memory below, with room for activations"
     if fewest > needed:
-        return fewest, f"slurm-ft is untested with more than {MAX_REPLICAS} replicas"
+        return fewest, f"torchft's Lighthouse supports up to {MAX_REPLICAS} replicas"
     return max(1, needed), f"the fewest nodes that fit {format_size(inputs.state or 0.0)} in half their GPU memory"
+
+
+def _quorum(replicas: int) -> Choice:
+    why = f"torchft's Lighthouse supports up to {MAX_REPLICAS} replicas"
+    if replicas > MAX_REPLICAS:
+        why += f", and this plan has {replicas}: raise --nodes-per-replica"
+    return Choice(f"{max(QUORUM_SECONDS * replicas**2, 0.01):.2f} s", why)
 
 
 def _sync(inputs: PlanInputs, seconds: float) -> tuple[int, str]:

@@ -61,8 +61,6 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.text_files import read_text_file
 
 HEAD_SCRIPT = "kubernetes_head.sh"
-LAUNCH_TIMEOUT = 900.0
-"""Seconds for a job step's agents to connect. A node may have to pull a large image first."""
 POLL_INTERVAL = 1.0
 GRACE_MARGIN = 30.0
 """Seconds that a terminating pod gets beyond the time to save a checkpoint and stop the ranks."""
@@ -110,7 +108,7 @@ def prepare(
         raise UsageError(
             f"the run folder {folder} is on none of the volumes", f"choose one below {mounts[0]}, as {mounts[0] / run}"
         )
-    policy = replace(spec.policy, launch_timeout=LAUNCH_TIMEOUT, orphan_timeout=2 * LAUNCH_TIMEOUT, requeue=False)
+    policy = replace(spec.policy, requeue=False)
     spec = replace(spec, policy=policy)
     install_dir = folder.parent / ".slurm-ft" / __version__
     script = "\n".join([EXIT_ON_SIGTERM, *setup, files_of("slurm_ft").joinpath("submit", HEAD_SCRIPT).read_text()])

@@ -13,7 +13,7 @@ from types import ModuleType
 from typing import Any
 
 from slurm_ft.train import nccl, progress, survivors, utilization, weights
-from slurm_ft.train.address import own_address, url_host
+from slurm_ft.train.address import state_address, url_host
 from slurm_ft.train.load_tracker import LoadTracker
 from slurm_ft.train.patches import torch as torch_patches
 from slurm_ft.train.patches import torchft as torchft_patches
@@ -76,7 +76,7 @@ def _serve_store(distributed: ModuleType) -> None:
 
 def _apply_patches() -> None:
     def host() -> str:
-        return url_host(own_address(os.environ))
+        return url_host(state_address(os.environ))
 
     def peer_state(*parts: Any) -> Any:
         from slurm_ft.train.titan.state import PeerState

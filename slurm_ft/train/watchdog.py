@@ -74,7 +74,7 @@ class Watchdog:
     def __init__(self, manager: Manager, watched: survivors.WatchedManager) -> None:
         view = ManagerView(manager)
         self._owner, self._watched = weakref.ref(manager), watched
-        self._timeout_seconds = view.timeouts["process_group"]
+        self._timeout_seconds = survivors.default_timeouts().get("collective") or view.timeouts["process_group"]
         self.limit = StallLimit(self._timeout_seconds)
         self._gloo = survivors.is_gloo(view.process_group)
         self._lock = threading.Lock()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import socket
@@ -18,6 +19,8 @@ from slurm_ft.channel import Server, make_keys
 from slurm_ft.core import events
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import UsageError
+from slurm_ft.keeper.neighbors import KeeperRegistry
+from slurm_ft.observe import report
 from slurm_ft.paths import RunPaths
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
@@ -81,6 +84,43 @@ def is_reachable(cluster: DevCluster, host: str) -> bool:
     except OSError:
         return False
     return True
+
+
+def ip(cluster: DevCluster, host: str, command: str) -> str:
+    return subprocess.check_output(["ip", "-n", cluster.network.namespace(host), *command.split()], text=True)
+
+
+@pytest.fixture
+def two_networks(cluster: DevCluster) -> Iterator[tuple[str, ...]]:
+    """Adds a link `hsn0` between node1 and node2. Yields the options for a run on them."""
+    ip(cluster, "node1", f"link add hsn0 type veth peer name hsn0 netns {cluster.network.namespace('node2')}")
+    for number in (1, 2):
+        ip(cluster, f"node{number}", f"address add 198.19.0.{number}/24 dev hsn0")
+        ip(cluster, f"node{number}", "link set hsn0 up")
+    yield "--replicas=2", "--min-replicas=2", "--sbatch-arg=--nodelist=node1,node2"
+    ip(cluster, "node1", "link delete hsn0")
+
+
+def test_state_travels_over_the_fast_network(cluster: DevCluster, two_networks, tmp_path: Path) -> None:
+    program = "python", str(PROGRAMS / "large_state.py")
+    job = Job(cluster, tmp_path, *two_networks, "--keeper=snapshot", "--copies=2", "--", *program)
+    job.finish(0)
+    (link,) = json.loads(ip(cluster, "node2", "-json -stats link show hsn0"))
+    assert link["stats64"]["rx"]["bytes"] > 40e6, "the state and gloo's all-reduce"
+    (transfer,) = report.of_run(RunPaths(job.run)).transfers
+    assert transfer.addresses == {"198.19.0.2"} and transfer.bytes >= 20e6
+    assert KeeperRegistry(RunPaths(job.run)).find("node2").address == "198.19.0.2"
+
+
+def test_fast_network_that_does_not_connect_is_avoided(cluster: DevCluster, two_networks, tmp_path: Path) -> None:
+    ip(cluster, "node1", "route add blackhole 198.19.0.2/32")
+    try:
+        program = "sh", "-c", 'test -z "$SLURM_FT_STATE_ADDRESS$GLOO_SOCKET_IFNAME"'
+        job = Job(cluster, tmp_path, *two_networks, "--env=NCCL_SOCKET_IFNAME=hsn", "--", *program)
+        job.finish(0)
+    finally:
+        ip(cluster, "node1", "route delete blackhole 198.19.0.2/32")
+    assert sum("no other node answers on hsn0" in event.data["text"] for event in job.events(Kind.NOTE)) == 1
 
 
 def test_node_has_its_own_address_and_can_be_cut_healed_and_slowed(cluster: DevCluster) -> None:

@@ -136,6 +136,7 @@ def test_scale_with_a_few_simulated_replicas(tmp_path: Path) -> None:
     (results,) = json.loads((tmp_path / "found.json").read_text())
     assert (results["replicas"], results["lost"]) == (3, 0)
     assert 0 < results["median"] <= results["worst"]
+    assert results["quorum_mb"] > 0 and results["logged"] == 0
 
 
 def test_long_run_simulates_several_hours(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import torch
 
 from slurm_ft import env, native
 from slurm_ft.errors import UsageError
-from slurm_ft.keeper.client import KeeperClient
+from slurm_ft.keeper.client import REPLY_TIMEOUT, KeeperClient
 from slurm_ft.keeper.protocol import KeeperRefused
 from slurm_ft.train.kept import selection
 from slurm_ft.train.kept.layout import digest
@@ -27,6 +27,7 @@ from slurm_ft.train.patches.torchft import before_heal
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.progress import report_phase
 from slurm_ft.train.shards import Stateful, wait_for_gpu
+from slurm_ft.train.survivors import default_timeouts
 
 logger = logging.getLogger(__name__)
 
@@ -144,7 +145,7 @@ class Kept:
     def _connect(self, modes: frozenset[str], schedule: SnapshotSchedule) -> None:
         path = self._environ[env.KEEPER]
         try:
-            self._client = KeeperClient.connect(path)
+            self._client = KeeperClient.connect(path, reply_timeout=default_timeouts().get("keeper", REPLY_TIMEOUT))
         except OSError as error:
             self._disable(f"cannot connect to the keeper at {path}: {error.strerror or error}")
             return

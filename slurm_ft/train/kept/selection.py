@@ -7,10 +7,12 @@ from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import NamedTuple
 
+from slurm_ft.keeper.client import REPLY_TIMEOUT
+from slurm_ft.train.survivors import default_timeouts
+
 LIVE, SNAPSHOT, NONE = "live", "snapshot", "none"
 NEIGHBOR = "neighbour"
 """The source that is reported for a snapshot from another node. Stored events use this spelling."""
-EXCHANGE_TIMEOUT = timedelta(seconds=120)
 
 
 class Candidate(NamedTuple):
@@ -52,7 +54,8 @@ def exchange(candidates: Sequence[Candidate], environ: Mapping[str, str], name: 
         return [list(candidates)]
     from torch.distributed import TCPStore
 
-    store = TCPStore(environ["MASTER_ADDR"], int(environ["MASTER_PORT"]), is_master=False, timeout=EXCHANGE_TIMEOUT)
+    timeout = timedelta(seconds=default_timeouts(environ).get("keeper", REPLY_TIMEOUT))  # a rank may be fetching a copy
+    store = TCPStore(environ["MASTER_ADDR"], int(environ["MASTER_PORT"]), is_master=False, timeout=timeout)
     keys = [f"slurm_ft/kept/{name}/{number}" for number in range(ranks)]
     store.set(keys[rank], json.dumps(candidates))
     return [[Candidate(*candidate) for candidate in json.loads(store.get(key))] for key in keys]

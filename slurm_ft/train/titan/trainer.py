@@ -38,6 +38,7 @@ from slurm_ft.train.patches.torch import accept_microbatches
 from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
 from slurm_ft.train.patches.torchtitan import wrap_metrics_log
 from slurm_ft.train.progress import report, report_phase, report_retry
+from slurm_ft.train.survivors import default_timeouts
 from slurm_ft.train.titan.completion import is_finished
 from slurm_ft.train.titan.data import ReplicaLoader
 from slurm_ft.train.titan.ft_manager import FTManager
@@ -53,7 +54,7 @@ logger = logging.getLogger(__name__)
 POLL_SECONDS = 0.05
 SYNC_RETRY_DELAY = 1.0
 """Seconds that LocalSGD waits before it repeats a sync step whose retries have all failed."""
-STORAGE_TIMEOUT = timedelta(hours=2)
+STORAGE_TIMEOUT = 2 * timedelta(seconds=max(default_timeouts().get("save", 0.0), 3600.0))
 """How long the ranks of a replica wait for the slowest one to read or write a checkpoint."""
 
 patch_streaming_state()

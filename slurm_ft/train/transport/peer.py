@@ -101,7 +101,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         if not env.STATE_TRANSPORTS.fullmatch(self._backend):
             raise UsageError(f"unknown state transport `{self._backend}`", env.STATE_TRANSPORT_HINT)
         self._key = transport_key(os.environ) if key is None else key
-        host = host or socket.gethostname()
+        host = host or os.environ.get(env.STATE_ADDRESS) or socket.gethostname()
         self._node, self._host = host, url_host(host)
         if stall is STALL_SECONDS:
             stall = survivors.default_timeouts().get("transfer", stall)

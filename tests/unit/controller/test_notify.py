@@ -19,7 +19,7 @@ from slurm_ft.controller.history import History
 from slurm_ft.controller.job_comment import JobComment, summary
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.progress import RunProgress
-from slurm_ft.core.spec import ReplicaSpec, RunSpec
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RunState, State
 from slurm_ft.core.transitions import fold
 from slurm_ft.launch.base import Allocation
@@ -33,10 +33,12 @@ STARTED = {"session": "s", "job_id": "7", "replicas": [["a"], ["b"]], "spares": 
 SPECIAL_CHARACTERS = 'a "quoted" \\ word\n\x1b[31m'
 
 
-def make_controller(tmp_path: Path, command: str) -> Controller:
+def make_controller(tmp_path: Path, command: str, timeout: float = 30.0) -> Controller:
     paths = RunPaths(tmp_path / "run")
     paths.create()
-    spec = RunSpec("titan", ReplicaSpec(("true",)), 2, cluster="local", on_event=command)
+    spec = RunSpec(
+        "titan", ReplicaSpec(("true",)), 2, cluster="local", on_event=command, policy=Policy(on_event_timeout=timeout)
+    )
     controller = Controller(paths, spec, LocalLauncher(), object(), "s")  # type: ignore[arg-type]
     controller.supervisor.record(Kind.RUN_STARTED, **STARTED)
     return controller
@@ -83,14 +85,11 @@ def test_command_receives_only_important_events_in_order(tmp_path: Path) -> None
     assert set((tmp_path / "runs").read_text().splitlines()) == {str(tmp_path / "run")}
 
 
-def test_hung_command_is_killed_with_its_children(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(notify, "COMMAND_TIMEOUT", 0.5)
+def test_hung_command_is_killed_with_its_children(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     pids = tmp_path / "pids"
 
     async def scenario() -> None:
-        controller = make_controller(tmp_path, f"sleep 1000 & echo $$ $! > {pids}.new; mv {pids}.new {pids}; wait")
+        controller = make_controller(tmp_path, f"sleep 1000 & echo $$ $! > {pids}.new; mv {pids}.new {pids}; wait", 0.5)
         controller.supervisor.record(Kind.HOST_REPLACED, 0, bad="a", spare="c")
         await until(pids.exists)  # the loop keeps running meanwhile
         await controller.notifier.end()

@@ -23,7 +23,7 @@ STOP = 1000
 class StoppingRun:
     """Replica 0 is still joining. Replica 1 has trained with steps of `step` seconds when the stop is requested."""
 
-    def __init__(self, step=15, code=143, limit=None, index=None, **policy):
+    def __init__(self, step=15, code=143, limit=None, index=None, asked="able", **policy):
         history = History().launch(0, 0).ranks(1, 0).launch(0, 1).ranks(1, 1)
         self.events = history.joins(2, 1).commit(3, 1, 1).progressed(3, 1).sorted()
         self.t, self.step, self.policy, self.progress = 0, step, Policy(**policy), RunProgress()
@@ -40,7 +40,7 @@ class StoppingRun:
         supervisor.record(Kind.SAVE_REQUESTED, **request | {"id": "s"})
         supervisor.record(Kind.STOP_REQUESTED, why="stop", code=code, within=self.policy.save_within)
         for replica in range(2):
-            self.report(Kind.SAVE_ASKED, replica, index=0, able=[0])
+            self.report(Kind.SAVE_ASKED, replica, index=0, **{asked: [0]})
 
     def report(self, kind, replica=1, **data):
         self.supervisor.record(kind, replica, id="s", attempt=1, **data)
@@ -103,3 +103,10 @@ def test_estimate_follows_the_step_time_and_earlier_writes():
 
 def test_minimum_quorum_does_not_wait_for_a_joining_replica():
     assert StoppingRun(min_replicas=2).actions() == [LowerQuorum()]
+
+
+def test_program_that_got_the_save_signal_is_awaited_while_its_steps_pause():
+    assert StoppingRun(5, asked="signalled").wait(600, training=True) == 60
+    run = StoppingRun(5, asked="signalled")
+    assert run.wait(600) is None
+    assert run.wait(600, training=True) <= 660

@@ -6,7 +6,16 @@ from dataclasses import replace
 
 import pytest
 
-from slurm_ft.core.hangs import FACTOR, GRACE_FACTOR, HangDetector, StepTimes, hang_timeout, hanging, stuck_at_start
+from slurm_ft.core.hangs import (
+    FACTOR,
+    GRACE_FACTOR,
+    HangDetector,
+    StepTimes,
+    hang_timeout,
+    hanging,
+    startup_limit,
+    stuck_at_start,
+)
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import Replica, RunState, State
 
@@ -133,7 +142,7 @@ def test_restarting_replica_is_not_checked() -> None:
 def test_hang_during_startup(
     started: float, joined: tuple[int, ...], peers_train: bool, hang_after: float, stuck: bool
 ) -> None:
-    result = stuck_at_start({3: started}, joined, peers_train, 1000.0, hang_after)
+    result = stuck_at_start({3: started}, joined, peers_train, 1000.0, startup_limit(hang_after))
     assert result == ({3: 1000.0 - started} if stuck else {})
 
 

@@ -11,7 +11,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO
 
@@ -174,6 +174,13 @@ def show(logs: list[Log], out: BinaryIO, lines: int | None = None) -> None:
     out.flush()
 
 
+def _resolved(log: Log) -> Log:
+    try:
+        return replace(log, path=log.path.parent / log.path.readlink())
+    except OSError:  # not a link
+        return log
+
+
 def follow(
     paths: RunPaths,
     target: LogTarget,
@@ -195,14 +202,18 @@ def follow(
     first = True
     while True:
         last = until()
-        chosen = choose(available(paths), target)
+        # A wrapper script's log is linked under another rank number once its launcher starts.
+        chosen = [_resolved(log) for log in choose(available(paths), target)]
         for log in chosen:
             if log.path not in readers:
                 readers[log.path] = LogReader(log, lines if first else None)
                 notify(f"following replica {log.replica} rank {log.rank}, attempt {log.attempt}")
-        current = {log.path for log in chosen}
+            readers[log.path].log = log
+        current, attempts = {log.path for log in chosen}, {log.path.parent for log in chosen}
         for reader in list(readers.values()):
-            superseded = reader.log.path not in current  # by a newer attempt
+            superseded = reader.log.path.parent not in attempts
+            if not superseded and reader.log.path not in current:
+                continue
             for line in reader.poll(last or superseded):
                 out.write((reader.log.label if labeled else b"") + line)
             if superseded:

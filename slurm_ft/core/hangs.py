@@ -162,6 +162,7 @@ class HangDetector:
         self._step_times: dict[int, StepTimes] = {}
         self._exited: dict[int, tuple[int, float]] = {}  # (ranks that exited with code 0, time of the last exit)
         self._waits: dict[int, dict[int, int]] = {}  # ranks waiting for a quorum, by replica and node
+        self._waited_at: dict[int, float] = {}
         self._enough = True  # enough replicas for a quorum are running or starting
 
     def started(self, replica: int) -> None:
@@ -224,9 +225,18 @@ class HangDetector:
         if started and state.collective and state.first_done is None:
             peers_train = any(r.state is State.TRAINING for r in state.replicas)
             limit = self._startup_timeout or startup_limit(self._hang_after, state.longest_startup)
-            stuck = stuck_at_start(started, progress.members, peers_train, wall, limit)
+            joined = [r for r in started if r in progress.members and self._catches_up(state.replicas[r], now, wall)]
+            stuck = stuck_at_start(started, joined, peers_train, wall, limit)
             for number, seconds in stuck.items():
                 yield number, seconds, f"hang: training did not start within {seconds:.0f} s"
+
+    def _catches_up(self, replica: Replica, now: float, wall: float) -> bool:
+        """Returns whether a replica without a commit may still be compiling, or is waiting for its peers."""
+        if self._all_ranks_wait(replica):
+            self._waited_at[replica.id] = now
+        times = self._step_times.get(replica.id)
+        active_at = max(self._waited_at.get(replica.id, -math.inf), times.moved_at if times else -math.inf)
+        return min(wall - replica.since, now - active_at) <= GRACE_FACTOR * self._hang_after
 
     def _find_stalled(self, state: RunState, now: float) -> dict[int, float]:
         """Returns the replicas that hang during training, each with the seconds since its last progress."""

@@ -38,6 +38,7 @@ from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, i
 from slurm_ft.train.progress import report_phase, report_vote_error
 from slurm_ft.train.reductions import Reductions
 from slurm_ft.train.saver import STEPS_AHEAD, local_saver
+from slurm_ft.train.single_donor import SingleDonorClient
 from slurm_ft.train.transport import PeerTransport
 from slurm_ft.train.transport.skeleton import deserialize
 from slurm_ft.train.watchdog import NO_TIMEOUT, Watchdog
@@ -147,6 +148,8 @@ class Manager(ManagerBase):
     _watchdog: Watchdog | None = None
     _server = DeferredServer()
     _weight: float | None = None
+    _fatal: RuntimeError | None = None
+    _outdated_weights = False
 
     required_members: frozenset[str] = frozenset()
     computes_before_quorum = warming_up = catching_up = False
@@ -216,6 +219,9 @@ class Manager(ManagerBase):
         if self.interval is not None:
             self.contributes = False
             self.interval.reset_weights()
+            self._outdated_weights = self.interval.averages_weights and getattr(
+                self._view.transport, "has_local_state", False
+            )
         report_phase("healed", source="peer", step=self.current_step(), donor=self._donor)
 
     @property
@@ -285,6 +291,9 @@ class Manager(ManagerBase):
 
     def train_in_intervals(self, interval: Interval) -> None:
         """Called by the DiLoCo or LocalSGD that uses this Manager."""
+        view = self._view
+        if self.interval is None and view.ranks_per_replica > 1:
+            view.client.inner = SingleDonorClient(view.client.inner, view.store, view.rank)
         self.interval, self.computes_before_quorum = interval, True
         if self._directory is not None:
             transport = self._directory.transport
@@ -399,6 +408,7 @@ class Manager(ManagerBase):
         """Starts an all-reduce across replicas and returns its Work. Takes the arguments of
         `torchft.Manager.allreduce`."""
         self._timer.pause()  # from here on, this rank waits for slower peers
+        self._check_state()
         if self.interval is not None and len(args) == 1 and "reduce_op" not in kwargs:
             self._weigh(args[0].detach())
         return super().allreduce(*args, **kwargs)
@@ -409,6 +419,14 @@ class Manager(ManagerBase):
             count = torch.tensor([float(self.contributes)], device=tensor.device)
             super().allreduce(count, reduce_op=torch.distributed.ReduceOp.SUM).wait()
             contributors = count.item()
+            if (
+                not contributors
+                and self._outdated_weights
+                and not (self.errored() or self._view.process_group.errored())
+            ):
+                self._give_up(
+                    TornStateError("this rank has only an old snapshot of the weights, and its donors are lost")
+                )
             self._weight = self.contributes * self.num_participants() / contributors if contributors >= 1 else 1.0
         if not self._weight:
             tensor.zero_()
@@ -433,13 +451,9 @@ class Manager(ManagerBase):
             self.warming_up = False
             self.syncs += 1
             return False
-        if self._view.quorum_future is not None:
-            self.wait_quorum()
-        transport = self._view.transport
-        requested = getattr(transport, "asked_while_torn", False)
-        if getattr(transport, "torn", False) and (requested or self.errored() is None):
-            raise TornStateError("a transfer has partly overwritten this rank's state, and no peer can heal it")
-        self._check_step()
+        self._check_state()
+        if self._fatal is not None:
+            raise self._fatal
         # The failure that __init__ reported does not count against max_retries.
         self._view.commit_failures -= self._synthetic_failures
         self._synthetic_failures = 0
@@ -453,7 +467,7 @@ class Manager(ManagerBase):
 
     def _after_vote(self) -> None:
         if self.committed:
-            self.contributes, self.catching_up = True, False
+            self.contributes, self.catching_up, self._outdated_weights = True, False, False
         if self._watchdog is not None:
             self._watchdog.on_vote(self.committed)
         if self._provider is not None:
@@ -483,6 +497,25 @@ class Manager(ManagerBase):
             with contextlib.suppress(RuntimeError, AttributeError, TypeError):
                 work = self._timer.next()
                 utilization.meter.on_vote(work if typical else None)
+
+    def _check_state(self) -> None:
+        """Keeps a rank without a valid state out of the all-reduces, since its peers would commit the result."""
+        if self._view.quorum_future is not None:
+            self.wait_quorum()
+        transport = self._view.transport
+        if getattr(transport, "torn", False) and (transport.asked_while_torn or self.errored() is None):
+            self._give_up(
+                TornStateError("a transfer has partly overwritten this rank's state, and no peer can heal it")
+            )
+        try:
+            self._check_step()
+        except RuntimeError as error:
+            self._give_up(error)
+
+    def _give_up(self, error: RuntimeError) -> None:
+        """Fails the sync step for all its members, and makes the vote raise `error`, so that this rank restarts."""
+        self._fatal = self._fatal or error
+        self.report_error(error)
 
     def _check_step(self) -> None:
         """Raises if this rank missed its replica's heal, and blocks a commit that would restart training from step 0.

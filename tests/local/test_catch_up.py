@@ -68,3 +68,12 @@ def test_transfer_may_outlast_the_process_group_timeout(run):
     trace = stop_after_the_heal(run)
     # Only the warm-up step does not commit.
     assert [(row["replica"], row["sync_step"]) for row in trace[before:] if row["kind"] == "failed"] == [(1, 0)]
+
+
+def test_all_ranks_heal_from_one_donor_without_a_prefetch(run):
+    run.environment["MIN_OVERLAP"] = "inf"
+    for phase in ("compile", "transfer"):
+        (run.folder / phase).touch()
+    start_and_kill(run, "diloco", 3, 2)
+    stop_after_the_heal(run)
+    assert len({row["moments"] for row in rows(run, attempt=2, healed=True)}) == 1

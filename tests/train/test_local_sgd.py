@@ -287,3 +287,14 @@ def test_restarted_replicas_do_not_start_over_while_a_peer_is_alive(
     manager = bare(max_step, max_step, ["a"], _logger=logger, report_error=errors.append)
     manager._check_step()
     assert bool(errors) is waits
+
+
+def test_rank_that_missed_the_heal_fails_before_its_all_reduce(monkeypatch):
+    calls = []
+    monkeypatch.setattr(ft.ManagerBase, "allreduce", lambda *_: calls.append("all-reduce"))
+    timer = SimpleNamespace(pause=lambda: None)
+    manager = bare(0, 3, ["a"], _timer=timer, _checkpoint_transport=None, report_error=lambda _: calls.append("abort"))
+    manager.allreduce(torch.ones(1))
+    assert calls == ["abort", "all-reduce"]
+    with pytest.raises(RuntimeError, match="its replica was healed to 3"):
+        manager.should_commit()

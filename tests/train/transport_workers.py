@@ -493,12 +493,14 @@ def a_manager_commits_nothing_on_a_torn_state(folder: str) -> None:
     manager.syncs, manager.heals, manager._errored, manager._min_replica_size = 0, 0, None, 1
     manager._client, manager._quorum_future, manager._may_heal = mock.Mock(quorum=None), None, False
     manager._commit_failures = manager._synthetic_failures = 0
+    manager.report_error = mock.Mock()
     manager._checkpoint_transport = mock.Mock(torn=True, asked_while_torn=False)
     with (
         mock.patch.object(torchft.Manager, "should_commit", return_value=True),
         expect(RuntimeError, "partly overwritten"),
     ):
         manager.should_commit()
+    manager._fatal = None
     manager._errored = object()  # healing was tried and failed: vote no, and try again at the next quorum
     with mock.patch.object(torchft.Manager, "should_commit", return_value=False):
         assert manager.should_commit() is False

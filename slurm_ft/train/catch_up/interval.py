@@ -27,6 +27,15 @@ class Interval:
         """Training steps until the next quorum request, including the current one."""
         return self.sync.interval - self.sync.delay - self.sync.local_step
 
+    @property
+    def averages_weights(self) -> bool:
+        """Whether this is LocalSGD, which has no shared weights."""
+        return not self._parts
+
+    @property
+    def shared_bytes(self) -> int:
+        return sum(tensor.nbytes for part in self._parts for tensor in part.original_parameters.values())
+
     def snapshot_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that a snapshot covers. DiLoCo's weights are not among them: see `reset_weights`."""
         inner = self.sync.inner_optimizer
@@ -37,7 +46,7 @@ class Interval:
             for key, value in optimizer.state.get(parameter, {}).items()
             if isinstance(value, torch.Tensor)
         }
-        if not self._parts:
+        if self.averages_weights:
             tensors |= {f"model.{name}": local_shard(value) for name, value in self.sync.model.named_parameters()}
         return tensors
 

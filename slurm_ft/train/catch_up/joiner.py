@@ -87,14 +87,20 @@ class Joiner:
     def _is_behind(self, peer: PeerStatus) -> bool:
         return bool(peer.step > self._owner.current_step())
 
-    @property
     def _can_prefetch(self) -> bool:
-        return self._view.transport is self._transport
+        """The ranks of a donor make their offers independently, so reading the state must not be a collective."""
+        if self._view.transport is not self._transport or self._view.ranks_per_replica == 1:
+            return self._view.transport is self._transport
+        from torch.distributed.tensor.debug import CommDebugMode
+
+        with CommDebugMode() as collectives:
+            self._view.full_state_dict()
+        return self._on_all_ranks(not collectives.get_total_counts())
 
     def before_first_quorum(self) -> None:
         """For per-step training: starts to fetch the state, so that it arrives during the peers' next pass."""
         peer = self.leading_peer()
-        if peer is None or not self._is_behind(peer) or self.peer_interval < MIN_OVERLAP or not self._can_prefetch:
+        if peer is None or not self._is_behind(peer) or self.peer_interval < MIN_OVERLAP or not self._can_prefetch():
             return
         prefetch = self._start_prefetch()
         if self._owner.computes_before_quorum:  # an earlier request would get the quorum of the pass that is under way
@@ -112,7 +118,7 @@ class Joiner:
             interval.sync.local_step += lag
         if interval.steps_left > 1 or self.peer_interval < MIN_OVERLAP:
             return
-        if self._is_behind(peer) and self._can_prefetch and self._fetch_local_state(interval):
+        if self._is_behind(peer) and self._can_prefetch() and self._fetch_local_state(interval):
             self._transport.has_local_state = True
             self._owner.receive_in_place()
             prefetch, first = self._start_prefetch(), max((donor.step for donor in self._poll()), default=0)
@@ -148,11 +154,11 @@ class Joiner:
 
     def on_quorum(self, heal: bool) -> None:
         """Arranges for the prefetch to end before the heal. It continues while the process group is configured."""
-        prefetch, self._prefetch = self._prefetch, None
-        if prefetch and heal:
-            self._transport.before_receive = prefetch.finish
-        elif prefetch:
-            prefetch.finish(cancel=True)
+        if self._prefetch and heal:
+            self._transport.before_receive = self._prefetch.finish
+        elif self._prefetch:
+            self._prefetch.finish(cancel=True)
+            self._prefetch = self._transport.before_receive = None
 
     def _fetch_local_state(self, interval: Interval) -> bool:
         """Loads one peer's snapshot of one training step into all ranks. Returns whether that succeeded."""
@@ -189,6 +195,8 @@ class Joiner:
         except (TransportError, TimeoutError) as error:
             logger.warning("cannot fetch the snapshot of replica %d: %s", replica, error)
             return False
+        finally:
+            self._transport.forget_chunks()
         if {name: value.shape for name, value in received.items()} != {name: own[name].shape for name in own}:
             return False  # some parameters had no gradient in the first step, and have no optimizer state yet
         for name, tensor in own.items():

@@ -8,6 +8,7 @@ import os
 import time
 import weakref
 from collections import deque
+from collections.abc import Callable
 from math import inf
 from statistics import median_low
 from typing import TYPE_CHECKING, Any, cast
@@ -16,7 +17,6 @@ from slurm_ft.oom import available_memory
 from slurm_ft.train import survivors
 from slurm_ft.train.catch_up.directory import Directory, PeerStatus
 from slurm_ft.train.patches.torchft_internals import ManagerView
-from slurm_ft.train.shards import wait_for_gpu
 from slurm_ft.train.transport.skeleton import serialize
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 STATE = "state"
 """The name of the offer that joining peers prefetch."""
-SNAPSHOT_MEMORY = 0.5
+SNAPSHOT_MEMORY = 0.7
 """The share of a node's available memory that the snapshots of its ranks may take."""
 
 
@@ -102,7 +102,7 @@ class Provider:
         self._step_times.append(now - self._stepped_at)
         self._stepped_at, self.started = now, True
         for training_steps, asked_at in list(self._requested.items()):
-            if not self._is_wanted(asked_at):
+            if not self._is_wanted(snapshot_name(training_steps), asked_at):
                 self._transport.withdraw(snapshot_name(training_steps))
                 self._snapshots.pop(str(training_steps), None)
                 del self._requested[training_steps]
@@ -110,27 +110,38 @@ class Provider:
             self._snapshots[str(upcoming)] = self._take_snapshot(upcoming)
         self._training_steps = upcoming
 
-    def _is_wanted(self, asked_at: float) -> bool:
-        return time.monotonic() - max(asked_at, self._transport.offer_read_at) < self._transport.stall
+    def _is_wanted(self, offer: str, asked_at: float) -> bool:
+        return time.monotonic() - max(asked_at, self._transport.offer_read_at(offer)) < self._transport.stall
 
     def _take_snapshot(self, training_steps: int) -> bool:
         assert self._owner.interval is not None
         tensors = self._owner.interval.snapshot_tensors()
-        needed = sum(tensor.nbytes for tensor in tensors.values()) * int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
+        # Other joiners may have asked too. torchft also clones the shared weights for the offer and for the heal.
+        needed = len(self._requested) * sum(tensor.nbytes for tensor in tensors.values())
+        needed = (needed + 2 * self._owner.interval.shared_bytes) * int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
         if needed > SNAPSHOT_MEMORY * self._memory:
             logger.warning("no snapshot for a joining peer: it needs %.1f GB of host memory", needed / 1e9)
             return False
-        copies = {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}
-        self._transport.offer(snapshot_name(training_steps), 0, copies)
+        return self._try_offer(
+            snapshot_name(training_steps),
+            0,
+            lambda: {name: value.to("cpu", copy=True) for name, value in tensors.items()},
+        )
+
+    def _try_offer(self, name: str, step: int, state: Callable[[], Any]) -> bool:
+        try:
+            self._transport.offer(name, step, state())
+        except Exception as error:  # such as running out of memory; helping a peer must not end a healthy rank
+            logger.warning("cannot offer the %s to a joining peer: %s", name, error)
+            return False
         return True
 
     def offer(self) -> None:
         """Serves the state in place until the next vote, if a peer wants it."""
         if self._offered is None and self._wanted_at > -inf and not self._owner.catching_up:
-            if self._is_wanted(self._wanted_at):
-                wait_for_gpu()  # DiLoCo clones its shared weights on the host, which the GPU may still be writing
-                self._transport.offer(STATE, self._owner.current_step(), ManagerView(self._owner).full_state_dict())
-                self._offered = self._owner.current_step()
+            step, state = self._owner.current_step(), ManagerView(self._owner).full_state_dict
+            if self._is_wanted(STATE, self._wanted_at) and self._try_offer(STATE, step, state):
+                self._offered = step
             else:
                 self._wanted_at = -inf
 

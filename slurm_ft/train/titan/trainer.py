@@ -542,7 +542,12 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
     def _after_commit(self, data_ended: bool) -> None:
         if not self._warm:  # compilation is over
             self._warm = True
-            dist_utils.set_pg_timeouts(timedelta(seconds=self.config.comm.train_timeout_seconds), self.parallel_dims)
+            timeout = timedelta(seconds=self.config.comm.train_timeout_seconds)
+            if self.sync is None and self.replicas > 1:
+                # These collectives queue behind those between replicas, so one hung peer would end all healthy ranks.
+                timeout = max(timeout, STORAGE_TIMEOUT)
+                logger.info("comm.train_timeout_seconds is raised to %d; --hang-after applies", timeout.total_seconds())
+            dist_utils.set_pg_timeouts(timeout, self.parallel_dims)
         self._data_ended = data_ended
         if self.should_continue_training():
             self._storage.save_if_due(self._last_interval)

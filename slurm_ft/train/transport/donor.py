@@ -77,7 +77,7 @@ class Donor:
         self._served: ServedState | None = None
         self._offers: dict[str, ServedState] = {}
         self._readers: dict[wire.Connection, str] = {}  # the offer that each one reads, or "" for `_served`
-        self._offer_read_at = -inf
+        self._read_at: dict[str, float] = {}
         self.on_query: Callable[[dict[str, Any]], dict[str, Any]] = lambda _: {}
         self._unauthenticated = 0
         self._closed = False
@@ -124,11 +124,10 @@ class Donor:
         if served is not None:
             served.close()
 
-    @property
-    def offer_read_at(self) -> float:
-        """When a peer last read an offer (time.monotonic())."""
+    def offer_read_at(self, name: str) -> float:
+        """Returns when a peer last read the offer `name` (time.monotonic())."""
         with self._changed:
-            return time.monotonic() if any(self._readers.values()) else self._offer_read_at
+            return time.monotonic() if self._readers_of(name) else self._read_at.get(name, -inf)
 
     def close(self) -> None:
         self._closed = True
@@ -198,8 +197,7 @@ class Donor:
             self._send_chunks(connection, served)
         finally:
             with self._changed:
-                if self._readers.pop(connection):
-                    self._offer_read_at = time.monotonic()
+                self._read_at[self._readers.pop(connection)] = time.monotonic()
                 self._changed.notify_all()
 
     def _wait_for_state(self, connection: wire.Connection, offer: str, step: int, seconds: float) -> ServedState | str:

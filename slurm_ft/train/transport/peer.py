@@ -174,7 +174,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         own = self.into() if self.into is not None else None
         request = {"step": step, "shared": self.has_local_state}
         state: T = self._fetch([metadata], request, timeout.total_seconds(), own)
-        self.torn, self._partial = False, None
+        self.torn, self.asked_while_torn, self._partial = False, False, None
         self._report(time.monotonic() - began)
         return state
 
@@ -222,14 +222,17 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         """Stops serving the offer `name`, and disconnects the peers that read it."""
         self._donor.withdraw(name)
 
-    @property
-    def offer_read_at(self) -> float:
-        """When a peer last read one of this rank's offers (time.monotonic())."""
-        return self._donor.offer_read_at
+    def offer_read_at(self, name: str) -> float:
+        """Returns when a peer last read the offer `name` (time.monotonic())."""
+        return self._donor.offer_read_at(name)
 
     def prefetch(self, donors: Sequence[str], name: str, step: int, own: Any) -> Any:
         """Fetches and returns an offer, into the tensors of `own`. The next transfer keeps the chunks that match."""
         return self._fetch(donors, {"step": step, "offer": name}, QUERY_SECONDS, own)
+
+    def forget_chunks(self) -> None:
+        """Keeps the next transfer from reusing the memory of the last one, which was of another state."""
+        self._partial = None
 
     def answer_queries(self, handler: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
         """Sets the function that responds to a peer's `query`. It runs in another thread."""

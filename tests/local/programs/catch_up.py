@@ -22,7 +22,7 @@ from slurm_ft.train.transport import Fetch, PeerTransport
 MODE, FOLDER = sys.argv[1], Path(os.environ["RUN_TEST"])
 REPLICA, ATTEMPT, RANK = (int(os.environ[name]) for name in ("SLURM_FT_REPLICA", "SLURM_FT_ATTEMPT", "RANK"))
 GROUP_TIMEOUT = 6
-joiner.MIN_OVERLAP = 0.0
+joiner.MIN_OVERLAP = float(os.environ.get("MIN_OVERLAP", 0))
 
 
 def trace(kind, **fields):

@@ -266,3 +266,11 @@ def test_rank_that_outlives_the_others_times_out() -> None:
 def test_replica_that_waits_for_the_next_quorum_does_not_hang() -> None:
     times = {0: step_times(*STEADY), 1: step_times(*STEADY, *range(11, 50))}
     assert hanging(times, frozenset({0, 1}), NOBODY, False, 50.0, hang_after=30.0, waiting=frozenset({0})) == {}
+
+
+@pytest.mark.parametrize(("seconds", "waits", "hung"), [(2000, False, []), (4000, False, [1]), (4000, True, [])])
+def test_joining_replica_hangs_unless_it_waits_for_its_peers(seconds, waits, hung):
+    state, progress, detector = run(State.TRAINING, State.RUNNING), RunProgress(), HangDetector(300, 1)
+    progress.of(1).member = "replica_1"
+    detector.waits(1, 0, 8 * waits)
+    assert [number for number, *_ in detector.find(replace(state, collective=True), progress, seconds, seconds)] == hung

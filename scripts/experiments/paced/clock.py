@@ -16,13 +16,13 @@ SPREAD = 0.1
 
 
 class Clock:
-    """Stretches each pass to the step time, and the first one by the compilation time."""
+    """Stretches each pass to the step time, and the first one by the compilation time less `startup` seconds."""
 
-    def __init__(self) -> None:
+    def __init__(self, startup: float = 0.0) -> None:
         self.settings = json.loads(os.environ["REHEARSAL"])
         self._identity = {"replica": int(os.environ["REPLICA_GROUP_ID"]), "pid": os.getpid()}
         self._random = random.Random(f"{self._identity['replica']}.{os.environ['SLURM_FT_ATTEMPT']}")
-        self._compilation = self.settings["compilation"]
+        self._compilation = max(self.settings["compilation"] - startup, 0.0)
         self._work, self._steps = 0.0, 0
         self.trace("start", node=os.environ["SLURM_FT_HOST"])
 

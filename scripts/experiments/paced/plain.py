@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from datetime import timedelta
 from typing import Any
 
@@ -11,12 +12,13 @@ from paced.clock import Clock
 
 
 def main() -> None:
+    began = time.monotonic()
     import torch
     import torchft
     from torchft.local_sgd import DiLoCo
 
     assert torchft.Manager.__module__ == "torchft.manager"
-    clock = Clock()
+    clock = Clock(startup=time.monotonic() - began)  # `titan` has its imports preloaded
     settings = clock.settings
     replica, heals = int(os.environ["REPLICA_GROUP_ID"]), [0]
     torch.manual_seed(0)

@@ -13,7 +13,8 @@ from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.waiting import wait_until
 
 OPTIONS = ("--replicas=2", "--min-replicas=2", "--gpus-per-node=2", "--keeper=both", "--time=30", "--run-dir=run")
-TINY = ("--config=llama3_8b_tiny", "--sync-steps=2", "--seq-len=8", "--metrics.log_freq=1")
+# The space makes `submit` skip its check of the config, which would import torchtitan once more.
+TINY = ("--config=llama3_8b_tiny", "--sync-steps=2", "--seq-len=8", "--metrics.log_freq=1", "--dump_folder=a b")
 
 
 @pytest.mark.slow

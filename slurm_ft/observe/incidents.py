@@ -33,6 +33,8 @@ STAGES = ("detected", *FAILOVER_STAGES, "relaunched", "imported", "joined", "hea
 """The stages of a recovery, in order. In a failover, `head` and `controller` are when the new processes started, and
 `adopted` is when all agents reconnected. Programs without torchft have `progressed` instead of `committed`."""
 
+COMM_ABORT = "comm-abort"
+"""An injected fault that is an incident by itself, because torchft recovers from it without a restart."""
 INJECTION_WINDOW = 600.0
 """The first failure within this many seconds of an injected fault is attributed to that fault."""
 
@@ -213,11 +215,15 @@ class IncidentTracker:
         if event.replica is None or not 0 <= event.replica < len(before.replicas):
             return
         incident = self._open.get(event.replica)
-        if incident is not None:
+        if incident is not None and incident.cause != COMM_ABORT:
             _correct_cause(incident, event, after)
             self._advance(incident, event, t, commit)
         if event.kind is Kind.INJECTED and not event.data.get("error"):
             self._injected_at[event.replica] = t
+            if event.data.get("kind") == COMM_ABORT and after.collective and incident is None:
+                attempt, what = after.replicas[event.replica].attempt, "communication with its peers was aborted"
+                rank = event.data.get("rank")
+                self._open_incident(Incident(event.replica, attempt, t, what, COMM_ABORT, rank=rank, injected=True))
         previous, current = before.replicas[event.replica], after.replicas[event.replica]
         if current.failure is not None and current.failure is not previous.failure:
             self._begin(event, current, after)
@@ -231,8 +237,11 @@ class IncidentTracker:
         for incident in (*self._open.values(), *self._closed):
             for vote in votes:
                 incident.count_vote(vote)
-        for incident in list(self._open.values()) if event.kind is Kind.COMMITS else ():
-            relaunched = incident.failed + incident.stages.get("relaunched", math.inf)
+        for incident in list(self._open.values()) if votes else ():
+            aborted = incident.cause == COMM_ABORT
+            if not aborted and event.kind is not Kind.COMMITS:
+                continue
+            relaunched = incident.failed + incident.stages.get("relaunched", 0.0 if aborted else math.inf)
             own = (vote.commits for vote in votes if incident.replica in vote.replicas)
             if first := next(
                 (commits.began for commits in own if commits.committed and commits.began >= relaunched), None

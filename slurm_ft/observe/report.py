@@ -19,7 +19,7 @@ from slurm_ft.observe import ledger, results, runs, text, transfers
 from slurm_ft.observe.advice import advise
 from slurm_ft.observe.explain import failure_json, failure_lines, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
-from slurm_ft.observe.incidents import OUTCOMES, STAGES, VOTES, Incident
+from slurm_ft.observe.incidents import COMM_ABORT, OUTCOMES, STAGES, VOTES, Incident
 from slurm_ft.observe.ledger import Ledger, SessionLedger
 from slurm_ft.observe.skipped import Skipped, count_skipped
 from slurm_ft.observe.status import RIGHT, Snapshot, from_ledger, headline, note_lines, row_json, values
@@ -218,7 +218,7 @@ def incident_lines(incident: Incident, survivors: bool) -> list[str]:
         line += f"  {OUTCOMES[incident.outcome]}" + (f": {incident.why}" if incident.why else "")
     line = f"  {text.clean(line)}"
     state = [f"      state from: {text.clean(incident.source_description)}"] if incident.source else []
-    if incident.replica == VOTES:
+    if incident.replica == VOTES or incident.cause == COMM_ABORT:
         return [line, f"      {text.clean(incident.what)}"]
     if incident.host and incident.rank is None:
         state.insert(0, f"      node: {text.clean(incident.host)}")

@@ -1,5 +1,6 @@
 """The template llama3_8b_faults on emulated MI300X: two replicas of two ranks, with a tiny model."""
 
+import json
 import re
 from collections import defaultdict
 
@@ -55,4 +56,8 @@ def test_replicas_stay_equal_through_rccl_aborts_and_a_kill(devcluster, tmp_path
         for commit, total in re.findall(r"(quorum \d+: step \d+) committed.*sum of weights (\S+)", text):
             sums[commit].append(float(total))
         assert all(len(set(totals)) == 1 for totals in sums.values()) and max(map(len, sums.values())) == 2
-    wait_until((paths.root / "report.html").exists, 60)
+    # The run gives its --on-event command only 10 s at the end, which a loaded machine can exceed.
+    on_event = re.search("--on-event='(.*)'", (tmp_path / "llama3_8b_faults.sbatch").read_text())[1]
+    assert json.dumps(on_event) in paths.spec.read_text()
+    folder.call("env", f"SLURM_FT_RUN={paths.root}", "sh", "-c", on_event)
+    assert "comm-abort" in (paths.root / "report.html").read_text()

@@ -1,4 +1,4 @@
-"""The training scripts of `slurm-ft templates copy`, with two replicas of two ranks."""
+"""The training scripts of `slurm-ft templates copy`, with two replicas of two ranks on emulated GPUs."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Event, Kind
+from tests.gpu.environment import VIOLATION, available, emulated_gpu
 from tests.local.running import PYTHON, Run
 
 pytestmark = pytest.mark.skipif(importlib.util.find_spec("torchft") is None, reason="needs slurm-ft[train]")
@@ -36,10 +37,10 @@ def healed(run: Run, replica: int, attempt: int) -> list[Event]:
     return [event for event in phases if event.data.get("source") == "peer" and event.data["attempt"] == attempt]
 
 
-@pytest.mark.parametrize("name", ["train_ddp", "train_fsdp"])
-def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, name: str) -> None:
+@pytest.mark.parametrize(("name", "gpu"), [("train_ddp", "cuda"), ("train_fsdp", "rocm")])
+def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, name: str, gpu: str) -> None:
     assert run.call("templates", "copy", name).returncode == 0
-    run.environment["OMP_NUM_THREADS"] = "1"
+    run.environment |= emulated_gpu(gpu) if available() else {"OMP_NUM_THREADS": "1"}
     train(run, name, 1_000_000)
     for replica in range(2):
         run.wait_until(lambda replica=replica: run.events(Kind.PROGRESSED, replica), SECONDS, "the replica trains")
@@ -58,6 +59,7 @@ def test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit(run: Run, na
     assert min(event.data["step"] for event in run.events(Kind.PROGRESS) if event.t > second) > saved["step"]
     weights = [[(run.folder / f"weights-{replica}-{rank}").read_text() for rank in range(2)] for replica in range(2)]
     assert weights[0] == weights[1]
+    assert not [log for log in run.paths.root.rglob("*.log") if VIOLATION in log.read_text()]
     assert name == "train_fsdp" or weights[0][0] == weights[0][1]
 
     report = run.call("report", str(run.paths.root)).stdout

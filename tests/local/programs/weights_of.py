@@ -14,6 +14,6 @@ from slurm_ft.train.shards import model_state
 folder = Path(os.environ["RUN_TEST"])
 sys.argv = [sys.argv[1], (folder / "steps").read_text()]
 model = runpy.run_path(sys.argv[0], run_name="__main__")["model"]
-weights = b"".join(shard.numpy().tobytes() for shard in model_state(model).values())
+weights = b"".join(shard.cpu().numpy().tobytes() for shard in model_state(model).values())
 filename = f"weights-{os.environ['REPLICA_GROUP_ID']}-{os.environ['RANK']}"
 (folder / filename).write_text(hashlib.sha256(weights).hexdigest())

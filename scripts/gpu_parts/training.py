@@ -18,7 +18,7 @@ import tempfile
 import time
 import types
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from multiprocessing.connection import Connection
@@ -246,13 +246,13 @@ def titan_with_a_kill(name: str, size: int) -> str:
     with tempfile.TemporaryDirectory() as folder:
         run = f"{folder}/run"
         # A stock config, because slurm-ft's own has CUDA graphs off.
-        options = ["--config=llama3_8b_tiny", "--steps=30", "--sync-steps=3", "--metrics.log_freq=1"]
+        options = ["--config=llama3_8b_tiny", "--steps=16", "--sync-steps=2", "--metrics.log_freq=1"]
         # Both replicas run on this node, and each needs its own GPU.
         own = '"$REPLICA_GROUP_ID"' if device == "cuda" else '""'
         script = f'CUDA_VISIBLE_DEVICES={own} exec "$0" "$SLURM_FT_BOOTSTRAP" -m slurm_ft.train.titan "$@"'
         command = ["sh", "-c", script, sys.executable, *options]
         submit = ["submit", "--cluster", "local", "--replicas=2", "--min-replicas=2", "--run-dir", run, "--", *command]
-        with started("-c", CLI, *submit) as process:
+        with started("-c", CLI, *submit) as process, canceled_on_error(run):
             events = Path(run) / "events.jsonl"
             while process.poll() is None and not (events.exists() and '"event":"commit"' in events.read_text()):
                 time.sleep(0.1)
@@ -269,6 +269,17 @@ def titan_with_a_kill(name: str, size: int) -> str:
     if device == "cpu":
         raise Needs(f"torch sees fewer than two GPUs; on the CPU: {details}")
     return details
+
+
+@contextmanager
+def canceled_on_error(run: str) -> Iterator[None]:
+    """A run outlives the `submit` that started it, and would keep its GPUs."""
+    try:
+        yield
+    except BaseException:
+        with suppress(AssertionError):
+            slurm_ft("cancel", run)
+        raise
 
 
 def slurm_ft(*arguments: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import signal
 import sys
 
 import torch
@@ -23,7 +24,13 @@ for step in range(restored.step, steps):
     model(data).square().mean().backward()
     with kept.step():
         optimizer.step()
+    # A kill during the optimizer step would rightly leave no live state, so wait for it between two steps.
+    awaits_kill = sys.argv[3:] == [str(step + 1)]
+    if awaits_kill and device == "cuda":
+        torch.cuda.synchronize()
     print("step", step + 1, flush=True)
+    if awaits_kill:
+        signal.pause()
 weights = b"".join(parameter.detach().cpu().numpy().tobytes() for parameter in model.parameters())
 print("weights", hashlib.sha256(weights).hexdigest(), flush=True)
 kept.close()

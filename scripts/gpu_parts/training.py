@@ -20,7 +20,7 @@ import types
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -30,9 +30,10 @@ from gpu_parts.common import MIB, Children, Needs, ensure, part, rate
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 CPU = "torch sees no GPU; on the CPU"
-STEPS, KILLED_AT = 400, 20
+STEPS, KILLED_AT = 40, 20
 
 
+@cache
 def torch_device() -> str:
     """Returns `cuda` (also for AMD GPUs) or `cpu`. Uses a subprocess, so that this process initializes no GPU."""
     if importlib.util.find_spec("torch") is None:
@@ -92,7 +93,7 @@ def state_of_a_killed_rank(name: str, size: int) -> str:
         with started("-m", "slurm_ft.keeper.server", "--run-dir", folder, "--host", "here"):
             while not path.exists():
                 time.sleep(0.01)
-            with rank(**kept) as first:
+            with rank(str(KILLED_AT), **kept) as first:
                 reached = next(int(fields[1]) for fields in lines(first) if fields == ["step", str(KILLED_AT)])
                 first.send_signal(signal.SIGKILL)
                 first.wait()

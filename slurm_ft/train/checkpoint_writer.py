@@ -43,7 +43,9 @@ class ReplacingWriter(dcp.FileSystemWriter):  # type: ignore[misc]
         with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError):
             replaced = _shards(dcp.FileSystemReader(self.path).read_metadata())
         super().finish(metadata, results)
-        for name in replaced - _shards(metadata):
+        # Not from `metadata`: torch 2.10 adds the shards to a copy of it.
+        written = {result.storage_data.relative_path for of_rank in results for result in of_rank}
+        for name in replaced - written:
             with contextlib.suppress(OSError):
                 Path(self.path, Path(name).name).unlink()
 

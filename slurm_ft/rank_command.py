@@ -123,10 +123,26 @@ def without_launcher_hook(environ: Mapping[str, str]) -> dict[str, str]:
     return result
 
 
+def _with_hook_in_env_arguments(command: Sequence[str]) -> tuple[str, ...]:
+    """Adds the hook to the path in `env PYTHONPATH=...`, which would otherwise hide it from a launcher."""
+    result, in_env = list(command), False
+    for index, arg in enumerate(command):
+        name, equals, value = arg.partition("=")
+        if not in_env:
+            in_env = Path(arg).name == "env"
+        elif name == "PYTHONPATH" and equals and HOOK_DIR not in value.split(":"):
+            result[index] = "PYTHONPATH=" + ":".join(filter(None, [HOOK_DIR, value]))
+        else:
+            in_env = bool(equals) or arg.startswith("-") or command[index - 1] in ("-u", "--unset", "-C", "--chdir")
+    return tuple(result)
+
+
 def rank_argv(command: Sequence[str], python: str, bootstrap: str = BOOTSTRAP) -> tuple[str, ...]:
     """Returns the argv of a rank. `python` is the interpreter to use for `titan`."""
     command = split_program_flag(expand_titan(command, python))
-    index = None if needs_launcher_hook(command) else program_index(command)
+    if needs_launcher_hook(command):
+        return _with_hook_in_env_arguments(command)
+    index = program_index(command)
     if index is None or command[index] == bootstrap:
         return tuple(command)
     return (*command[:index], bootstrap, *command[index:])

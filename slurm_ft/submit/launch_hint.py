@@ -129,6 +129,11 @@ def _obstacle(item: Candidate, count: int) -> str:
             "a job has one run at a time: start the nodes of one training with a single srun, or separate trainings "
             "with #SBATCH --array; then submit again"
         )
+    if item.command.has_input:
+        return (
+            "slurm-ft does not pass stdin to the ranks: move the program and its input into a script, start that with "
+            "`srun bash node.sh`, and submit again"
+        )
     for name in map(detect_launcher, item.programs):
         if name and name not in SUPPORTED_LAUNCHERS:
             return (

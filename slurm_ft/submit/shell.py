@@ -37,6 +37,7 @@ class Command:
         conditional: Whether it is inside an `if`, a `case` or a function.
         in_loop: Whether it is inside a loop.
         background: Whether it runs with `&`.
+        has_input: Whether its stdin is a file, a here-document or a pipe.
         last: Whether it is the script's entire last statement.
     """
 
@@ -50,6 +51,7 @@ class Command:
     conditional: bool
     in_loop: bool
     background: bool
+    has_input: bool
     last: bool
 
 
@@ -137,6 +139,19 @@ def _ancestors(node: Node | None) -> Iterator[Node]:
         node = node.parent
 
 
+def _has_input(node: Node) -> bool:
+    redirects = node.children_by_field_name("redirect")
+    # tree-sitter attaches the redirections of `a && b <file` to the whole list.
+    for item in _ancestors(node):
+        if item.prev_sibling is not None and item.prev_sibling.type in ("|", "|&"):
+            return True
+        if item.type == "redirected_statement":
+            redirects += item.named_children[1:]
+        if item.end_byte != node.end_byte:
+            break
+    return any(re.match(r"0?<(?!\s*/dev/null|&-)", _text(item)) for item in redirects)
+
+
 def _command(node: Node, source: bytes, variables: Mapping[str, str]) -> Command | None:
     words, prefixes = [*node.children_by_field_name("name"), *node.children_by_field_name("argument")], []
     while len(words) > 1 and (_text(words[0]) in _PREFIXES or re.match(r"\w+=", _text(words[0]))):
@@ -165,5 +180,6 @@ def _command(node: Node, source: bytes, variables: Mapping[str, str]) -> Command
         conditional=any(item.type in _BRANCHES for item in ancestors),
         in_loop=any(item.type in _LOOPS for item in ancestors),
         background=any(item.next_sibling is not None and item.next_sibling.type == "&" for item in ancestors),
+        has_input=_has_input(node),
         last=statements[-1] == node,
     )

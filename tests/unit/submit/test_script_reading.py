@@ -336,3 +336,19 @@ def test_unreadable_called_script_causes_only_a_warning(folder: Path) -> None:
 def test_called_script_is_checked(folder: Path, outer: str, inner: str, expected: str) -> None:
     (folder / "inner.sh").write_text(inner)
     assert expected in submit(folder, f"#!/bin/bash\n#SBATCH -N 2 --gpus-per-node=4\n{outer}\n").stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "has_input"),
+    [
+        ("srun bash <<EOF\ntorchrun train.py\nEOF", True),
+        ("cd src && srun bash < node.sh > log", True),
+        ("srun bash <<< 'torchrun train.py'", True),
+        ("echo torchrun train.py | srun bash", True),
+        ("srun python train.py < /dev/null 2>&1 | tee log", False),
+        ("srun python train.py && cat < log", False),
+    ],
+)
+def test_no_prefix_is_suggested_for_a_command_with_input(folder: Path, line: str, has_input: bool) -> None:
+    stderr = submit(folder, f"#!/bin/bash\n#SBATCH -N 2\n{line}\n").stderr
+    assert ("does not pass stdin" if has_input else "add the prefix") in stderr

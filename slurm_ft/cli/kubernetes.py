@@ -13,6 +13,8 @@ import click
 from slurm_ft.cli.common import is_explicit, print_message
 from slurm_ft.cli.spec_options import make_spec
 from slurm_ft.errors import UsageError
+from slurm_ft.slurm.units import parse_memory
+from slurm_ft.units import MIB
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -31,6 +33,7 @@ _OPTIONS = (
     click.option("--head-mem", metavar="SIZE",
                  help="Memory request and limit of the head pod.  [default: about 768M, limited to 3G]"),
 )  # fmt: skip
+MIN_HEAD_MIB = 64
 KUBERNETES_ONLY = ("volumes", "namespace", "pod_template", "gpu_resource", "service_account", "head_cpus", "head_mem")
 SLURM_ONLY = (
     "time_limit", "partition", "account", "qos", "sbatch_args", "local_run_dir", "chain", "stage", "binds",
@@ -42,10 +45,25 @@ def kubernetes_options(function: F) -> F:
     return functools.reduce(lambda wrapped, option: option(wrapped), reversed(_OPTIONS), function)
 
 
+def _pod_memory(option: str, text: str | None, min_mib: int = 0) -> str:
+    """Returns the value of a memory option as a Kubernetes quantity, or '' if it is unset."""
+    from slurm_ft.launch.kubernetes.manifests import memory_quantity
+
+    if not text:
+        return ""
+    try:
+        size = parse_memory(text)
+    except UsageError as error:
+        raise UsageError(f"{option}: {error}", error.hint) from None
+    if 0 < size < min_mib * MIB:
+        raise UsageError(f"{option} {text} is too little to start the pod", "a bare number is in MiB; write e.g. 2G")
+    return memory_quantity(text)
+
+
 def submit_to_kubernetes(options: dict[str, Any]) -> None:
     """Submits the run as a Kubernetes Job and follows it, unless --no-wait or --parsable is set."""
     from slurm_ft.launch.kubernetes.api import Api, default_namespace
-    from slurm_ft.launch.kubernetes.manifests import PodOptions, memory_quantity, parse_volume
+    from slurm_ft.launch.kubernetes.manifests import PodOptions, parse_volume
     from slurm_ft.submit import kubernetes_job
 
     for item in click.get_current_context().command.params:
@@ -64,9 +82,9 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
         gpus=gpus,
         gpu_resource=options["gpu_resource"],
         cpus=options["cpus_per_node"] or 0,
-        memory=memory_quantity(options["mem"]) if options["mem"] else "",
+        memory=_pod_memory("--mem", options["mem"]),
         head_cpus=options["head_cpus"] or 0.0,
-        head_memory=memory_quantity(options["head_mem"]) if options["head_mem"] else "",
+        head_memory=_pod_memory("--head-mem", options["head_mem"], MIN_HEAD_MIB),
         template=kubernetes_job.read_template(options["pod_template"]) if options["pod_template"] else None,
     )
     request = kubernetes_job.prepare(

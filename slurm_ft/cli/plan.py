@@ -26,7 +26,12 @@ from slurm_ft.option_types import DURATION_WITH_UNIT, RATE, SIZE
 )
 @common.runs_option
 @click.option(
-    "--hosts", type=click.IntRange(1, 100_000), metavar="N", help="Total number of nodes, including spare nodes."
+    "--hosts",
+    "--nodes",
+    "hosts",
+    type=click.IntRange(1, 100_000),
+    metavar="N",
+    help="Total number of nodes, including spare nodes.",
 )
 @click.option(
     "--time", "seconds", type=DURATION_WITH_UNIT, default="7d", show_default=True, help="Duration of the run."

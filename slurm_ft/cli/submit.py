@@ -96,8 +96,9 @@ class SubmitCommand(Configured, GroupedCommand):
 def submit_command(**options: Any) -> None:
     """Submit COMMAND as a fault-tolerant training run and follow its progress.
 
-    The job has replicas x nodes-per-replica + spares nodes, and COMMAND runs once per rank. COMMAND can also be an
-    sbatch script that calls `slurm-ft run`; options given here override the script's.
+    The job has replicas x nodes-per-replica + spares nodes, and COMMAND runs once per rank. A launcher such as torchrun
+    runs once per node. COMMAND can also be an sbatch script that calls `slurm-ft run`; options given here override the
+    script's.
 
     Exits with the run's exit code, unless --no-wait is set. Ctrl-C detaches without stopping the run; on a terminal it
     asks first.

@@ -31,6 +31,7 @@ from slurm_ft.train.catch_up.directory import Directory
 from slurm_ft.train.catch_up.interval import Interval
 from slurm_ft.train.catch_up.joiner import Joiner, peers_are_training
 from slurm_ft.train.catch_up.provider import Provider
+from slurm_ft.train.nonfinite import IntervalGuard
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.deferred_server import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
@@ -137,7 +138,7 @@ class Manager(ManagerBase):
         warming_up: Whether the current training step is a warm-up.
         catching_up: Whether this replica started while its peers trained, and does not have their state yet.
         interval: The DiLoCo or LocalSGD that uses this Manager, if any.
-        contributes: False while this replica has no work of its own for the average of DiLoCo or LocalSGD.
+        contributes: False while this replica has no finite work of its own for the average.
     """
 
     _fence: fencing.FencedClient | None = None
@@ -146,6 +147,7 @@ class Manager(ManagerBase):
     _provider: Provider | None = None
     _joiner: Joiner | None = None
     _watchdog: Watchdog | None = None
+    _guard: IntervalGuard | None = None
     _server = DeferredServer()
     _weight: float | None = None
     _fatal: RuntimeError | None = None
@@ -295,6 +297,7 @@ class Manager(ManagerBase):
         if self.interval is None and view.ranks_per_replica > 1:
             view.client.inner = SingleDonorClient(view.client.inner, view.store, view.rank)
         self.interval, self.computes_before_quorum = interval, True
+        self._guard = IntervalGuard(interval)
         if self._directory is not None:
             transport = self._directory.transport
             transport.local_tensors = interval.local_tensors
@@ -373,6 +376,8 @@ class Manager(ManagerBase):
     def start_quorum(self, allow_heal: bool = True, *args: Any, **kwargs: Any) -> None:
         """Requests the quorum for the next sync step. Takes the arguments of `torchft.Manager.start_quorum`."""
         self._aborted_groups.clear()
+        if self._guard is not None:
+            self._guard.check()
         self._may_heal, self.warming_up, self._weight = allow_heal, False, None
         with self._timer.waiting():
             if self.joining:
@@ -419,14 +424,12 @@ class Manager(ManagerBase):
             count = torch.tensor([float(self.contributes)], device=tensor.device)
             super().allreduce(count, reduce_op=torch.distributed.ReduceOp.SUM).wait()
             contributors = count.item()
-            if (
-                not contributors
-                and self._outdated_weights
-                and not (self.errored() or self._view.process_group.errored())
-            ):
-                self._give_up(
-                    TornStateError("this rank has only an old snapshot of the weights, and its donors are lost")
-                )
+            if not contributors and not (self.errored() or self._view.process_group.errored()):
+                if self._guard is not None:
+                    self._guard.require_finite_weights()
+                if self._outdated_weights:
+                    message = "this rank has only an old snapshot of the weights, and its donors are lost"
+                    self._give_up(TornStateError(message))
             self._weight = self.contributes * self.num_participants() / contributors if contributors >= 1 else 1.0
         if not self._weight:
             tensor.zero_()

@@ -156,7 +156,7 @@ def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
 @pytest.mark.parametrize("steps", ["4", "6"], ids=["final", "periodic"])
 def test_a_state_with_nan_on_one_rank_is_not_saved(start_run, steps):
     run = start_run(1)
-    options = ("llama", *DILOCO, "--steps", steps, "--checkpoint.enable", "--checkpoint.interval", "2")
+    options = ("llama", *PER_STEP, "--steps", steps, "--checkpoint.enable", "--checkpoint.interval", "2")
     run.start(workers.titan_with_nan, 4, *options, replica=0, ranks=2)
     assert run.join(seconds=SECONDS) == [1, 1], run.log(0)
     assert [path.name for path in run.folder.glob("titan/*/step-*")] == ["step-2"]
@@ -186,6 +186,7 @@ def test_every_changed_field_of_a_stock_config_is_logged(in_fork):
             f"--config titan_workers:validated {' '.join(PIPELINE)} --parallelism.pipeline_parallel_schedule DualPipeV",
             "cannot validate",
         ),
+        ("--constant-batch", "needs replicas that synchronize in every step"),
         ("--fragments 3", "--sync-steps 10 is not a multiple of --fragments 3"),
     ],
 )

@@ -84,7 +84,8 @@ def _observe(name, kill_at=None):
             step = trainer.step if hasattr(trainer, "step") else trainer.engine.num_completed_steps + 1
             if step == kill_at:
                 os.kill(os.getpid(), signal.SIGKILL)
-            send("batch", step=step, labels=_labels(batch))
+            if not getattr(getattr(trainer, "manager", None), "warming_up", False):
+                send("batch", step=step, labels=_labels(batch))
             yield batch
 
     def closing(trainer):

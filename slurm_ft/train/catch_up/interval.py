@@ -36,12 +36,17 @@ class Interval:
     def shared_bytes(self) -> int:
         return sum(tensor.nbytes for part in self._parts for tensor in part.original_parameters.values())
 
+    @property
+    def optimizers(self) -> list[torch.optim.Optimizer]:
+        """The inner optimizer, or those in torchtitan's container."""
+        inner = self.sync.inner_optimizer
+        return list(inner) if isinstance(inner, Iterable) else [inner]
+
     def snapshot_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that a snapshot covers. DiLoCo's weights are not among them: see `reset_weights`."""
-        inner = self.sync.inner_optimizer
         tensors = {
             f"optimizer.{number}.{index}.{key}": local_shard(value)
-            for number, optimizer in enumerate(inner if isinstance(inner, Iterable) else [inner])
+            for number, optimizer in enumerate(self.optimizers)
             for index, parameter in enumerate(parameters_of(optimizer))
             for key, value in optimizer.state.get(parameter, {}).items()
             if isinstance(value, torch.Tensor)

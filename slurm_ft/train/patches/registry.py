@@ -251,10 +251,10 @@ PATCHES = {
         reason="Writes the metrics of all attempts of `titan` to one directory.",
         without="TensorBoard shows each attempt as a separate run",
     ),
-    "per_step_sync": Patch(
+    "split_step": Patch(
         package="torchtitan",
-        target="Trainer.forward_backward_step and the OptimizersContainer",
-        reason="Adds the quorum, all-reduce and commit to each training step of `titan --mode per-step`.",
+        target="Trainer.forward_backward_step, OptimizersContainer.zero_grad and MetricsProcessor.reset",
+        reason="Lets `titan` check, average and commit a gradient between the backward pass and the update.",
         without="replicas train different models",
         required=True,
     ),

@@ -8,7 +8,7 @@ from typing import Any
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.torchft_internals import ManagerView
-from slurm_ft.train.patches.wrapping import call_before, replace, wrap
+from slurm_ft.train.patches.wrapping import wrap
 
 
 @applying("synchronous_quorum")
@@ -64,21 +64,3 @@ def patch_token_buffers() -> None:
 def wrap_metrics_log(processor: Any, wrapper: Callable[..., None]) -> None:
     """Routes a MetricsProcessor's log() through `wrapper(original, ...)`."""
     wrap(processor, "log")(wrapper)
-
-
-@applying("per_step_sync")
-def after_backward(trainer: Any, callback: Callable[[], None]) -> None:
-    """Calls `callback()` after each forward and backward pass of a trainer."""
-
-    @wrap(trainer, "forward_backward_step")
-    def forward_backward_step(original: Any, **batch: Any) -> Any:
-        loss = original(**batch)
-        callback()
-        return loss
-
-
-@applying("per_step_sync")
-def hook_optimizers(optimizers: Any, before_zero_grad: Callable[[], None], step: Callable[[], None]) -> None:
-    """Adds a callback to the zero_grad() of an OptimizersContainer, and replaces its step()."""
-    call_before(optimizers, "zero_grad", before_zero_grad)
-    replace(optimizers, "step", step)

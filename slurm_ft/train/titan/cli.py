@@ -17,7 +17,7 @@ from slurm_ft.option_types import POSITIVE_DURATION
 from slurm_ft.train.patches.datasets import reload_settings
 from slurm_ft.train.patches.torch_internals import DYNAMO_MODULE
 from slurm_ft.train.patches.versions import titan_conflict
-from slurm_ft.train.titan.options import MODES, UnavailableHere, check_schedule
+from slurm_ft.train.titan.options import MODES, UnavailableHere, check_constant_batch, check_schedule
 
 # Modules that the zygote imports before it forks ranks. torchtitan queries the GPU on import, which is unsafe before a
 # fork, so only nodes without a GPU preload it. The order matters.
@@ -73,6 +73,8 @@ class _ShortLog(logging.Filter):
 
 
 def _check_options(options: dict[str, Any]) -> None:
+    if options["constant_batch"] and options["mode"]:
+        check_constant_batch(MODES[options["mode"]])
     if options["mode"] in (None, "diloco") and options["sync_steps"] and options["fragments"]:
         check_schedule(options["sync_steps"], options["fragments"])
 
@@ -87,6 +89,8 @@ def needs_check(arguments: Sequence[str]) -> bool:
             return False  # the path may exist on the compute nodes only
         raise UsageError(f"titan: {failure.format_message()}", HELP_HINT) from None
     _check_options(options)
+    if options["constant_batch"] and not options["mode"]:
+        return True
     return options["config"] != DEFAULT_CONFIG or any(options[name] for name in ("module", "rest", "fragments"))
 
 
@@ -153,6 +157,11 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
     "--mode", type=click.Choice(list(MODES)),
     help="How replicas synchronize: diloco averages weight updates, local-sgd averages weights, and per-step averages "
     "the gradients of every training step. [default: from the config, or diloco]",
+)  # fmt: skip
+@click.option(
+    "--constant-batch", is_flag=True, default=None,
+    help="With --mode per-step: the other replicas take over the micro-batches of an absent one, so failures do not "
+    "change what is trained.",
 )  # fmt: skip
 @click.option(
     "--sync-steps", type=click.IntRange(1),

@@ -27,7 +27,7 @@ from slurm_ft.train.patches.titan.fields import component_class, convert
 from slurm_ft.train.titan.dcp import Checkpointer
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.metrics import Metrics
-from slurm_ft.train.titan.options import MODES, UnavailableHere, check_schedule, find_config
+from slurm_ft.train.titan.options import MODES, UnavailableHere, check_constant_batch, check_schedule, find_config
 from slurm_ft.train.titan.rank_info import RankInfo
 from slurm_ft.train.titan.text_loader import TextLoader
 from slurm_ft.train.titan.trainer import Trainer
@@ -37,6 +37,7 @@ logger = logging.getLogger(__name__)
 FIELDS = {
     "steps": "training.steps",
     "sync_steps": "fault_tolerance.sync_steps",
+    "constant_batch": "fault_tolerance.constant_batch",
     "fragments": "fault_tolerance.num_fragments",
     "min_replicas": "fault_tolerance.min_replica_size",
     "quorum_timeout": "fault_tolerance.quorum_timeout_s",
@@ -220,6 +221,8 @@ def _check(config: Any, info: RankInfo) -> None:
     training, parallelism, tolerance = config.training, config.parallelism, config.fault_tolerance
     if tolerance.semi_sync_method == "diloco":
         check_schedule(tolerance.sync_steps, tolerance.num_fragments)
+    if tolerance.constant_batch:
+        check_constant_batch(tolerance.semi_sync_method)
     if not upstream.trains(config):
         hint = "use `python -m torchtitan.train` for that"
         raise UsageError("seed checkpoints and simulated communication do not train a model", hint)
@@ -244,13 +247,12 @@ def _check(config: Any, info: RankInfo) -> None:
     if upstream.validates(config) and _schedule(config) in V_SCHEDULES:
         hint = "use Interleaved1F1B or InterleavedZeroBubble, or pass --validator.no-enable"
         raise UsageError(f"torch cannot validate with the {parallelism.pipeline_parallel_schedule} schedule", hint)
-    batch = (
-        upstream.local_batch(config) * dims.dp_replicate * dims.dp_shard * (info.replicas if tolerance.enable else 1)
-    )
+    replicas = info.replicas if tolerance.enable and not tolerance.constant_batch else 1
+    batch = upstream.local_batch(config) * dims.dp_replicate * dims.dp_shard * replicas
     size = getattr(training, upstream.GLOBAL_BATCH)
     if size > 0 and size % batch:
         raise UsageError(
             f"training.{upstream.GLOBAL_BATCH} {size} is not a multiple of {batch}, the {upstream.BATCH_UNIT} that "
-            f"{info.replicas} replicas train at once",
+            f"{f'{replicas} replicas train' if replicas > 1 else 'a replica trains'} at once",
             f"use --training.{upstream.GLOBAL_BATCH} {(size // batch + 1) * batch}",
         )

@@ -88,6 +88,8 @@ class ReplicaLoader:
 
     count: int
     """The batches that this replica has trained in the current layout, including uncommitted ones."""
+    sample: Batch = None
+    """The batch that was read last."""
 
     def __init__(self, build: Callable[[int, int], Any], name: str, replica: int, replicas: int) -> None:
         self._build, self._name, self._replica, self._replicas = build, name, replica, replicas
@@ -110,12 +112,18 @@ class ReplicaLoader:
         return count, snapshots
 
     def _batch(self, count: int) -> Batch | None:
-        shard, index = self._layout.locate(self._replica, count)
+        return self._read(*self._layout.locate(self._replica, count))
+
+    def _snapshot(self, shard: int) -> Snapshot:
+        return self._position_of(self._replica)[1].get(shard, START)
+
+    def _read(self, shard: int, index: int) -> Batch | None:
         if shard not in self._readers or not self._readers[shard].reaches(index):
             # A new loader, because loading a state does not take torchtitan's datasets back to an earlier epoch.
-            start = self._position_of(self._replica)[1].get(shard, START)
-            self._readers[shard] = _ShardReader(self._build(shard, len(self._layout.offsets)), start)
-        return self._readers[shard].get(index)
+            self._readers[shard] = _ShardReader(self._build(shard, len(self._layout.offsets)), self._snapshot(shard))
+        batch = self._readers[shard].get(index)
+        self.sample = self.sample if batch is None else batch
+        return batch
 
     def __iter__(self) -> Iterator[Batch]:
         while (batch := self._batch(self.count)) is not None:
@@ -182,3 +190,102 @@ class ReplicaLoader:
             old.replicas, self._replicas, len(offsets), sum(offsets) - sum(old.offsets) - trained,
         )  # fmt: skip
         self.start_at(offsets, newest)
+
+
+class SlotLoader(ReplicaLoader):
+    """Reads any slot of the next global batch, for `--constant-batch`.
+
+    The shards take turns to fill the slots. The state is that of a ReplicaLoader with one replica per shard, so the
+    replica count of a job does not affect it, and each class can continue from the other's checkpoints.
+
+    Attributes:
+        configured_slots: The slots of a training step, or 0 for one per shard.
+        slot_batches: The batches in a slot: more than one in a pipeline.
+        share: The slots that this replica expects to compute.
+    """
+
+    def __init__(self, build: Callable[[int, int], Any], name: str, replica: int, replicas: int) -> None:
+        self.configured_slots, self.slot_batches = 0, 1
+        self._job_replica, self._job_replicas = replica, replicas
+        self.share: set[int] = set()
+        self._selected: deque[tuple[int, int]] = deque()
+        super().__init__(build, name, 0, replicas)
+
+    def configure(self, slots: int, slot_batches: int) -> None:
+        self.configured_slots, self.slot_batches = slots, slot_batches
+        self.share = set(self.usual_share(self._job_replica))
+
+    @property
+    def slots(self) -> int:
+        return self.configured_slots or self._replicas
+
+    def usual_share(self, replica: int) -> range:
+        """Returns the slots of a replica while none is absent."""
+        return range(replica * self.slots // self._job_replicas, (replica + 1) * self.slots // self._job_replicas)
+
+    def start_at(self, offsets: Sequence[int], snapshots: Mapping[int, Snapshot] | None = None) -> None:
+        self._replicas = len(offsets)
+        super().start_at(offsets, snapshots)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._replicas = len(state["offsets"])
+        super().load_state_dict(state)
+        self.share = set(self.usual_share(self._job_replica))
+
+    def rewind(self) -> None:
+        self.count = 0  # becomes 1 when the uncommitted step is complete
+        self._starts = [offset + self._position_of(shard)[0] for shard, offset in enumerate(self._layout.offsets)]
+
+    def _plan(self, starts: list[int]) -> tuple[list[tuple[int, int]], list[int]]:
+        """Returns the shard and first batch of each slot of the step that begins at `starts`, and where it ends."""
+        ends, slots, turn = list(starts), [], sum(starts) // self.slot_batches
+        for shard in sorted((turn + number) % len(starts) for number in range(self.slots)):
+            slots.append((shard, ends[shard]))
+            ends[shard] += self.slot_batches
+        return slots, ends
+
+    def _read(self, shard: int, index: int) -> Batch | None:
+        reader = self._readers.get(shard)
+        if reader is not None and reader.read + REPLAY_BATCHES < self._snapshot(shard)[0]:
+            del self._readers[shard]  # peers have read far ahead
+        return super()._read(shard, index)
+
+    def _snapshot(self, shard: int) -> Snapshot:
+        return self._position_of(shard)[1].get(shard, START)
+
+    def select(self, slot: int) -> None:
+        """Makes the iterator return the batches of this slot next."""
+        shard, first = self._plan(self._starts)[0][slot]
+        self._selected = deque((shard, first + number) for number in range(self.slot_batches))
+
+    def __iter__(self) -> Iterator[Batch]:
+        while (batch := self._read(*self._selected.popleft())) is not None:
+            yield batch
+
+    def has(self, batches: int) -> bool:
+        """Returns whether this replica's share of another step is available, whatever `batches` is."""
+        slots, ends = self._plan(self._starts)
+        slots = self._plan(ends)[0] if self.count else slots
+        wanted = (slots[slot] for slot in sorted(self.share or {0}))
+        return all(self._read(shard, first + self.slot_batches - 1) is not None for shard, first in wanted)
+
+    def position(self) -> bytes:
+        """Ends the step, and returns the states of the loaders that have advanced in it."""
+        self.count, ends = 1, self._plan(self._starts)[1]
+        return pickle.dumps({
+            shard: (reader.read, pickle.dumps(reader.loader.state_dict()))
+            for shard, reader in self._readers.items()
+            if self._snapshot(shard)[0] < reader.read <= ends[shard]
+        })  # fmt: skip
+
+    def commit(self, positions: Mapping[int, bytes]) -> None:
+        ends = self._plan(self._starts)[1]
+        snapshots = [self._snapshot(shard) for shard in range(len(ends))]
+        for position in positions.values():
+            for shard, snapshot in pickle.loads(position).items():
+                snapshots[shard] = max(snapshots[shard], snapshot)
+        for shard, offset in enumerate(self._layout.offsets):
+            self._committed[shard] = pickle.dumps((ends[shard] - offset, {shard: snapshots[shard]}))
+            if shard in self._readers and self._readers[shard].read + REPLAY_BATCHES < self._starts[shard]:
+                del self._readers[shard]  # its usual replica is back
+        self.rewind()

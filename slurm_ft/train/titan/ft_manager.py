@@ -45,7 +45,9 @@ class FTManager(FTManagerBase):
         """Seconds to wait for all replicas when the run starts, so that none trains its first interval alone. A replica
         that joins a running training does not wait."""
         sync_quorum: bool = True
-        """Whether per-step mode gets the quorum before the forward pass. False can crash a donor, and is for tests."""
+        """Ignored: the quorum always precedes the forward pass."""
+        constant_batch: bool = False
+        """Whether each step of per-step mode trains the same global batch, whichever replicas are present."""
         init_sync: bool = False
         """Whether all replicas copy the weights of one at step 0. Not needed if they share a seed."""
 
@@ -56,7 +58,6 @@ class FTManager(FTManagerBase):
         self.group_size, self.replica_id = config.group_size, config.replica_id
 
     def _create_manager(self, config: Config) -> SyncManager:
-        per_step = config.semi_sync_method is None
         if config.process_group not in self._GROUPS:
             known = " or ".join(self._GROUPS)
             raise UsageError(f"fault_tolerance.process_group {config.process_group!r} is unknown", f"use {known}")
@@ -69,7 +70,7 @@ class FTManager(FTManagerBase):
             min_replica_size=config.min_replica_size,
             load_state_dict=None,
             state_dict=None,
-            use_async_quorum=per_step and not config.sync_quorum,
+            use_async_quorum=False,
             init_sync=config.init_sync,
             timeout=timeout,
             quorum_timeout=timedelta(seconds=config.quorum_timeout_s),

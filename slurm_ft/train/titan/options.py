@@ -75,6 +75,12 @@ def find_config(name: str, module: str | None = None) -> Callable[[], Any]:
     return function
 
 
+def check_constant_batch(method: str | None) -> None:
+    """Raises UsageError unless the semi_sync_method `method` means per-step mode."""
+    if method is not None:
+        raise UsageError("--constant-batch needs replicas that synchronize in every step", "use --mode per-step")
+
+
 def check_schedule(sync_steps: int, fragments: int) -> None:
     """Raises UsageError if DiLoCo cannot synchronize the fragments at equal distances."""
     if sync_steps % fragments:

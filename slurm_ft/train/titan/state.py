@@ -62,8 +62,8 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, state: State) -> None
 
 
 class PeerState:
-    """A trainer's weights, optimizers, learning rate schedule and step. `state_dict` returns the tensors without
-    copying."""
+    """A trainer's weights, optimizers, learning rate schedule and step. `state_dict` copies only the buffers,
+    which a forward pass may change while a peer reads them."""
 
     def __init__(
         self, parts: list[torch.nn.Module], optimizers: Iterable[torch.optim.Optimizer], schedules: Any, trainer: Any
@@ -71,8 +71,11 @@ class PeerState:
         self._parts, self._optimizers, self._schedules, self._trainer = parts, optimizers, schedules, trainer
 
     def state_dict(self) -> State:
+        model = model_state(self._parts)
+        for part, state in zip(self._parts, model, strict=True):
+            state.update({name: state[name].clone() for name in shards.module_buffers(part)})
         return {
-            "model": model_state(self._parts),
+            "model": model,
             "optimizers": [optimizer_state(optimizer) for optimizer in self._optimizers],
             "schedules": self._schedules.state_dict(),
             "train": self._trainer.state_dict(),

@@ -13,16 +13,12 @@ import slurm_ft.train.patches.torchtitan_compat  # noqa: F401 - must precede tor
 # ruff: isort: split
 import torch
 from torch.distributed import ReduceOp
-from torch.distributed.fsdp import FSDPModule
 from torchtitan.experiments.torchft.manager import maybe_semi_sync_training
 
 from slurm_ft.errors import UsageError
 from slurm_ft.train import ft
 from slurm_ft.train.local_sgd import retry_failed_syncs
-from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
-from slurm_ft.train.patches.torchtitan import after_backward, hook_optimizers
 from slurm_ft.train.progress import report
 from slurm_ft.train.saver import local_saver
 from slurm_ft.train.shards import local, module_buffers, parameters_of
@@ -66,13 +62,15 @@ class SyncManager(ft.Manager):
         trainer = self._trainer
         buffers = [local(buffer) for part in trainer.model_parts for buffer in module_buffers(part).values()]
         buffers = [torch.view_as_real(buffer) if buffer.is_complex() else buffer for buffer in buffers]
-        total = self.sum_across_replicas(_flatten(buffers, trainer.device)) if buffers else None
+        total = _flatten([*buffers, torch.ones(1)], trainer.device) if buffers else None
+        if total is not None:  # its last element counts the replicas that have trained
+            self.sum_across_replicas(total if self.contributes else total.zero_())
         position = trainer.save_proposal().encode() + b"\n" + trainer.dataloader.position()
         messages = self._gather(bytes([not trainer.has_data()]) + position)
         if not super().should_commit(*args, **kwargs):
             return False
-        if total is not None:
-            _unflatten(total / self.num_participants(), buffers)
+        if total is not None and total[-1]:
+            _unflatten(total[:-1] / total[-1], buffers)
         parts = {replica: message[1:].split(b"\n", 1) for replica, message in messages.items()}
         self.agreement = agree({replica: Proposal.decode(proposal) for replica, (proposal, _) in parts.items()})
         trainer.dataloader.commit({replica: position for replica, (_, position) in parts.items()})
@@ -113,12 +111,9 @@ def _unflatten(flat: torch.Tensor, tensors: Sequence[torch.Tensor]) -> None:
 
 
 def connect(trainer: Trainer) -> Any:
-    """Connects the trainer to its peers. Returns a context that yields torchft's DiLoCo or LocalSGD, or else None."""
+    """Returns a context that yields torchft's DiLoCo or LocalSGD, or else None."""
     tolerance, parts = trainer.config.fault_tolerance, trainer.model_parts
-    if trainer.manager is None:
-        return contextlib.nullcontext()
-    if tolerance.semi_sync_method is None:
-        _sync_every_step(trainer, trainer.manager)
+    if trainer.manager is None or tolerance.semi_sync_method is None:
         return contextlib.nullcontext()
     sync = maybe_semi_sync_training(
         tolerance,
@@ -151,45 +146,3 @@ def _split(trainer: Trainer, model: torch.nn.Module, tolerance: Any, layers: int
     if rest := [parameter for parameter in trainable if parameter not in covered]:
         modules[-1] = torch.nn.ModuleList([modules[-1], torch.nn.ParameterList(rest)])
     return modules
-
-
-def _average_gradients(trainer: Trainer, manager: SyncManager, sharded: Sequence[FSDPModule]) -> None:
-    """Averages gradients across replicas: during the backward pass where FSDP allows it, and otherwise after it.
-
-    A pipeline runs an extra backward pass to infer shapes. After a restart only one replica does so, and reductions
-    inside that pass would not match those of its peers.
-    """
-    if sharded and not trainer.parallel_dims.pp_enabled:
-        set_fsdp_all_reduce_hook(sharded, lambda gradients: manager.allreduce(gradients).wait())
-        return
-
-    def average() -> None:
-        for parameter in parameters_of(trainer.optimizers):
-            if parameter.grad is not None and (gradient := local(parameter.grad)).numel():
-                on_device = gradient.to(trainer.device).contiguous()
-                manager.allreduce(on_device).wait()
-                gradient.copy_(on_device)
-
-    after_backward(trainer, average)
-
-
-def _sync_every_step(trainer: Trainer, manager: SyncManager) -> None:
-    """Averages all gradients, and steps the optimizers after a commit only.
-
-    The container's own methods are wrapped, so that its hooks, such as the update of the MoE expert bias, run once per
-    committed step. In torchtitan's container for torchft they also run before the vote.
-    """
-    modules = [module for part in trainer.model_parts for module in part.modules()]
-    _average_gradients(trainer, manager, [module for module in modules if isinstance(module, FSDPModule)])
-    step = trainer.optimizers.step
-
-    def step_if_committed() -> None:
-        counts = [local(count) for count in upstream.expert_counts(modules)]
-        if counts:
-            _unflatten(manager.sum_across_replicas(_flatten(counts, trainer.device)), counts)
-        if manager.should_commit():
-            step()
-        for count in counts:
-            count.zero_()
-
-    hook_optimizers(trainer.optimizers, manager.start_quorum, step_if_committed)

@@ -40,9 +40,12 @@ from slurm_ft.train.patches.torchtitan import wrap_metrics_log
 from slurm_ft.train.progress import report, report_phase, report_retry
 from slurm_ft.train.survivors import default_timeouts
 from slurm_ft.train.titan.completion import is_finished
-from slurm_ft.train.titan.data import ReplicaLoader
+from slurm_ft.train.titan.constant_batch import ConstantBatchStep
+from slurm_ft.train.titan.data import ReplicaLoader, SlotLoader
 from slurm_ft.train.titan.ft_manager import FTManager
 from slurm_ft.train.titan.kept_state import KeptState
+from slurm_ft.train.titan.local_step import LocalStep
+from slurm_ft.train.titan.per_step import PerStep
 from slurm_ft.train.titan.rank_info import RankInfo
 from slurm_ft.train.titan.save_agreement import EarlySync, Proposal, early_step
 from slurm_ft.train.titan.state import PeerState, create_optimizer_state, model_state
@@ -67,6 +70,7 @@ class _ReplicaData(Configurable.Config):  # type: ignore[misc]
     loader: Any
     replica: int
     replicas: int
+    constant_batch: bool
 
     @property
     def max_num_documents(self) -> Any:
@@ -83,7 +87,7 @@ class _ReplicaData(Configurable.Config):  # type: ignore[misc]
             return self.loader.build(dp_rank=rank, dp_world_size=ranks, **arguments)
 
         name = f"{component_class(self.loader).__name__}({upstream.dataset_name(self.loader)})"
-        return ReplicaLoader(shard, name, self.replica, self.replicas)
+        return (SlotLoader if self.constant_batch else ReplicaLoader)(shard, name, self.replica, self.replicas)
 
 
 class Trainer(upstream.Trainer):  # type: ignore[misc]
@@ -101,6 +105,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
 
     step: int
     replicas: int
+    gradient_accumulation_steps: int
     dataloader: ReplicaLoader
 
     def __init__(self, config: Config) -> None:
@@ -128,18 +133,25 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         """Builds the stock trainer with this replica's share of the data and of the global batch."""
         tolerance, training = config.fault_tolerance, config.training
         replica, self.replicas = (tolerance.replica_id, tolerance.group_size) if tolerance.enable else (0, 1)
-        data = config.dataloader = _ReplicaData(loader=config.dataloader, replica=replica, replicas=self.replicas)
+        constant = tolerance.enable and tolerance.constant_batch
+        data = config.dataloader = _ReplicaData(
+            loader=config.dataloader, replica=replica, replicas=self.replicas, constant_batch=constant
+        )
         global_batch = getattr(training, upstream.GLOBAL_BATCH)
-        if global_batch > 0:
+        if global_batch > 0 and not constant:
             setattr(training, upstream.GLOBAL_BATCH, global_batch // self.replicas)
             logger.info("each replica trains %d of the global batch of %d", global_batch // self.replicas, global_batch)
         super().__init__(config)
         config.dataloader = data.loader
         setattr(training, upstream.GLOBAL_BATCH, global_batch)
+        if isinstance(self.dataloader, SlotLoader):
+            slots = self.gradient_accumulation_steps if global_batch > 0 else 0
+            self.dataloader.configure(slots, self.num_pipeline_parallel_microbatches)
+            self.gradient_accumulation_steps = max(slots // self.replicas, 1)
         if self.parallel_dims.pp_enabled:
             accept_microbatches(self.pp_schedule)
         if not torchtitan_compat.has_accelerator():
-            for module in self._fsdp_modules():
+            for module in self.fsdp_modules():
                 module.set_force_sum_reduction_for_comms(True)  # gloo cannot scale within a reduction
         for optimizer in self.optimizers:
             create_optimizer_state(optimizer)
@@ -148,6 +160,20 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
             self.manager.register_state_dict_fn("titan", self.peer_state.load_state_dict, self.peer_state.state_dict)
             self.manager.attach(self)
 
+    def _step_function(self) -> Callable[[Any], None]:
+        """Returns the function that runs a training step in the configured mode."""
+        stock: Callable[[Any], None] = super().train_step
+        if self.manager is None:
+            return stock
+        tolerance, local = self.config.fault_tolerance, LocalStep(self, stock)
+        if tolerance.semi_sync_method is not None:
+            return local.train
+        return (ConstantBatchStep if tolerance.constant_batch else PerStep)(self, self.manager, local).train
+
+    def invalidate_kept_state(self) -> None:
+        """Keeps the next attempt from resuming from the live state."""
+        self._kept_state.kept.begin()
+
     def init_distributed(self) -> Any:
         dimensions = super().init_distributed()
         self.ft_manager = self.config.fault_tolerance.build()
@@ -155,7 +181,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         report_phase("joined")
         return dimensions
 
-    def _fsdp_modules(self) -> list[FSDPModule]:
+    def fsdp_modules(self) -> list[FSDPModule]:
         return [module for part in self.model_parts for module in part.modules() if isinstance(module, FSDPModule)]
 
     def _log_metrics(
@@ -311,6 +337,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
             return
         with contextlib.ExitStack() as stack:
             self.sync = stack.enter_context(connect(self))
+            self._run_step = self._step_function()
             self._kept_state = KeptState(self)
             newest = self._storage.newest()
             restored = self._kept_state.restore(newest.step)
@@ -320,6 +347,9 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
             if not restored and (start == "together" or newest.step <= 0):
                 self._load(newest)
             self.dataloader.has(1)  # opens the dataset before peers wait for this replica
+            if isinstance(self.dataloader, SlotLoader) and self.dataloader.slots < self.replicas:
+                text = "the global batch has work for only %d of %d replicas; raise training.%s to use all"
+                logger.warning(text, self.dataloader.slots, self.replicas, upstream.GLOBAL_BATCH)
             logger.info("training starts at step %d, %s", self.step + 1, start)
             leaf = f"replica_{self.info.replica}" if self.info.fault_tolerant else ""
             profiler = stack.enter_context(
@@ -420,7 +450,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         self._last_loss = None
         report(self.step)  # attributes the next commit to this training step
         self._early, began = None, time.monotonic()
-        super().train_step(data_iterator)
+        self._run_step(data_iterator)
         self._sync_if_last()
         self._sync_if_asked(time.monotonic() - began)
         heals = self.heal_count()
@@ -557,7 +587,7 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
         if upstream.validates(self.config) and any(map(self.validator.should_validate, self._last_interval)):
             report_phase("eval")
             self.validator.validate(self.model_parts, self.step)
-            for module in self._fsdp_modules():
+            for module in self.fsdp_modules():
                 module.reshard()  # without a backward pass some stay gathered, and peers and checkpoints need shards
             report_phase("train")
 

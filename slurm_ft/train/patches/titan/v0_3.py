@@ -178,6 +178,16 @@ def make_batch(inputs: Any, positions: Any, labels: Any) -> Any:
 
 # -- training
 
+ALL_PASSES_AT_ONCE = False
+"""Whether one call of forward_backward_step() runs all accumulation steps."""
+TOKEN_COUNTS = ("global_valid_tokens",)
+"""Its arguments by which losses are divided. The first element of the first belongs to the main loss."""
+
+
+def pass_result(trainer: Any, loss: Any) -> Any:
+    """Stands in for a call of forward_backward_step() that has this loss."""
+    return loss
+
 
 def expert_counts(modules: Iterable[Any]) -> list[Any]:
     """Returns the counters from which the optimizer step updates the expert biases of these modules."""

@@ -40,4 +40,11 @@ from slurm_ft.train.patches.titan.v0_4.data import (
     set_dataset_path,
 )
 from slurm_ft.train.patches.titan.v0_4.overrides import parse_overrides
-from slurm_ft.train.patches.titan.v0_4.trainer import DATA_MESH, Trainer, expert_counts
+from slurm_ft.train.patches.titan.v0_4.trainer import (
+    ALL_PASSES_AT_ONCE,
+    DATA_MESH,
+    TOKEN_COUNTS,
+    Trainer,
+    expert_counts,
+    pass_result,
+)

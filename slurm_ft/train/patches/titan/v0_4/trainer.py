@@ -8,15 +8,16 @@ from types import SimpleNamespace
 from typing import Any
 
 from torchtitan.experiments.torchft.diloco import fragment_llm
-from torchtitan.experiments.torchft.optimizer import TorchFTOptim
 from torchtitan.trainer import Trainer as StockTrainer
-from torchtitan.training_engine import TrainingEngine
+from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.titan.fields import component_class
 from slurm_ft.train.patches.wrapping import replace, require
 
 DATA_MESH = "dp"
+ALL_PASSES_AT_ONCE = True
+TOKEN_COUNTS = ("global_loss_token_counts", "global_routing_token_counts")
 
 
 class _Engine(TrainingEngine):  # type: ignore[misc]
@@ -58,7 +59,7 @@ def _of_engine(name: str) -> Any:
 
 
 class Trainer(StockTrainer):  # type: ignore[misc]
-    """The caller increments `step` before each `train_step`. Subclasses provide torchft's Manager as `manager`."""
+    """The caller increments `step` before each `train_step`."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(StockTrainer.Config):  # type: ignore[misc]
@@ -94,9 +95,6 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         self.num_pipeline_parallel_microbatches = self.num_pp_microbatches
         with applying("titan_interface"):
             replace(optim, "zero_grad", lambda **_: None)  # see train_step
-            if isinstance(optim, TorchFTOptim) and config.fault_tolerance.semi_sync_method is None:
-                # An aborted all-reduce can leave NaN gradients. That must fail the vote instead of a device assertion.
-                replace(optim, "_quorum_manager", self.manager)
 
     def engine_cls(self, config: Config, **arguments: Any) -> _Engine:
         self.engine = _Engine(self, config, **arguments)
@@ -115,7 +113,7 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         return TrainingEngine.forward_backward(self.engine, **batch)
 
     def train_step(self, data_iterator: Any) -> None:
-        # Before the batches are read, because a hook on zero_grad() may heal and so move the data position.
+        # Before the passes, as in 0.3, where split_step.py can suppress it.
         self.optimizers.zero_grad(set_to_none=not self.config.training.cuda_graph_per_microbatch_group)
         metrics = self.metrics_processor
         if metrics.step_last_log is not None:  # torchtitan divides by the steps since then, and steps can repeat
@@ -133,6 +131,11 @@ class Trainer(StockTrainer):  # type: ignore[misc]
         running = self.engine.step_running
         self.engine.load_state_dict(state_dict)
         self.step, self.engine.step_running = state_dict["step"], running
+
+
+def pass_result(trainer: Trainer, loss: Any) -> Any:
+    trainer.engine.loss = loss
+    return ForwardBackwardResult(loss, [])
 
 
 def expert_counts(modules: Iterable[Any]) -> list[Any]:

@@ -1,0 +1,94 @@
+"""Splits torchtitan's train_step() into its passes and its update, without copying its code.
+
+`compute` calls it and leaves after the last backward pass. `update` calls it again, and skips the passes. In between,
+the caller can reduce or reject the gradient before torchtitan clips it, or fails on a loss that is not finite.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+
+from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.patches.wrapping import wrap
+from slurm_ft.train.shards import local_shard
+
+Prepare = Callable[[dict[str, Any]], None]
+"""Runs just before a pass, and may change the arguments of forward_backward_step()."""
+
+
+class _PassesDone(Exception):
+    pass
+
+
+class SplitStep:
+    """`train_step` is the stock method of `trainer`. The caller zeroes the gradients."""
+
+    def __init__(self, trainer: Any, train_step: Callable[[Iterator[Any]], None]) -> None:
+        self._trainer, self._train_step = trainer, train_step
+        self._on_pass: Callable[..., Any] | None = None
+        self._batches: list[Any] = []
+        self._continuing = False
+        with applying("split_step"):
+            wrap(trainer, "forward_backward_step")(self._forward_backward)
+            wrap(trainer.optimizers, "zero_grad")(self._unless_continuing)
+            if hasattr(trainer.metrics_processor, "reset"):
+                wrap(trainer.metrics_processor, "reset")(self._unless_continuing)
+
+    def _forward_backward(self, original: Any, **batch: Any) -> Any:
+        self._continuing = False
+        return self._on_pass(original, batch) if self._on_pass else original(**batch)
+
+    def _unless_continuing(self, original: Any, *args: Any, **kwargs: Any) -> None:
+        if not self._continuing:
+            original(*args, **kwargs)
+
+    def begin(self) -> None:
+        self._batches = []
+
+    def compute(self, batches: Iterator[Any], passes: int, prepare: Prepare | None) -> torch.Tensor:
+        """Accumulates the gradients of `passes` passes. Returns this rank's part of their loss."""
+        losses: list[torch.Tensor] = []
+        self._continuing, self._batches = bool(self._batches), []
+
+        def record(batch: Any) -> Any:
+            self._batches.append(batch)
+            return batch
+
+        def run_pass(original: Any, batch: dict[str, Any]) -> Any:
+            if prepare is not None:
+                prepare(batch)
+            result = original(**batch)
+            losses.append(local_shard(getattr(result, "loss", result)).sum())
+            if len(losses) == passes or upstream.ALL_PASSES_AT_ONCE:
+                raise _PassesDone
+            return result
+
+        with contextlib.suppress(_PassesDone):
+            self._call(map(record, batches), passes, run_pass)
+        return torch.stack(losses).sum()
+
+    def update(self, loss: torch.Tensor, sample: Any) -> None:
+        """Clips the gradients, steps the optimizers and logs. `sample` is any batch, for a step without passes."""
+        per_pass, metrics = self._trainer.num_pipeline_parallel_microbatches, self._trainer.metrics_processor
+        batches = self._batches or [sample] * per_pass
+        losses = itertools.chain([loss], itertools.repeat(torch.zeros_like(loss)))
+        if not metrics.data_loading_times:  # torchtitan divides by their number
+            metrics.data_loading_times.append(0.0)
+        self._continuing = True
+        self._call(
+            iter(batches), len(batches) // per_pass, lambda *_: upstream.pass_result(self._trainer, next(losses))
+        )
+
+    def _call(self, batches: Iterator[Any], passes: int, on_pass: Callable[..., Any]) -> None:
+        trainer, configured = self._trainer, self._trainer.gradient_accumulation_steps
+        trainer.gradient_accumulation_steps, self._on_pass = passes, on_pass
+        try:
+            self._train_step(batches)
+        finally:
+            trainer.gradient_accumulation_steps, self._on_pass, self._continuing = configured, None, False

@@ -1,0 +1,113 @@
+"""`titan --constant-batch`: a training step whose result does not depend on which replicas compute it.
+
+A *slot* is one micro-batch in each data-parallel rank of a replica. The members of a quorum divide the slots of the
+global batch, and repeat the roll call until each slot is in exactly one finite gradient.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+
+from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.progress import report_exact_data
+from slurm_ft.train.replication import takeover
+from slurm_ft.train.replication.global_batch import MAX_REJECTIONS
+from slurm_ft.train.replication.micro_batches import seed_all
+from slurm_ft.train.titan.data import SlotLoader
+from slurm_ft.train.titan.local_step import LocalStep
+from slurm_ft.train.titan.per_step import PerStep, Totals
+from slurm_ft.train.titan.sync import SyncManager
+
+if TYPE_CHECKING:
+    from slurm_ft.train.titan.trainer import Trainer
+
+
+class ConstantBatchStep(PerStep):
+    """A replica's weight in the average is its number of unmasked tokens, in units of a full slot."""
+
+    def __init__(self, trainer: Trainer, manager: SyncManager, local: LocalStep) -> None:
+        super().__init__(trainer, manager, local)
+        self._data, config = cast(SlotLoader, trainer.dataloader), trainer.config
+        self._seed = torch.initial_seed()  # torchtitan derives it from debug.seed and the pipeline stage
+        unit = upstream.seq_len(config) if upstream.BATCH_UNIT == "sequences" else 1
+        self._slot_tokens = upstream.local_batch(config) * unit * trainer.data_parallel[1]
+        self._held: set[int] = set()
+        report_exact_data()
+
+    def _warm_up(self, batches: Iterator[Any]) -> None:
+        self._compute_slots(batches, {min(self._data.share, default=0)})
+
+    def _compute(self, batches: Iterator[Any]) -> Totals | None:
+        data, workers = self._data, self._workers()
+        usual = [takeover.Member(takeover.ABLE, frozenset(data.usual_share(replica))) for replica in workers]
+        shares = dict(zip(workers, takeover.assign(usual, data.slots) or (), strict=True))
+        # The hook reduces after each pass, so all members need the same number of them.
+        self._overlapping = self._may_overlap and len({len(share) for share in shares.values()}) == 1
+        share: set[int] | None = shares.get(self._trainer.info.replica, set())
+        data.share, self._held, rejections = set(data.usual_share(self._trainer.info.replica)), set(), 0
+        while share is not None:
+            if not self._held <= share:
+                self._drop()
+            self._compute_slots(batches, share - self._held)
+            data.share |= share
+            finite = self._check()
+            totals = self._roll_call(finite, self._held_flags())
+            if totals is None or all(holders == 1 for holders in totals.extra):
+                return totals
+            rejections += bool(totals.nonfinite)
+            if rejections >= MAX_REJECTIONS:
+                self._drop()
+                return totals._replace(weight=0.0)
+            share = self._reassign()
+        return None
+
+    def _compute_slots(self, batches: Iterator[Any], slots: set[int]) -> None:
+        for slot in sorted(slots):
+            self._data.select(slot)
+            extra = len(self._held) >= self._data.slots // self._trainer.replicas  # more work makes no straggler
+            with self._manager.waiting() if extra and not self._overlapping else contextlib.nullcontext():
+                self._local.compute(batches, 1, partial(self._prepare, slot))
+            self._held.add(slot)
+
+    def _prepare(self, slot: int, batch: dict[str, Any]) -> None:
+        """Seeds a pass, and makes it divide its loss by a constant. The real token count is known only at the end."""
+        seed_all(self._seed, "compute", self._trainer.step, slot, device=self._trainer.device)
+        tokens = batch[upstream.TOKEN_COUNTS[0]].reshape(-1)[0]
+        self._weight = self._weight + tokens.double() / self._slot_tokens
+        for name in upstream.TOKEN_COUNTS:
+            batch[name] = batch[name].clamp(min=1) * self._slot_tokens // tokens.clamp(min=1)
+
+    def _held_flags(self) -> list[float]:
+        return [slot in self._held for slot in range(self._data.slots)]
+
+    def _drop(self) -> None:
+        super()._drop()
+        self._held = set()
+
+    def _reassign(self) -> set[int] | None:
+        """Returns this replica's share once the missing slots are divided, or None if the step has failed."""
+        quorum, slots = self._manager.last_quorum, self._data.slots
+        ability = takeover.LAST_RESORT if self._nonfinite_step == self._trainer.step else takeover.ABLE
+        table = [[0.0] * (1 + slots)] * quorum.replica_world_size
+        table[quorum.replica_rank] = [ability, *self._held_flags()]
+        if (rows := self._sum(table)) is None:
+            return None
+        members = [takeover.Member(int(row[0]), frozenset(itertools.compress(range(slots), row[1:]))) for row in rows]
+        shares = takeover.assign(members, slots)
+        return shares[int(quorum.replica_rank)] if shares else None
+
+    def _conclude(self, totals: Totals) -> None:
+        local, step = self._local, self._trainer.step
+        if not totals.weight:
+            report_exact_data(skipped_step=step)
+            local.count_nonfinite(blame=False)
+            return
+        super()._conclude(totals)  # blames this node if the same data gave a finite gradient on a retry
+        local.loss.fill_(totals.loss / totals.weight)
+        seed_all(self._seed, "update", step, device=self._trainer.device)

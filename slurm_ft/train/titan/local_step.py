@@ -1,0 +1,109 @@
+"""The part of a training step that a replica does by itself: computing a gradient, checking it, and applying it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from slurm_ft.train.finite import all_finite
+from slurm_ft.train.nonfinite import MAX_NONFINITE, report_nonfinite, warn_nonfinite
+from slurm_ft.train.patches.titan import upstream
+from slurm_ft.train.patches.titan.split_step import Prepare, SplitStep
+from slurm_ft.train.replication.buffers import StepBuffers
+from slurm_ft.train.shards import local, parameters_of
+
+if TYPE_CHECKING:
+    from slurm_ft.train.titan.trainer import Trainer
+
+
+class LocalStep:
+    """All ranks of the replica call each method together.
+
+    Attributes:
+        loss: This rank's part of the loss of the passes so far.
+        culprit: Whether the last non-finite gradient may have begun in this rank.
+        streak: The number of consecutive training steps with a non-finite gradient.
+    """
+
+    def __init__(self, trainer: Trainer, train_step: Callable[[Iterator[Any]], None]) -> None:
+        self._trainer, self._split = trainer, SplitStep(trainer, train_step)
+        self._model = torch.nn.ModuleList(trainer.model_parts)
+        self._buffers = StepBuffers(self._model)
+        self.culprit, self.streak = False, 0
+
+    @property
+    def expert_counts(self) -> list[torch.Tensor]:
+        return [local(count) for count in upstream.expert_counts(self._model.modules())]
+
+    def begin(self) -> None:
+        self._split.begin()
+        self._buffers.before, self._tokens = self._buffers.copy(), self._trainer.ntokens_seen
+        self._clear()
+
+    def _clear(self) -> None:
+        self._trainer.optimizers.zero_grad(set_to_none=True)
+        self.loss = torch.zeros((), device=self._trainer.device)
+
+    def compute(self, batches: Iterator[Any], passes: int, prepare: Prepare | None = None) -> None:
+        """Adds `passes` forward and backward passes to the gradient."""
+        self.loss = self.loss + self._split.compute(batches, passes, prepare)
+
+    def discard(self) -> None:
+        """Undoes all passes since `begin`."""
+        self._clear()
+        self._buffers.assign(self._buffers.before)
+        self._trainer.ntokens_seen = self._tokens
+        for count in self.expert_counts:
+            count.zero_()
+
+    def apply(self) -> None:
+        """Clips and applies the gradient, and logs `loss`."""
+        self._split.update(self.loss, self._trainer.dataloader.sample)
+
+    def is_finite(self, gradients: list[torch.Tensor] | None = None) -> bool:
+        """Returns whether the passes were finite in all ranks. `gradients` stands in for those of the parameters."""
+        trainer, loss_is_finite = self._trainer, all_finite(self.loss)
+        if gradients is None:
+            gradients = [parameter.grad for parameter in parameters_of(trainer.optimizers)]
+        finite = loss_is_finite and all_finite(gradients) and all_finite(self._buffers.live(), allow_inf=True)
+        if not trainer.on_any_rank(not finite):
+            return True
+        # A gradient shard sums over all ranks, and a pipeline's loss over all stages: neither shows the origin.
+        located = not trainer.parallel_dims.pp_enabled and trainer.on_any_rank(not loss_is_finite)
+        self.culprit = not (located and loss_is_finite)
+        if self.culprit:
+            warn_nonfinite(trainer.step)
+        return False
+
+    def has_finite_weights(self) -> bool:
+        return not self._trainer.on_any_rank(not all_finite(parameters_of(self._trainer.optimizers)))
+
+    def count_nonfinite(self, blame: bool = True) -> None:
+        """Counts a training step with a non-finite gradient. Raises FloatingPointError after too many in a row."""
+        step = self._trainer.step
+        if blame and self.culprit:
+            report_nonfinite(step)
+        self.streak += 1
+        if self.streak >= MAX_NONFINITE:
+            raise FloatingPointError(f"the last {self.streak} gradients were not finite, up to step {step}")
+
+    def train(self, batches: Iterator[Any]) -> None:
+        """Runs an inner step of DiLoCo or LocalSGD. A non-finite gradient costs its batch, and not the interval."""
+        trainer = self._trainer
+        self.begin()
+        self.compute(batches, trainer.gradient_accumulation_steps)
+        if self.is_finite():
+            self.streak = 0
+            self.apply()
+            return
+        self.discard()
+        if self.has_finite_weights():  # otherwise the next sync step reports and repairs them
+            self.count_nonfinite()
+        if self.streak >= trainer.interval and trainer.manager is not None:
+            trainer.manager.contributes = False
+        if trainer.config.checkpoint.enable:
+            trainer.checkpointer.maybe_wait_for_staging()
+        trainer.optimizers.step()  # without gradients it only runs the hooks, which count the step and synchronize
+        trainer.set_schedules(trainer.step)

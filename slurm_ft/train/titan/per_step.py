@@ -1,0 +1,218 @@
+"""A training step of `titan --mode per-step`: quorum, passes, roll call, all-reduce, vote and update.
+
+While the quorum stays the same, FSDP's hook averages the gradients during the backward pass. In a new quorum nothing
+crosses replicas until the passes are over. A healing replica fetches its state in that time, and adds zeros. If it
+needs longer, its peers wait for the roll call on the host, with none of the model's collectives pending.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from torch.distributed.tensor import DTensor
+
+from slurm_ft.train.finite import extremes
+from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
+from slurm_ft.train.patches.torchft_internals import ManagerView
+from slurm_ft.train.replication.collectives import buckets, flatten, unflatten
+from slurm_ft.train.replication.gradients import zero_gradient
+from slurm_ft.train.shards import local_shard, parameters_of
+from slurm_ft.train.titan.local_step import LocalStep
+from slurm_ft.train.titan.sync import SyncManager
+
+if TYPE_CHECKING:
+    from slurm_ft.train.titan.trainer import Trainer
+
+logger = logging.getLogger(__name__)
+
+
+class Totals(NamedTuple):
+    """The sums of a roll call. `used` counts for each parameter the replicas that have a gradient for it."""
+
+    nonfinite: float
+    weight: float
+    loss: float
+    used: list[float]
+    extra: list[float]
+
+
+class PerStep:
+    """Each replica trains its own batches. One with a non-finite gradient is left out of the average."""
+
+    def __init__(self, trainer: Trainer, manager: SyncManager, local: LocalStep) -> None:
+        self._trainer, self._manager, self._local = trainer, manager, local
+        self._parameters = parameters_of(trainer.optimizers)
+        self._last_members: list[int] = []
+        self._steady_quorum: int | None = None
+        self._nonfinite_step: int | None = None
+        self._overlapping = self._saw_nonfinite = False
+        self._own_extremes: list[torch.Tensor] = []
+        self._weight: Any = 0.0  # of this replica's gradient in the average
+        # A pipeline runs an extra backward pass to infer shapes, so its reductions would not match those of its peers.
+        self._hooked = [] if trainer.parallel_dims.pp_enabled else trainer.fsdp_modules()
+        set_fsdp_all_reduce_hook(self._hooked, self._reduce_in_backward)
+        manager.register_state_dict_fn("members", self._load_members, lambda: self._last_members)
+
+    def _load_members(self, members: list[int]) -> None:
+        self._last_members = members
+
+    def train(self, batches: Iterator[Any]) -> None:
+        """Tries one training step. The trainer repeats it on the same data unless it commits."""
+        manager, local = self._manager, self._local
+        manager.start_quorum()
+        local.begin()
+        self._weight, self._own_extremes, totals = 0.0, [], None
+        self._overlapping = self._saw_nonfinite = False
+        if manager.warming_up:
+            self._warm_up(batches)
+        elif not self._failed():
+            totals = self._compute(batches)
+        if totals and totals.weight:
+            self._reduce(totals)
+        manager.contributes, self._steady_quorum = bool(self._weight), None
+        if not manager.should_commit():
+            local.discard()
+            return
+        assert totals is not None
+        self._last_members = self._members
+        self._steady_quorum = None if self._saw_nonfinite else manager.last_quorum.quorum_id
+        self._conclude(totals)
+        if totals.weight:
+            local.apply()
+        else:
+            logger.warning("step %d gets no update: its gradient is not finite", self._trainer.step)
+
+    # -- who computes
+
+    @property
+    def _members(self) -> list[int]:
+        """The replica numbers of the quorum, in its order."""
+        return [int(name.partition(":")[0].rpartition("_")[2]) for name in self._manager.last_quorum.replica_ids]
+
+    @property
+    def _heals(self) -> bool:
+        quorum = self._manager.last_quorum
+        return bool(quorum.max_world_size < quorum.replica_world_size)
+
+    @property
+    def _may_overlap(self) -> bool:
+        """Equal in all members, because a restart or a failed vote in any of them changes the quorum ID."""
+        return bool(self._hooked) and not self._heals and self._manager.last_quorum.quorum_id == self._steady_quorum
+
+    def _workers(self) -> list[int]:
+        """Returns the members that compute. One that is being healed does so only if its peers have waited for it."""
+        members, trainer = self._members, self._trainer
+        if not self._heals:
+            return members
+        known = set(json.loads(trainer.from_rank_0(lambda: self._last_members)))  # ranks may have different donors
+        if self._manager.last_quorum.max_replica_rank is not None:
+            known.add(trainer.info.replica)
+        workers = [replica for replica in members if replica in known]
+        return workers if len(workers) >= trainer.config.fault_tolerance.min_replica_size else members
+
+    # -- passes
+
+    def _warm_up(self, batches: Iterator[Any]) -> None:
+        self._local.compute(batches, 1)
+
+    def _compute(self, batches: Iterator[Any]) -> Totals | None:
+        """Computes this replica's gradient. Returns the last roll call, or None if the step has failed."""
+        self._overlapping = self._may_overlap
+        if self._trainer.info.replica in self._workers():
+            self._local.compute(batches, self._trainer.gradient_accumulation_steps)
+            self._weight = 1.0
+        return self._roll_call(self._check())
+
+    def _reduce_in_backward(self, gradients: torch.Tensor) -> None:
+        if self._overlapping and gradients.numel():
+            self._own_extremes.append(extremes(gradients))
+            self._manager.allreduce(gradients).wait()
+
+    def _check(self) -> bool:
+        """Returns whether this replica's own gradient is finite, and drops it if not."""
+        local = self._local
+        if local.is_finite(self._own_extremes if self._overlapping else None):
+            return True
+        if not local.has_finite_weights():
+            local.count_nonfinite()
+            self._trainer.invalidate_kept_state()
+            raise FloatingPointError(f"this replica's weights are not finite at step {self._trainer.step}")
+        self._nonfinite_step = self._trainer.step
+        self._drop()
+        return False
+
+    def _drop(self) -> None:
+        self._local.discard()
+        self._weight = 0.0
+
+    # -- across replicas
+
+    def _failed(self) -> bool:
+        manager = self._manager
+        if not self._trainer.on_any_rank(bool(manager.errored() or ManagerView(manager).process_group.errored())):
+            return False
+        if manager.errored() is None:  # the peers of this rank must not wait for its next collective
+            manager.report_error(RuntimeError("a collective between replicas has failed"))
+        return True
+
+    def _sum(self, values: Sequence[Any]) -> Any:
+        """Returns nested lists summed over the replicas, or None if that has failed in any rank."""
+        tensor = torch.tensor(values, dtype=torch.float64, device=self._trainer.device)
+        sums = self._manager.sum_across_replicas(tensor).tolist()
+        return None if self._failed() else sums
+
+    def _roll_call(self, finite: bool, extra: Sequence[float] = ()) -> Totals | None:
+        used = [parameter.grad is not None for parameter in self._parameters]
+        sums = self._sum([not finite, float(self._weight), float(self._local.loss), *used, *extra])
+        if sums is None:
+            return None
+        nonfinite, weight, loss, *rest = sums
+        self._saw_nonfinite |= bool(nonfinite)
+        if nonfinite and self._overlapping:  # it is in every replica's gradient by now
+            self._manager.report_error(FloatingPointError("a replica has a non-finite gradient"))
+            return None
+        return Totals(nonfinite, weight, loss, rest[: len(used)], rest[len(used) :])
+
+    def _reduce(self, totals: Totals) -> None:
+        """Leaves the weighted average in the gradients, and the sum in the token counts of MoE experts."""
+        manager, device = self._manager, self._trainer.device
+        gradients = [
+            _gradient(parameter) for parameter, used in zip(self._parameters, totals.used, strict=True) if used
+        ]
+        for bucket in () if self._overlapping else buckets(gradients):
+            parts = [gradients[index] for index in bucket]
+            flat = flatten(parts).to(device)
+            manager.allreduce(flat).wait()
+            _assign(parts, flat)
+        if (factor := manager.num_participants() / totals.weight) != 1:
+            for gradient in gradients:
+                gradient.mul_(factor)
+        if counts := self._local.expert_counts:
+            _assign(counts, manager.sum_across_replicas(flatten([count.to(device, torch.float64) for count in counts])))
+
+    def _conclude(self, totals: Totals) -> None:
+        """Runs between the commit and the update."""
+        if self._nonfinite_step == self._trainer.step:
+            self._local.count_nonfinite()
+        elif self._weight:
+            self._local.streak = 0
+        if totals.weight and not self._weight:
+            self._local.loss.fill_(totals.loss / totals.weight)
+
+
+def _gradient(parameter: torch.Tensor) -> torch.Tensor:
+    """Returns this rank's shard of a gradient, with the same layout whether or not this replica has computed it."""
+    if parameter.grad is None:
+        parameter.grad = zero_gradient(parameter)
+    elif isinstance(parameter, DTensor) and parameter.grad.placements != parameter.placements:
+        parameter.grad = parameter.grad.redistribute(placements=parameter.placements)
+    return local_shard(parameter.grad)
+
+
+def _assign(tensors: Sequence[torch.Tensor], flat: torch.Tensor) -> None:
+    for tensor, values in zip(tensors, unflatten(flat, tensors), strict=True):
+        tensor.copy_(values)

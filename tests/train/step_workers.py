@@ -1,0 +1,138 @@
+"""Ranks with scripted faults, for test_titan_per_step.py and test_nonfinite.py."""
+
+import os
+import signal
+import time
+from pathlib import Path
+
+import titan_workers
+import train_workers
+from train_workers import send
+
+NAN = float("nan")
+
+
+def titan(faults, *arguments):
+    """One layer with dropout, and batches with unequal numbers of masked labels. `faults` maps steps to `kill`, `nan`
+    (every pass of the last rank), or `weights`. A key (shard, index) is a batch that gives NaN."""
+    import torch
+
+    from slurm_ft.train.patches.titan import upstream
+    from slurm_ft.train.shards import local_shard
+    from slurm_ft.train.titan import data, trainer
+
+    one_pass, train, read = trainer.Trainer.forward_backward_step, trainer.Trainer.train, data.ReplicaLoader._read
+    config, seen = titan_workers.llama, []
+
+    def small():
+        result = config()
+        model = upstream.model_config(result)
+        model.layers = model.layers[:1]
+        return result
+
+    def masked(loader, shard, index):
+        batch = read(loader, shard, index)
+        if not titan_workers.V0_4:
+            batch[1][:, : (3 * shard + index) % 7] = -100
+        seen[:] = shard, index
+        return batch
+
+    def faulty_pass(self, **batch):
+        if faults.get(self.step) == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        if faults.get(self.step) == "weights":
+            local_shard(next(self.model_parts[0].parameters())).fill_(NAN)
+        result = one_pass(self, **batch)
+        send("pass", step=self.step, batch=list(seen), warm_up=self.manager.warming_up)
+        return result
+
+    def train_with_dropout(self):
+        def hook(module, inputs):
+            module.calls += 1
+            bad = faults.get(self.step) == "nan" and self.info.rank == self.info.ranks - 1
+            return torch.nn.functional.dropout(inputs[0], 0.2) * (NAN if bad or tuple(seen) in faults else 1)
+
+        module = self.model_parts[0].layers["0"].feed_forward
+        module.register_forward_pre_hook(hook)
+        train(self)
+
+    def build_with_buffer(self, config):
+        build(self, config)
+        feed_forward = self.model_parts[0].layers["0"].feed_forward
+        feed_forward.register_buffer("calls", torch.zeros(1), persistent="buffer" in faults)
+
+    build, trainer.Trainer._build = trainer.Trainer._build, build_with_buffer
+    trainer.Trainer.forward_backward_step, trainer.Trainer.train = faulty_pass, train_with_dropout
+    data.ReplicaLoader._read, titan_workers.llama = masked, small
+    titan_workers.titan(None, "llama", *arguments)
+
+
+def _wait_for(name):
+    while not Path(os.environ["SLURM_FT_RUN"], name).exists():
+        time.sleep(0.02)
+
+
+def titan_donor(step, *arguments):
+    """Begins `step` once the file `joined` exists, so that the joining replica heals in it."""
+    from slurm_ft.train.titan.trainer import Trainer
+
+    train_step = Trainer.train_step
+
+    def held(trainer, batches):
+        if trainer.step == step:
+            send("held")
+            _wait_for("joined")
+        train_step(trainer, batches)
+
+    Trainer.train_step = held
+    titan({"buffer": True}, *arguments)
+
+
+def titan_joiner(replicas, *arguments):
+    """Prefetches however short the steps are, and finishes its transfer only once the file `computed` exists."""
+    from slurm_ft.train import ft
+    from slurm_ft.train.catch_up import joiner
+
+    join, receive = ft.Manager._join, ft.PeerTransport.recv_checkpoint
+
+    def announce(manager):
+        join(manager)
+        if not manager.joining:
+            manager._joiner._poll(prefetch=True)
+            train_workers._gather(replicas)
+            Path(os.environ["SLURM_FT_RUN"], "joined").touch()
+
+    def slow_receive(transport, *args, **kwargs):
+        _wait_for("computed")
+        state = receive(transport, *args, **kwargs)
+        model = state["user"]["titan"]["model"][0]
+        send("received", calls=model["layers.0.feed_forward.calls"].item(), in_quorum=transport.bytes_received)
+        return state
+
+    joiner.MIN_OVERLAP, ft.Manager._join, ft.PeerTransport.recv_checkpoint = 0.0, announce, slow_receive
+    titan({"buffer": True}, *arguments)
+
+
+def intervals(kind, replicas, bad_steps):
+    """Trains 6 intervals of 2 steps on the same data in all replicas, and reports the weights after each."""
+    import torch
+
+    from slurm_ft.train import local_sgd
+
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
+    manager, inner = train_workers._manager("patched"), torch.optim.Adam(model.parameters(), lr=0.1)
+    if kind == "diloco":
+        sync = local_sgd.DiLoCo(manager, [model], inner, torch.optim.SGD(model.parameters(), lr=0.7), 2)
+    else:
+        sync = local_sgd.LocalSGD(manager, model, inner, 2)
+    train_workers._gather(replicas)
+    with sync:
+        for step in range(1, 13):
+            inner.zero_grad()
+            model(torch.randn(8, 4) * (NAN if step in bad_steps else 1)).pow(3).mean().backward()
+            inner.step()
+            if step % 2 == 0:
+                assert all(value.isfinite().all() for value in model.state_dict().values())
+                send("synced", step=step, weights=model[0].weight.view(-1).tolist())
+    manager.shutdown(wait=False)

@@ -1,0 +1,41 @@
+"""A non-finite gradient in one replica of DiLoCo, LocalSGD or `titan` does not reach the others."""
+
+import pytest
+import step_workers as workers
+from test_titan_per_step import PATIENT, events, train
+from titan_workers import assert_same_weights
+
+
+@pytest.mark.parametrize("kind", ["diloco", "local_sgd"])
+def test_the_healthy_replica_keeps_its_interval_and_the_other_recovers(start_run, kind):
+    alone, run = start_run(1), start_run(2, **PATIENT)
+    alone.start(workers.intervals, kind, 1, (), replica=0)
+    for replica, bad_steps in enumerate([(), (3,)]):
+        run.start(workers.intervals, kind, 2, bad_steps, replica=replica)
+    assert run.join() == [0, 0], run.log(0) + run.log(1)
+    alone.join()
+    [expected] = events(alone, "synced", step=4)
+    assert [event["weights"] for event in events(run, "synced", step=4)] == [expected["weights"]] * 2
+    assert [event["replica"] for event in events(run, "nonfinite")] == [1]
+    assert not events(run, "commit", committed=False)
+
+
+@pytest.mark.parametrize("kind", ["diloco", "local_sgd"])
+def test_a_training_that_stays_nonfinite_fails(start_run, kind):
+    run = start_run(1)
+    run.start(workers.intervals, kind, 1, range(13), replica=0)
+    assert run.join() == [1] and "FloatingPointError" in run.log(0), run.log(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "ranks", "faults", "reports"),
+    [("per-step", 2, {2: "nan"}, [(1, 2)]), ("diloco", 1, {2: "nan", 3: "weights"}, [(0, 2), (0, 4)])],
+)
+def test_titan_names_the_rank_and_ends_with_one_finite_model(start_run, in_fork, mode, ranks, faults, reports):
+    run = start_run(2, min_replicas=2, **PATIENT)
+    options = ("--mode", mode, "--sync-steps", "2", "--steps", str(reports[-1][1] + 1))
+    assert train(run, [{}, faults], *options, ranks=ranks) == [0, 0] * ranks, run.log(0) + run.log(1)
+    assert [(event["rank"], event["step"]) for event in events(run, "nonfinite", replica=1)] == reports
+    assert not events(run, "nonfinite", replica=0)
+    in_fork(assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")

@@ -1,0 +1,64 @@
+"""`titan --mode per-step`: the constant global batch, and healing during the peers' passes."""
+
+import pytest
+import replicas
+import step_workers as workers
+from titan_workers import assert_same_weights
+
+pytestmark = pytest.mark.slow
+PER_STEP = ("--mode", "per-step", "--fault_tolerance.gather_s", "120")
+PATIENT = {"join_timeout_ms": 120_000, "heartbeat_timeout_ms": 3000}
+
+
+def events(run, kind, **equal):
+    return [e for e in run.agent.events if e["type"] == kind and all(e.get(key) == equal[key] for key in equal)]
+
+
+def train(run, faults, *arguments, ranks=1):
+    """Starts one replica for each item of `faults`, and returns the exit codes."""
+    started = [run.start(workers.titan, own, *arguments, replica=n, ranks=ranks) for n, own in enumerate(faults)]
+    return run.join([process for processes in started for process in processes])
+
+
+def trained(run):
+    return {(event["step"], str(event["labels"])) for event in events(run, "batch")}
+
+
+def test_a_constant_batch_survives_nan_a_lost_replica_and_a_resume_with_fewer(start_run, in_fork):
+    options = (*PER_STEP, "--constant-batch", "--steps", "6")
+    reference, run = start_run(3, **PATIENT), start_run(3, **PATIENT)
+    assert train(reference, [{}] * 3, *options) == [0] * 3, reference.log(0)
+    options += ("--checkpoint.enable", "--checkpoint.interval", "4")
+    assert train(run, [{6: "kill"}, {2: "nan", 6: "kill"}, {4: "kill"}], *options) == [-9] * 3, run.log(0)
+    run.replicas = 1
+    assert train(run, [{}], *options) == [0], run.log(0)
+    assert {event["step"] for event in events(run, "pass", attempt=4)} == {5, 6}
+    assert trained(run) == trained(reference) and len(trained(run)) == 18
+    in_fork(assert_same_weights, run.folder / "weights.0.0", reference.folder / "weights.0.0", 2e-6)
+    assert dict(replicas.losses(run.agent.events, 0)) == pytest.approx(dict(replicas.losses(reference.agent.events, 2)))
+    assert [(event["replica"], event["step"]) for event in events(run, "nonfinite")] == [(1, 2)]
+
+
+def test_a_batch_that_is_never_finite_costs_one_update_and_blames_no_node(start_run):
+    run = start_run(2, **PATIENT)
+    assert train(run, [{(1, 1): "nan"}] * 2, *PER_STEP, "--constant-batch", "--steps", "3") == [0, 0], run.log(0)
+    first, second, third = (event["value"] for event in events(run, "digest", replica=0))
+    assert first == second != third
+    assert events(run, "data_mode", skipped_step=2) and not events(run, "nonfinite")
+
+
+def test_a_replica_heals_during_the_passes_of_its_peers(start_run, in_fork):
+    run, options = start_run(3, min_replicas=2, **PATIENT), ("--mode", "per-step", "--steps", "4")
+    for replica in range(2):
+        run.start(workers.titan_donor, 3, *options, "--fault_tolerance.gather_s", "0", replica=replica)
+    run.agent.wait(lambda event: event["type"] == "held", count=2)
+    run.start(workers.titan_joiner, 3, *options, replica=2)
+    run.agent.wait(lambda event: event["type"] == "pass" and event["step"] == 3, count=2)
+    (run.folder / "computed").touch()
+    assert run.join() == [0] * 3, run.log(0) + run.log(2)
+    assert [(event["step"], event["warm_up"]) for event in events(run, "pass", replica=2)] == [(1, True), (4, False)]
+    assert not events(run, "commit", committed=False)
+    [received], [transfer] = events(run, "received"), events(run, "transfer")
+    assert received["calls"] == 2, "the donor's pass must not change the buffers that it serves"
+    assert received["in_quorum"] < transfer["bytes"] / 2, "the rest was prefetched"
+    in_fork(assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.2.0")

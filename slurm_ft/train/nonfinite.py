@@ -39,7 +39,7 @@ class IntervalGuard:
     """Checks a replica's local state before each sync step, and before a healing peer can read it.
 
     A replica with NaN or infinity in any rank contributes nothing to the average, which its peers commit as usual. It
-    continues from that average, with a new inner optimizer state and the buffers of its last finite sync step.
+    continues from that average, with a new inner optimizer state. A buffer with NaN gets its last checked value.
     """
 
     def __init__(self, interval: Interval) -> None:
@@ -66,7 +66,8 @@ class IntervalGuard:
                 report_nonfinite(step)
         manager.contributes = False
         self._interval.reset_weights()
-        self._buffers.assign(self._buffers.before)
+        damaged = [name for name, buffer in self._buffers.live().items() if not all_finite(buffer, allow_inf=True)]
+        self._buffers.assign({name: self._buffers.before[name] for name in damaged})
         for state in states:
             _reset(state)
         if self._fragments:

@@ -12,10 +12,10 @@ import torch.distributed as dist
 
 from slurm_ft import env
 from slurm_ft.train import progress
+from slurm_ft.train.buffers import StepBuffers
 from slurm_ft.train.catch_up.interval import Interval
 from slurm_ft.train.finite import all_finite
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
-from slurm_ft.train.replication.buffers import StepBuffers
 from slurm_ft.train.shards import local_shard
 
 MAX_NONFINITE = 20
@@ -23,13 +23,13 @@ MAX_NONFINITE = 20
 MAX_NONFINITE_INTERVALS = 5
 
 
-def warn_nonfinite(step: int) -> None:
+def warn_nonfinite(step: int | None) -> None:
     replica, node = os.environ.get(env.REPLICA_GROUP_ID, "0"), os.environ.get(env.HOST, socket.gethostname())
-    message = f"replica {replica} on {node} has a non-finite gradient at step {step}; it is not applied"
+    message = f"step {step} is rejected: replica {replica} on {node} has a non-finite gradient"
     print(f"slurm-ft: {message}", file=sys.stderr, flush=True)
 
 
-def report_nonfinite(step: int) -> None:
+def report_nonfinite(step: int | None) -> None:
     """Tells the controller that this node may be faulty (core/nonfinite.py)."""
     if channel := progress.channel():
         channel.send("nonfinite", step=step)

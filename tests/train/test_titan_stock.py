@@ -44,7 +44,9 @@ def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_
     train(run, config, *PER_STEP, *accumulate, *CHECKPOINTS, kill_at=3)
     assert batches(run, 1) == batches(reference, 0, rank=1)
     in_fork(workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
-    in_fork(workers.assert_same_weights, run.folder / "weights.0.0", reference.folder / "weights.plain.0", 1e-6)
+    # A new quorum accumulates before it reduces. Adam magnifies that rounding in experts with almost no gradient.
+    tolerance = 2e-5 if config == "moe" else 2e-6
+    in_fork(workers.assert_same_weights, run.folder / "weights.0.0", reference.folder / "weights.plain.0", tolerance)
 
 
 @pytest.mark.slow

@@ -14,8 +14,8 @@ import torch
 from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train import progress
+from slurm_ft.train.buffers import StepBuffers
 from slurm_ft.train.replication import takeover
-from slurm_ft.train.replication.buffers import StepBuffers
 from slurm_ft.train.replication.collectives import broadcast_across, sum_across
 from slurm_ft.train.replication.micro_batches import MicroBatches, Order, seed_all
 from slurm_ft.train.shards import State

@@ -14,8 +14,8 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
+from slurm_ft.train.buffers import StepBuffers
 from slurm_ft.train.patches.torch_internals import map_tensors
-from slurm_ft.train.replication.buffers import StepBuffers
 from slurm_ft.train.replication.collectives import checksum
 from slurm_ft.train.replication.optimizers import ONE_WRAPPER
 from slurm_ft.train.replication.scaling import LossScale

@@ -16,19 +16,16 @@ from __future__ import annotations
 
 import concurrent.futures
 import math
-import os
-import socket
-import sys
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
 
-from slurm_ft import env
 from slurm_ft.errors import UsageError
 from slurm_ft.train import progress
 from slurm_ft.train.finite import all_finite
 from slurm_ft.train.ft import Manager
+from slurm_ft.train.nonfinite import MAX_NONFINITE, report_nonfinite, warn_nonfinite
 from slurm_ft.train.patches.torchft_bases import ManagerBase
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replication.collectives import broadcast_across, gather_within, sum_across
@@ -43,8 +40,6 @@ QUORUM_PATIENCE = 0.25
 """Seconds for which the backward pass waits for the quorum. After that it continues, and buckets start later."""
 OVERLAP_PAUSE = 100
 """Steps without overlap after the script has changed gradients that were already being reduced."""
-MAX_NONFINITE = 20
-"""Consecutive non-finite gradients after which a replica raises an error."""
 
 
 class Row(NamedTuple):
@@ -360,16 +355,13 @@ class SyncStep:
         if stale:  # without its lineage, this state counts as older than the peers' (fencing.py)
             self.manager.load_state_dict(self.manager.state_dict())
         if self.culprit:
-            replica, node = os.environ.get(env.REPLICA_GROUP_ID, "0"), os.environ.get(env.HOST, socket.gethostname())
-            message = f"step {self._step} is rejected: replica {replica} on {node} has a non-finite gradient"
-            print(f"slurm-ft: {message}", file=sys.stderr, flush=True)
+            warn_nonfinite(self._step)
         self._nonfinite_steps += self.nonfinite
         if self._nonfinite_steps >= MAX_NONFINITE:
             raise FloatingPointError(f"the last {MAX_NONFINITE} gradients were not finite, up to step {self._step}")
 
     def report_nonfinite(self) -> None:
-        if channel := progress.channel():
-            channel.send("nonfinite", step=self._step)
+        report_nonfinite(self._step)
 
     def conclude(self, committed: bool) -> None:
         """Hands the step back to the script, which goes on to clip and apply the gradients."""

@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+from torch.distributed.tensor import DTensor
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.wrapping import wrap
-from slurm_ft.train.shards import local_shard
 
 Prepare = Callable[[dict[str, Any]], None]
 """Runs just before a pass, and may change the arguments of forward_backward_step()."""
@@ -64,7 +64,8 @@ class SplitStep:
             if prepare is not None:
                 prepare(batch)
             result = original(**batch)
-            losses.append(local_shard(getattr(result, "loss", result)).sum())
+            loss = getattr(result, "loss", result).detach()
+            losses.append((loss.to_local() if isinstance(loss, DTensor) else loss).sum())
             if len(losses) == passes or upstream.ALL_PASSES_AT_ONCE:
                 raise _PassesDone
             return result

@@ -20,7 +20,7 @@ from slurm_ft.plan.rates import Rates
 from slurm_ft.plan.simulate import Cause, Outcome, Recovery, Setting, Simulation
 
 MAX_REPLICAS = 512
-"""The most replicas that the Lighthouse supports. A larger quorum takes about as long as the heartbeat timeout."""
+"""The most replicas that the Lighthouse supports. Their quorum takes about half of the heartbeat timeout."""
 QUORUM_SECONDS = 2.1e-6
 """The Lighthouse's CPU time for one quorum, per squared replica count (scripts/bench/scale)."""
 STATE_MEMORY_FRACTION = 0.5

@@ -413,10 +413,9 @@ class Agent:
                 self._orphaned = True
                 self._spawn(self._exit_if_orphaned(silence))
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(
-                    self._heartbeat_due.wait(),
-                    until_heartbeat(time.time(), self._heartbeat_interval, self._global_index),
-                )
+                # In Python 3.11, wait_for drops a cancellation that coincides with the event, which blocks the exit.
+                async with asyncio.timeout(until_heartbeat(time.time(), self._heartbeat_interval, self._global_index)):
+                    await self._heartbeat_due.wait()
 
     async def _fencing_loop(self) -> None:
         """Fences the ranks when both the controller and the Lighthouse are unreachable.

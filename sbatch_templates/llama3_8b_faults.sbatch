@@ -25,4 +25,4 @@ export SLURM_FT_SITE=${SLURM_FT_SITE:-mi300x-infiniband}
 # FAULT=kill also restarts and heals the replica. FAULT_EVERY=30d gives the baseline without faults.
 slurm-ft inject "$SLURM_JOB_ID" --wait 1800 --kind "${FAULT:-comm-abort}" --every "${FAULT_EVERY:-180s}" --for 24h --seed 1 &
 
-exec slurm-ft run -- titan --config llama3_8b --mode diloco --sync-steps 20 --steps 1000 --seed 1 "$@"
+exec slurm-ft run -- titan --config llama3_8b --seq-len 8192 --mode diloco --sync-steps 20 --steps 1000 --seed 1 "$@"

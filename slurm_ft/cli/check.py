@@ -30,7 +30,7 @@ COLLECTIVES_TIMEOUT = 30.0
 
 @common.command(
     "check",
-    examples=("slurm-ft check --node", "slurm-ft check --versions", "slurm-ft check --all --hosts      (in a job)"),
+    examples=("slurm-ft check --node", "slurm-ft check --all --hosts      (in a job)"),
 )
 @click.option(
     "--node", is_flag=True, help="Check GPUs, /dev/shm, resource limits and leftover processes. This is the default."

@@ -423,6 +423,7 @@ class Simulation:
 
     def _leave(self, agent: Agent) -> None:
         if agent.alive:
+            agent.outbox.flush()
             self._send_to_controller(agent, {"type": "leaving", "code": 0})
             agent.alive, agent.rank, agent.left = False, "", self.controller is not None
             step = self._step_of(agent)

@@ -191,6 +191,8 @@ class Agent:
         self._ranks.close()
         await self._proxy.close()
         self._socket.close()
+        self._aggregator.flush()
+        self._outbox.flush()  # the commits since the last heartbeat
         self._client.send({"type": "leaving", "code": code})
         self._client.close()
         return code

@@ -181,6 +181,19 @@ def test_commits_are_batched_if_the_controller_supports_it(tmp_path: Path, every
     with_agent(tmp_path, scenario, (sys.executable, "-c", COMMITS))
 
 
+def test_batched_commits_are_sent_before_the_agent_exits(tmp_path: Path) -> None:
+    async def scenario(controller: Controller) -> None:
+        controller.send("start", attempt=1, first_host="127.0.0.1", port=23456, every=60.0)
+        await controller.wait_running()
+        controller.send("shutdown", grace=30.0)
+        await controller.wait_for("leaving")
+        batched = sum(last - first + 1 for first, last in (message["steps"] for message in controller.all("commits")))
+        assert len(controller.all("commit")) + batched == 30
+
+    wait = "import os, signal\nr, w = os.pipe()\nsignal.signal(15, lambda *_: os.close(w))\nprint('runs', flush=True)\n"
+    with_agent(tmp_path, scenario, (sys.executable, "-c", f"{wait}os.read(r, 1)\n{COMMITS}"))
+
+
 def test_failure_report_includes_the_error_file(tmp_path: Path) -> None:
     async def scenario(controller: Controller) -> None:
         controller.start()

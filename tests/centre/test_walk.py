@@ -57,4 +57,5 @@ def test_install_submit_lose_a_node_and_read_the_report(
     assert "(on a spare node)" in out
     assert f"spare node {spare} replaces {dead}" in (tmp_path / "followed").read_text()
     # Either Slurm or the missing heartbeat reports the failure first.
-    assert f"first failure of replica 1: the agent on {dead}" in out or f"Node failure on {dead}" in out
+    (cause,) = [line for line in out.splitlines() if line.startswith("first failure of replica 1: ")]
+    assert f"the agent on {dead}" in cause or f"Node failure on {dead}" in cause

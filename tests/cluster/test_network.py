@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -49,12 +50,23 @@ def cluster(slurm_programs: None) -> Iterator[DevCluster]:
 def job(cluster: DevCluster, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Job]:
     timeouts, work, *options = getattr(request, "param", (TIMEOUTS, "0"))
     program = ("python", str(PROGRAMS / "user_steps.py"), "100000", timeouts, str(tmp_path), work)
+    reboot_stuck_nodes(cluster)
     job = Job(cluster, tmp_path, "--replicas", "3", "--spares", "1", *options, "--", *program)
     yield job
     for host in cluster.hosts:
         cluster.heal(host)
     subprocess.run(["scancel", "--full", "--user", "root"], env=job.environ, timeout=30)
     job.output()
+
+
+def reboot_stuck_nodes(cluster: DevCluster) -> None:
+    """A slurmstepd that was cancelled during a partition can hang for a minute, after which Slurm drains its node."""
+    with contextlib.suppress(pytest.fail.Exception):
+        wait_until(lambda: set(cluster.states().values()) == {"idle"}, 10)
+    for host, state in cluster.states().items():
+        if state != "idle":
+            cluster.kill_host(host)
+            cluster.revive_host(host)
 
 
 def commits(job: Job, replica: int, attempt: int = 1) -> list[events.Event]:

@@ -194,7 +194,9 @@ def stranger(paths: RunPaths, endpoint: str, kind: str) -> Iterator[zmq.Socket[b
         )  # fmt: skip
         with dealer.get_monitor_socket(refused) as refusals:
             dealer.connect(endpoint)
-            dealer.send(b'{"v": 1, "type": "intruder"}')
+            # A failed handshake can remove the socket's only pipe first. A blocking send would then wait forever.
+            with contextlib.suppress(zmq.Again):
+                dealer.send(b'{"v": 1, "type": "intruder"}', zmq.NOBLOCK)
             yield refusals
             dealer.disable_monitor()
 

@@ -48,6 +48,8 @@ DATA: dict[Kind, dict[str, Any]] = {
     K.STEP_EXITED: {"step": 2, "code": 1, "what": "the step exited with code 1"},
     K.HOST_UNFIT: {"step": 2, "index": 0, "host": "a", "what": "0 of 8 GPUs were found"},
     K.HOST_FIT: {"host": "a"},
+    K.HOST_PLACED: {"host": "a", "node": "gpu7"},
+    K.LAUNCHER: {"attempt": 3, "stage": 1, "ranks_per_host": 8},
     K.HOST_REPLACED: {"bad": "a", "spare": "s"},
     K.COMMIT: {"attempt": 3, "committed": True},
     K.PHASE: {"attempt": 3, "rank": 0, "phase": "checkpoint"},
@@ -71,12 +73,12 @@ TABLE = {
         K.DELAYED: S.READY,
     },
     S.RUNNING: {
-        K.AGENT_UNREACHABLE: S.RUNNING, K.AGENT_RECONNECTED: S.RUNNING,
+        K.AGENT_UNREACHABLE: S.RUNNING, K.AGENT_RECONNECTED: S.RUNNING, K.LAUNCHER: S.RUNNING,
         K.PROGRESSED: S.TRAINING, K.RANK_FAILED: S.BROKEN, K.RANK_DONE: S.FINISHED, K.AGENT_LOST: S.LOST,
         K.STEP_EXITED: S.PENDING, K.STEP_ENDING: S.ENDING,
     },
     S.TRAINING: {
-        K.AGENT_UNREACHABLE: S.TRAINING, K.AGENT_RECONNECTED: S.TRAINING,
+        K.AGENT_UNREACHABLE: S.TRAINING, K.AGENT_RECONNECTED: S.TRAINING, K.LAUNCHER: S.TRAINING,
         K.RANK_FAILED: S.BROKEN, K.RANK_DONE: S.FINISHED, K.AGENT_LOST: S.LOST, K.STEP_EXITED: S.PENDING,
         K.STEP_ENDING: S.ENDING,
     },

@@ -224,7 +224,7 @@ def test_explicit_timeouts_override_defaults(make, peer, monkeypatch) -> None:
 
 
 def test_unsupported_manager_warns_once_and_works(make, monkeypatch, capsys) -> None:
-    monkeypatch.setattr(registry, "_seen", set())
+    monkeypatch.setattr(registry, "_warnings", {})
     for _ in range(2):
         assert make(None)._timeout == timedelta(seconds=90)
     assert make.reports == []

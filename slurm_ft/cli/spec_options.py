@@ -31,6 +31,7 @@ from slurm_ft.env import KEEPER_MODES
 from slurm_ft.errors import SpecError, UsageError
 from slurm_ft.option_types import DURATION, POSITIVE_DURATION
 from slurm_ft.rank_command import detect_launcher, expand_titan, is_python, program_index, split_program_flag
+from slurm_ft.submit.launch_hint import main_program
 
 _DEFAULTS = Policy()
 
@@ -234,6 +235,7 @@ def default_name(command: Sequence[str]) -> str:
     """Derives a run name from the command's script, module or program."""
     if not command:
         return "run"
+    command = main_program(command)
     command = (strip_launcher(command) if detect_launcher(command) else ()) or command
     command = split_program_flag(command)
     name = command[0]

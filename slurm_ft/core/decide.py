@@ -389,7 +389,7 @@ def _next(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
     """Returns the next action for a replica that stays in the run."""
     match r.state:
         case State.PENDING if now < r.launch_at:
-            return None, f"Slurm does not respond; retrying the launch in {r.launch_at - now:.1f} s"
+            return None, f"the scheduler does not respond; retrying the launch in {r.launch_at - now:.1f} s"
         case State.PENDING if r.failure is None:
             return LaunchStep(r.id), "launching its job step"
         case State.LAUNCHING:

@@ -48,6 +48,7 @@ class EventFormatter:
         self._quorum: Any = None
         self._nodes: dict[str, str] = {}
         self._committed: set[tuple[int | None, Any]] = set()
+        self._heals: dict[int | None, tuple[Any, set[str]]] = {}
 
     def resume(self, start: float, committed: Iterable[tuple[int, int]]) -> None:
         """Starts mid-job, given the job's start time and the (replica, attempt) pairs that are already under way."""
@@ -90,12 +91,20 @@ class EventFormatter:
             case Kind.COMMIT:
                 return data.get("attempt") == 1 and bool(data.get("committed")) and not data.get("again")
             case Kind.PHASE:  # torchft distributes the initial weights by healing
-                return data.get("attempt") == 1 and data.get("source_step") == 0
+                return (data.get("attempt") == 1 and data.get("source_step") == 0) or not self._is_new_heal(event)
             case Kind.NONFINITE:
                 return not self._is_due(event, event.replica)
             case Kind.TORCHFT_ERROR:  # every surviving rank reports the same failure
                 return not self._is_due(event, None)
         return False
+
+    def _is_new_heal(self, event: Event) -> bool:
+        """Returns whether this is the first of a replica's ranks to report this attempt, source and step."""
+        attempt, source = event.data.get("attempt"), describe_source(event.data)
+        last_attempt, sources = self._heals.get(event.replica, (attempt, set()))
+        shown = sources if attempt == last_attempt else set()
+        self._heals[event.replica] = attempt, shown | {source}
+        return source not in shown
 
     def _is_due(self, event: Event, replica: int | None) -> bool:
         """Limits events of one kind to one per REPEAT_INTERVAL, for a replica or (None) for the whole run."""

@@ -81,9 +81,12 @@ class Request:
     account: str = ""
 
     def manifests(self, namespace: str) -> list[Manifest]:
-        """Returns all manifests for display, with the Secret's contents replaced by their sizes."""
+        """Returns all manifests for display. Of the Secret's files, only the training pods' manifest is shown."""
         data = {name: f"({len(text) * 3 // 4} bytes)" for name, text in self.secret["data"].items()}
-        return [*([] if self.account else rbac_manifests(namespace)), {**self.secret, "data": data}, self.job]
+        del data[POD_FILE]
+        pod = json.dumps(json.loads(base64.b64decode(self.secret["data"][POD_FILE])), indent=2)
+        shown = {**self.secret, "data": data, "stringData": {POD_FILE: pod}}
+        return [*([] if self.account else rbac_manifests(namespace)), shown, self.job]
 
 
 def prepare(
@@ -134,7 +137,13 @@ def prepare(
 def as_yaml(manifests: Sequence[Manifest]) -> str:
     """Formats manifests for `kubectl apply -f`."""
     yaml = _import_yaml()
-    return "".join(f"---\n{yaml.safe_dump(item, sort_keys=False, width=120)}" for item in manifests)
+    dumper: Any = type("BlockDumper", (yaml.SafeDumper,), {})  # a subclass, because representers are global to a class
+    dumper.add_representer(str, _represent_text)
+    return str(yaml.dump_all(manifests, Dumper=dumper, explicit_start=True, sort_keys=False, width=120))
+
+
+def _represent_text(dumper: Any, text: str) -> Any:
+    return dumper.represent_scalar("tag:yaml.org,2002:str", text, style="|" if "\n" in text else None)
 
 
 def read_template(path: str) -> Manifest:

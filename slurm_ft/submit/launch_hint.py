@@ -68,6 +68,22 @@ def _is_utility(argv: Sequence[str]) -> bool:
     return (PurePath(argv[0]).name or argv[0]) in UTILITIES
 
 
+def main_program(argv: Sequence[str]) -> Sequence[str]:
+    """Returns the script that a shell or a prefix most likely trains with, or else `argv`."""
+    if script := wrappers.called_script(argv):
+        return [script]
+    found = [
+        item.argv
+        for item in wrappers.programs(argv, {})
+        if (is_python(item.argv[0]) or detect_launcher(item.argv)) and not _is_utility(item.argv)
+    ]
+    return min(
+        (args for args in found if "$" not in _program_name(args)),
+        key=lambda args: (bool(AUXILIARY_NAME.search(_program_name(args))), not detect_launcher(args)),
+        default=argv,
+    )
+
+
 def candidates(text: str) -> list[Candidate]:
     """Returns the commands that may start training without slurm-ft. Scripts that the batch shell calls are skipped."""
     result = []

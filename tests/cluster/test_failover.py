@@ -198,7 +198,7 @@ def test_slurmctld_outage_delays_only_new_job_steps(managed, devcluster: DevClus
         job.until(Kind.PROGRESSED, 1, lambda e: e.data["attempt"] == 2)
         job.kill_agent(2)
         job.wait_until(lambda: len(_unanswered(job)) >= 2, SECONDS, "two launches time out")
-        why = "Slurm does not respond; retrying the launch in"
+        why = "the scheduler does not respond; retrying the launch in"
         job.wait_until(lambda: why in job.slurm_ft("explain", str(job.run)), SECONDS, "explain shows the outage")
     finally:
         devcluster.start_slurmctld()

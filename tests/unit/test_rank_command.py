@@ -100,3 +100,20 @@ def test_python_is_recognized_by_name(name: str) -> None:
 def test_module_is_recognized_in_combined_flags(flag: str) -> None:
     assert default_name(f"python {flag}pretrain".split()) == "pretrain"
     assert detect_launcher(f"python {flag}torch.distributed.run x.py".split()) == "torchrun"
+
+
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ("bash -c 'cd /data && python prepare.py && python -u sft.py; python eval.py'", "sft"),
+        ("bash -lc 'python -m pip list; exec torchrun --nproc-per-node $N sft.py'", "sft"),
+        ("srun --mpi=none bash -c 'accelerate launch -m sft'", "sft"),
+        ("uv run deepspeed sft.py", "sft"),
+        ("env A=1 python sft.py", "sft"),
+        ("bash -e jobs/sft.sh", "sft"),
+        ("./sft.sh", "sft"),
+        ("sh -c 'sleep 1'", "sh"),
+    ],
+)
+def test_run_is_named_after_the_script_behind_wrappers(line, name):
+    assert default_name(shlex.split(line)) == name

@@ -16,6 +16,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import yaml
 from click.testing import CliRunner
 
 from slurm_ft.cli.submit import submit_command
@@ -137,6 +138,16 @@ def test_slurm_only_options_are_rejected(option: str) -> None:
     argv = ["--cluster=kubernetes", "--image=i", "--volume=runs:/runs", option, "--dry-run", "--", "python", "t.py"]
     result = CliRunner().invoke(submit_command, argv)
     assert result.exit_code == 2 and f"{option.partition('=')[0]} is for Slurm" in result.output
+
+
+def test_dry_run_shows_the_training_pod_but_no_secrets() -> None:
+    argv = "--cluster=kubernetes --image=i --volume=runs:/runs --gpus-per-node=8 --env=TOKEN=hunter2 --dry-run -- true"
+    output = CliRunner().invoke(submit_command, argv.split()).stdout
+    (secret,) = [item for item in yaml.safe_load_all(output) if item["kind"] == "Secret"]
+    pod = json.loads(secret["stringData"]["pod.json"])
+    assert int(pod["spec"]["containers"][0]["resources"]["limits"]["amd.com/gpu"]) == 8
+    assert "pod.json: |" in output and "hunter2" not in output
+    assert all(value.endswith(" bytes)") for value in secret["data"].values())
 
 
 def _pod(name: str = "p", phase: str = "Pending", **status: object) -> Manifest:

@@ -71,3 +71,12 @@ def test_sync_steps_and_training_steps_are_distinguished():
     assert messages(history.events)[-1] == "committed sync step 2 (training step 30), the first of attempt 2"
     assert describe_source({"source": "peer", "source_step": 2}) == "a peer (sync step 2)"
     assert describe_source({"source": "disk", "source_step": 20}) == "disk (training step 20)"
+
+
+def test_a_heal_is_shown_once_for_all_ranks_of_a_replica():
+    history = History(2)
+    heals = [(0, 2, 5), (1, 2, 5), (0, 2, 6), (0, 3, 6)]
+    for replica, attempt, step in heals:
+        for rank in range(8):
+            history.at(1, Kind.PHASE, replica, attempt=attempt, rank=rank, phase="healed", source_step=step)
+    assert messages(history.events)[1:] == [f"healed from a peer (sync step {step})" for _, _, step in heals]

@@ -24,6 +24,8 @@ MAJORITY = "SLURM_FT_MAJORITY"
 KEEPER = "SLURM_FT_KEEPER"
 KEEPER_MODE = "SLURM_FT_KEEPER_MODE"
 SAVES = "SLURM_FT_SAVES"
+ADAPTERS = "SLURM_FT_ADAPTERS"
+JIT_DIR = "SLURM_FT_JIT_DIR"
 RUNS = "SLURM_FT_RUNS"
 ADDRESS = "SLURM_FT_ADDRESS"
 DEVCLUSTER = "SLURM_FT_DEVCLUSTER"
@@ -111,6 +113,7 @@ VARIABLES = (
     Variable(MESH, "mesh", "a mesh process's connection details; unset before your code runs"),
     Variable(MIN_REPLICAS, "agent", "the run's `--min-replicas`"),
     Variable(SAVES, "agent", "the run's `--save-every` and `--keep-saves`, for slurm_ft.train (JSON)"),
+    Variable(JIT_DIR, "agent", "the run's directory for just-in-time checkpoints; see `--jit-dir`"),
     Variable(MAJORITY, "agent", "the smallest quorum that commits without the controller's confirmation"),
     Variable(STATE_ADDRESS, "agent", "the node's address for state transfers, if it has a separate fast network"),
     Variable(KEEPER, "agent", "the socket of the node's keeper for slurm_ft.train.keep, with `--keeper`"),
@@ -165,6 +168,7 @@ VARIABLES = (
         "log level of the CLI, head, controller and agents: `debug` (logs every Slurm command), `info`, "
         "`warning` or `error`",
     ),
+    Variable(ADAPTERS, "user", "0 turns off the adapters for Trainer and Lightning; set by `--no-adapters`"),
     Variable(DEVCLUSTER, "user", "the directory of the devcluster (python -m slurm_ft.testing.devcluster)"),
     Variable("GPU_PLATFORM", "user", "restricts the native libraries: rocm, cuda or host"),
     Variable("SLURM_FT_NATIVE", "user", "at install: auto (build the native libraries if possible), required, off"),

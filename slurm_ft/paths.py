@@ -17,6 +17,7 @@ chain.json                  the run's chained jobs, written by `submit --chain`
 submitted.json              the job that will start this run, written by `submit SCRIPT`
 again.json                  how the run continues after this job, written by the head
 saved.json                  the newest complete checkpoints, written by the controller and read by `last_save()`
+jit/                        just-in-time checkpoints, written by the ranks (unless --jit-dir is given)
 errors/<r>-<attempt>-<rank>.json           a rank's traceback, in torchelastic's format
 replicas/<r>/attempt_<n>/<rank>.log        a rank's output
 replicas/<r>/step_<n>.log                  output of a job step's srun and agents
@@ -51,6 +52,7 @@ class RunPaths:
         self.again = self.root / "again.json"
         self.submitted = self.root / "submitted.json"
         self.saved = self.root / "saved.json"
+        self.jit = self.root / "jit"
         self.controller_log = self.root / "controller.log"
         self.head_log = self.root / "head.log"
         self.secret = self.root / "secret"

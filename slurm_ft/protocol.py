@@ -264,10 +264,34 @@ class CheckpointReport(_Report):
     results: NotRequired[list[Packet]]
 
 
+JitState = Literal["", "armed", "writing"]
+"""Whether a node has ranks that can write a just-in-time checkpoint, or that are writing one."""
+
+
+class JitResult(TypedDict):
+    """The checkpoint is complete if it has a `step` and no `error`."""
+
+    step: int | None
+    bytes: int
+    seconds: float
+    error: str
+
+
+class JitReport(_Report):
+    """The ranks of a node have started a just-in-time checkpoint or, with `result`, finished it."""
+
+    type: Literal["jit"]
+    attempt: int
+    round: int  # counts the checkpoints of the attempt, from 0
+    state: JitState
+    stopping: bool  # the agent is about to stop the ranks
+    result: JitResult | None
+
+
 Report = (
     Phase | Member | Quorum | Commit | CommitBatch | TorchftError | Stepped | Weights | RankDone | RankFailed
     | Cleared | Injected | SaveAsked | Saved | CheckpointReport | Transfer | LauncherStarted
-    | PatchWarning | NonFiniteGradient | DataMode
+    | PatchWarning | NonFiniteGradient | DataMode | JitReport
 )  # fmt: skip
 """Messages that an agent numbers and resends until a controller has written them to the event log."""
 
@@ -301,6 +325,7 @@ class Hello(AgentIdentity):
     first: int  # sequence number of the oldest report that the agent can resend
     lost: NotRequired[int]  # reports dropped because the outbox was full
     warning: NotRequired[str]  # about the setup of its node
+    jit: NotRequired[JitState]
 
 
 class SaverDefaults(TypedDict):
@@ -318,6 +343,7 @@ class RankActivity(_Message):
     optimizer_steps: NotRequired[int]
     report_seconds: NotRequired[float]  # median time between progress reports
     saver: NotRequired[SaverDefaults]  # present if a rank accepts save requests
+    jit: NotRequired[JitState]
 
 
 class Heartbeat(RankActivity):
@@ -416,6 +442,7 @@ class Start(_Message):
     every: NotRequired[float]  # heartbeat interval in seconds; also implies that the controller accepts batches
     checkpoints: NotRequired[bool]  # the controller accepts `CheckpointReport`
     transfers: NotRequired[bool]  # the controller accepts `Transfer`, `PatchWarning` and `NonFiniteGradient`
+    jit: NotRequired[bool]  # the controller accepts `JitReport`
     fencing: NotRequired[bool]  # ranks must have minority quorums confirmed
     kept: NotRequired[bool]  # ranks may restore their state from the keeper
 
@@ -434,6 +461,13 @@ class Shutdown(_Message):
 
     type: Literal["shutdown"]
     grace: NotRequired[float]  # omitted for a standby agent, which has no ranks
+    jit: NotRequired[bool]  # False: do not wait for a just-in-time checkpoint
+
+
+class WriteJit(_Message):
+    """Requests a just-in-time checkpoint. Ranks make no update afterwards."""
+
+    type: Literal["jit"]
 
 
 class Inject(FaultRequest):
@@ -485,7 +519,21 @@ class Assign(_Message):
     hosts: NotRequired[str]  # the replica's nodes, as a hostlist
 
 
-Command = Ack | Identify | Start | Clear | Shutdown | Inject | Abort | Save | PeriodicSave | Ping | Confirmed | Assign
+Command = (
+    Ack
+    | Identify
+    | Start
+    | Clear
+    | Shutdown
+    | Inject
+    | Abort
+    | Save
+    | PeriodicSave
+    | Ping
+    | Confirmed
+    | Assign
+    | WriteJit
+)
 
 
 # --- Agent to rank ---------------------------------------------------------------------------------------------------
@@ -513,7 +561,7 @@ class RankFault(TypedDict):
     code: NotRequired[int]  # for `exit`
 
 
-RankCommand = Abort | RankSave | RankConfirmed | RankFault
+RankCommand = Abort | RankSave | RankConfirmed | RankFault | WriteJit
 
 
 # --- Between an agent and the user's launcher -------------------------------------------------------------------------

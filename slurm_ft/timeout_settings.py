@@ -68,6 +68,11 @@ SETTINGS = {
         "time for ranks that make progress to start a requested checkpoint, and to write it",
         "a write gets at least 3 times as long as recent ones",
     ),
+    "jit": Setting(
+        "jit_timeout",
+        "time without progress before ranks that write a just-in-time checkpoint are stopped",
+        "no total limit; 5 s for a rank that does not respond at all",
+    ),
     "stop": Setting("stop_grace", "time between SIGTERM and SIGKILL when the run stops"),
     "kill": Setting("kill_grace", "time between SIGTERM and SIGKILL for the remaining ranks of a failed replica"),
     "finish": Setting(
@@ -88,7 +93,10 @@ SETTINGS = {
         "plus the heartbeat interval above 100 nodes",
     ),
     "reconnect": Setting(
-        "reconnect_timeout", "how long an unreachable node keeps its ranks if no spare node can replace it", zero=OFF
+        "reconnect_timeout",
+        "how long an unreachable node keeps its ranks if no spare node can replace it",
+        "at most 180 s if the other nodes can write a just-in-time checkpoint",
+        OFF,
     ),
     "outage": Setting(
         "outage_timeout", "how long a run that has trained waits for storage, the network or missing nodes", zero=OFF

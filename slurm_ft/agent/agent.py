@@ -23,6 +23,7 @@ from slurm_ft import env
 from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.checkpoints import HostWrites
 from slurm_ft.agent.failover import HeadFailover
+from slurm_ft.agent.jit import JitWrites
 from slurm_ft.agent.launched import LaunchedRanks
 from slurm_ft.agent.leftovers import Cleaner
 from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
@@ -131,6 +132,7 @@ class Agent:
         self._orphaned = False
         self._time_limit_warned = False
         self._heartbeat_due = asyncio.Event()  # set to send the next heartbeat early
+        self._jit = self._new_jit_writes(accepted=False)
         self._start_done = asyncio.Event()  # set once this attempt has been started or canceled
         self._start_done.set()
         self._epoch = 0  # epoch of the newest known head
@@ -208,6 +210,17 @@ class Agent:
             await cache.restore(spec.policy.launch_timeout * RESTORE_FRACTION)
             self._spawn(cache.keep_published(self._replica, lambda: self._aggregator.trained))
 
+    def _new_jit_writes(self, accepted: bool) -> JitWrites:
+        """`accepted` says whether the controller knows the reports. Otherwise it would never acknowledge them."""
+        return JitWrites(
+            self._attempt,
+            self._spec.policy.jit_timeout,
+            self._socket,
+            lambda: self._ranks.numbers,
+            self._report if accepted else lambda report: None,
+            self._heartbeat_due.set,
+        )
+
     def _address(self) -> str:
         """Returns this node's address on the route to the controller, cached in case the run folder is unavailable."""
         try:
@@ -259,6 +272,7 @@ class Agent:
                 "first": self._outbox.first,
                 "lost": self._outbox.lost,
                 "warning": self._planner.network.warning,
+                "jit": self._jit.state,
             }
         )
 
@@ -339,6 +353,8 @@ class Agent:
     def _on_packet(self, rank: int, packet: Packet) -> None:
         if packet.get("type") == "checkpoint":
             self._writes.handle_packet(rank, packet)
+        elif packet.get("type") == "jit":
+            self._jit.handle_packet(rank, packet)
         elif packet.get("type") == "crashed":
             self._ranks.crashed(rank, packet["code"], packet["m"])
         elif packet.get("type") == "confirm":
@@ -406,6 +422,8 @@ class Agent:
             }
             if self._saves.savers:
                 heartbeat["saver"] = self._saves.savers[min(self._saves.savers)]
+            if jit := self._jit.state:
+                heartbeat["jit"] = jit
             self._client.send(heartbeat)
             silence = self._silence()
             if silence > RECONNECT_AFTER:
@@ -460,7 +478,11 @@ class Agent:
         elif message["type"] == "clear":
             self._spawn(self._clear(message["attempt"], message["grace"], bool(message.get("stacks"))))
         elif message["type"] == "shutdown":
+            if not message.get("jit", True):
+                self._jit.cancel()
             self._spawn(self._shut_down(message["grace"], 0))
+        elif message["type"] == "jit":
+            self._spawn(self._jit.write())
         elif message["type"] == "inject":
             self._spawn(self._inject_when_started(message))
         elif message["type"] == "abort":
@@ -503,6 +525,7 @@ class Agent:
         # A controller of an earlier release would never acknowledge these messages.
         send = self._report if message.get("checkpoints") else lambda message: None
         self._writes = HostWrites(attempt, self._local_ranks, self._saves.savers, send)
+        self._jit = self._new_jit_writes(bool(message.get("jit")))
         self._start_done.clear()
         self._rendezvous = message["first_host"], message["port"]
         use_keeper, fencing = bool(message.get("kept", True)), bool(message.get("fencing"))
@@ -544,7 +567,7 @@ class Agent:
         await self._cleaner.scan_shared_memory()
         if attempt < self._attempt:
             return
-        await self._ranks.clear(grace)
+        await self._ranks.clear(grace, self._jit.write)
         summary = await self._cleaner.sweep(attempt + 1)
         if not await self._check_health():
             return
@@ -570,12 +593,12 @@ class Agent:
         if not self._orphaned:
             return
         print(f"slurm-ft agent: no controller for {self._silence():.0f} s; exiting", file=sys.stderr)
-        await self._ranks.clear(self._spec.policy.kill_grace)
+        await self._ranks.clear(self._spec.policy.kill_grace, self._jit.write)
         await self._failover.give_up()
         await self._shut_down(self._spec.policy.kill_grace, 1)
 
     async def _shut_down(self, grace: float, code: int) -> None:
-        await self._ranks.clear(grace)
+        await self._ranks.clear(grace, self._jit.write)
         if not self._exit_code.done():
             self._exit_code.set_result(code)
 

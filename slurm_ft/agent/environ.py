@@ -60,6 +60,8 @@ class RankContext:
     restarts: int = 0
     tracked_as: str = "run"
     saves: str = ""
+    jit_dir: str = ""
+    adapters: bool = True
 
     @property
     def hosts(self) -> int:
@@ -196,6 +198,8 @@ def _slurm_ft(context: RankContext) -> dict[str, str]:
         env.BOOTSTRAP: BOOTSTRAP,
         env.TIMEOUTS: context.timeouts,
         env.SAVES: context.saves,
+        env.JIT_DIR: context.jit_dir,
+        **({} if context.adapters else {env.ADAPTERS: "0"}),
         env.ERROR_FILE: context.error_file,
         # Set even without a keeper, so that a nested run does not use the outer run's.
         env.KEEPER: context.keeper,

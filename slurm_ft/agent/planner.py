@@ -25,6 +25,7 @@ from slurm_ft.core import timeouts
 from slurm_ft.core.spec import RunSpec, parse_cpus
 from slurm_ft.gpu_visibility import apply_visibility, step_mask, visibility
 from slurm_ft.interfaces import GLOO
+from slurm_ft.jit_dir import jit_directory
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.paths import RunPaths
 from slurm_ft.rank_command import HOOK_DIR, detect_launcher, needs_launcher_hook, rank_argv, with_launcher_hook
@@ -179,6 +180,10 @@ class Planner:
         name = re.sub(r"[^A-Za-z0-9_.-]", "_", self.paths.root.name)[:40]
         return f"{name}-{hashlib.sha256(repr(started_at).encode()).hexdigest()[:8]}"
 
+    @functools.cached_property
+    def _jit_dir(self) -> str:
+        return str(jit_directory(self.paths, self.spec))
+
     def _environment(self, attempt: int, local_rank: int, first_host: str, port: int) -> dict[str, str]:
         """Returns the environment of one rank. Attempt 0 denotes the zygote."""
         replica = self.spec.replica
@@ -209,6 +214,8 @@ class Planner:
             nodes=tuple(self.hosts) if self.spec.cluster == "slurm" else (),
             restarts=self.spec.policy.in_place.restarts + self.spec.policy.step.restarts,
             tracked_as=self._tracked_as,
+            jit_dir=self._jit_dir,
+            adapters=replica.adapters,
         )
         visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
         environ, no_proxy_hosts = apply_visibility(os.environ, visible), [*self.hosts, first_host]

@@ -16,7 +16,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -320,10 +320,12 @@ class Ranks:
                 item.signal(signum)
             item.signal(signal.SIGCONT)
 
-    async def clear(self, grace: float) -> None:
+    async def clear(self, grace: float, before_signal: Callable[[], Awaitable[None]] | None = None) -> None:
         """Stops all ranks with SIGTERM, then SIGKILL after `grace` seconds, and waits for them. Does not call
-        `on_exit`."""
+        `on_exit`. Awaits `before_signal` before each of the two, because SIGTERM itself may start a checkpoint."""
         self._clearing = True
+        if before_signal:
+            await before_signal()
         if not self:
             return
         for rank in self._current().values():
@@ -331,6 +333,8 @@ class Ranks:
         try:
             await asyncio.wait_for(self._empty.wait(), grace)
         except TimeoutError:
+            if before_signal:
+                await before_signal()
             for rank in [*self._launched.values(), *self._ranks.values()]:
                 rank.signal(signal.SIGKILL)
             if self._zygote is not None and any(rank.handle is None for rank in self._ranks.values()):

@@ -36,6 +36,8 @@ GROUPS = {
         "--keep-saves",
         "--save-within",
         "--save-signal",
+        "--adapters",
+        "--jit-dir",
         "--requeue",
         "--chain",
         "--force-resume",

@@ -88,6 +88,11 @@ _OPTIONS = (
     click.option("--save-signal", default="", metavar="SIGNAL",
                  help="Signal that makes your program save a checkpoint, such as SIGUSR1. Not needed with "
                       "slurm_ft.train.  [default: none]"),
+    click.option("--adapters/--no-adapters", default=True, show_default=True,
+                 help="Save and resume unmodified Trainer and Lightning scripts, and report their progress."),
+    click.option("--jit-dir", type=click.Path(file_okay=False, writable=True), metavar="DIR",
+                 help="Write just-in-time checkpoints to a subfolder of DIR, which all nodes must share.  "
+                      "[default: the run folder]"),
     click.option("--requeue/--no-requeue", default=True, show_default=True,
                  help="Requeue the job and resume when it reaches its time limit."),
     click.option("--zygote/--no-zygote", default=True, show_default=True,
@@ -196,6 +201,8 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
             options["copies"],
             _periodic_signal(options),
             compile_cache=options["compile_cache"],
+            adapters=options["adapters"],
+            jit_dir=os.path.abspath(os.path.expanduser(options["jit_dir"])) if options["jit_dir"] else "",
         ),
         replicas=replicas,
         spares=options["spares"],

@@ -37,12 +37,13 @@ def collect_binds(spec: RunSpec, root: Path, cwd: Path, scratch: str = "") -> li
     """Returns the default bind mounts, followed by the user's.
 
     The defaults keep their host paths: the run folder, the working directory, the script's directory, the scratch
-    directory, /tmp (for the keeper's socket) and the slurm_ft package.
+    directory, `--jit-dir`, /tmp (for the keeper's socket) and the slurm_ft package.
     """
     command = spec.replica.command
     index = program_index(command) if command and is_python(command[0]) else 0
     script = cwd / command[index] if index is not None and command else cwd / "none"
     candidates = [Path("/tmp"), root, cwd, *([script.parent] if script.is_file() else []), Path(scratch or root)]
+    candidates.append(Path(spec.replica.jit_dir or root))
     user_binds = [Bind.parse(text) for text in spec.replica.binds]
     taken = {"/", *(bind.target for bind in user_binds)}
     defaults = [os.path.normpath(path) for path in candidates if path.exists() and os.path.normpath(path) not in taken]

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from slurm_ft.channel import AgentServer
 from slurm_ft.core.state import Replica
-from slurm_ft.protocol import Command
+from slurm_ft.protocol import Command, JitState
 
 AgentKey = tuple[int, int, int]
 """Replica, job step and node index. Unlike a connection's name, it can be derived from the event log."""
@@ -37,6 +37,7 @@ class Peer:
     index: int
     host: str
     quiet_until: float
+    jit: JitState = ""
 
     @property
     def key(self) -> AgentKey:
@@ -102,6 +103,10 @@ class Peers:
     def has_step(self, replica: int, step: int) -> bool:
         """Returns whether any agent of this job step is registered."""
         return any(peer.step == step for _, peer in self.of(replica))
+
+    def jit_states(self, replica: Replica) -> set[JitState]:
+        """Returns the states of the replica's agents that can write a just-in-time checkpoint, or are doing so."""
+        return {peer.jit for _, peer in self.of(replica.id) if peer.jit and peer.step == replica.step}
 
     def mark_seen(self, peer: Peer, now: float) -> None:
         peer.quiet_until = now + self._slack

@@ -27,6 +27,7 @@ from slurm_ft.controller.exits import EXIT_DEPOSED
 from slurm_ft.controller.failure_detector import FailureDetector
 from slurm_ft.controller.host_probe import HostProber
 from slurm_ft.controller.injector import Injector
+from slurm_ft.controller.jit import JitTracker
 from slurm_ft.controller.job_comment import JobComment
 from slurm_ft.controller.join_timeout import trains_between
 from slurm_ft.controller.keepers import Keepers
@@ -54,7 +55,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import heartbeat_interval
 from slurm_ft.event_log import Clock, EventLog
 from slurm_ft.io_thread import IOThread
-from slurm_ft.launch.base import Launcher
+from slurm_ft.launch.base import Ended, Launcher
 from slurm_ft.lease import LeaseHolder
 from slurm_ft.paths import RunPaths
 
@@ -96,10 +97,12 @@ class Controller:
         self.failures = failures = FailureDetector(paths, spec, supervisor, peers, training, hangs, clock)
         self.liveness = liveness = LivenessMonitor(spec, supervisor, peers, prober, launcher.can_probe_hosts)
         self.checkpoints = checkpoints = CheckpointManager(paths, spec, supervisor, peers, clock)
+        self.jit = jit = JitTracker(supervisor, peers, training)
 
         # Actions
         self.standbys = standbys = Standbys(paths, spec, launcher, peers.send, tasks.spawn)
-        self.steps = steps = Steps(paths, launcher, peers, standbys, tasks.spawn, failures.on_step_exit)
+        self.steps = steps = Steps(paths, launcher, peers, standbys, tasks.spawn, self._on_step_exit)
+        steps.before_kill = jit.protect_survivors
         self.keepers = keepers = Keepers(paths, spec, launcher, record)
         self.staging = staging = Staging(paths, spec, copy, launcher.allocation, supervisor.note, recorder.wakeup.set)
         effects = ClusterEffects(policy, lease, recorder, peers, steps, staging, training, failures, liveness)
@@ -113,7 +116,7 @@ class Controller:
         majority = 0 if spec.cluster == "local" else agent_count // 2 + 1  # one machine cannot be partitioned
         self.dispatcher = dispatcher = Dispatcher(
             policy, supervisor, lease, recorder, peers, Deliveries(spec.replica.ranks_per_host), prober, steps,
-            standbys, Confirmations(peers, lease, majority), training, failures, checkpoints, stopper,
+            standbys, Confirmations(peers, lease, majority), training, failures, checkpoints, stopper, jit,
         )  # fmt: skip
         self.startup = Startup(
             paths, spec, session, clock, files, lease, supervisor, recorder, peers, dispatcher, steps, keepers,
@@ -204,8 +207,13 @@ class Controller:
     def scan_replicas(self, now: float) -> None:
         """Runs the checks whose cost grows with the number of replicas."""
         self.failures.check(now)
+        self.jit.check_all()
         self.checkpoints.request_if_due()
         self.save_deadline.check()
+
+    def _on_step_exit(self, replica: int, step: int, ended: Ended) -> None:
+        self.failures.on_step_exit(replica, step, ended)
+        self.jit.check(replica)
 
     async def _detach(self) -> None:
         """Leaves the job steps and the run folder to the controller that has taken over."""

@@ -16,6 +16,7 @@ from slurm_ft.controller.deliveries import Deliveries, Verdict
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.failure_detector import FailureDetector
 from slurm_ft.controller.host_probe import HostProber
+from slurm_ft.controller.jit import JitTracker
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.standbys import Standbys
@@ -48,6 +49,7 @@ class Dispatcher:
     failures: FailureDetector
     checkpoints: CheckpointManager
     stopper: Stopper
+    jit: JitTracker
 
     def __post_init__(self) -> None:
         self._on_disk: dict[AgentKey, int] = {}  # sequence number of the last report written
@@ -132,6 +134,8 @@ class Dispatcher:
             self.supervisor.record(Kind.NONFINITE, replica, **{**protocol.payload(report), "host": peer.host})
         elif report["type"] == "weights":
             self.failures.on_weights(replica, report, time.monotonic())
+        elif report["type"] == "jit":
+            self.jit.on_report(peer, report)
         elif report["type"] == "checkpoint":
             self.checkpoints.on_report(peer, report, training.uses_torchft(replica))
         else:
@@ -142,6 +146,7 @@ class Dispatcher:
         now = time.monotonic()
         if message.get("warned") and not self.supervisor.state.stop:  # Slurm signaled the job steps, not the head
             self.stopper.stop(*SIGNALS[signal.SIGUSR2])
+        peer.jit = message.get("jit", "")
         self.failures.on_heartbeat(peer, message, now)
         self.checkpoints.on_heartbeat(peer, message)
         received = self.deliveries.last(peer.key)
@@ -161,8 +166,10 @@ class Dispatcher:
         replica, highest_steps = self.supervisor.state.replicas[peer.replica], self.supervisor.highest_steps
         highest_steps[peer.replica] = max(peer.step, highest_steps.get(peer.replica, 0))
         if peer.step != replica.step or replica.state not in STEP_EXISTS:
-            self.peers.send(name, {"type": "shutdown", "grace": self.policy.kill_grace})
+            # The replica has moved on, so the state of these ranks is out of date.
+            self.peers.send(name, {"type": "shutdown", "grace": self.policy.kill_grace, "jit": False})
             return
+        peer.jit = message.get("jit", "")
         self.peers.add(name, peer)
         self.peers.mark_seen(peer, time.monotonic())
         if (dropped := message.get("lost", 0)) > self._dropped.get(peer.key, 0):

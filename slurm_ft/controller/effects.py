@@ -61,6 +61,7 @@ class ClusterEffects:
             "every": self.peers.heartbeat_interval,
             "checkpoints": True,
             "transfers": True,
+            "jit": True,
             "fencing": self.recorder.session_info.get("fencing", False),  # off in a job that an older release started
             "first_host": replica.addresses[0],
             "port": replica.agents[0],
@@ -76,5 +77,7 @@ class ClusterEffects:
 
     def end_step(self, replica: Replica, grace: float) -> None:
         if self.lease.may_act():
-            grace = min(grace, self.policy.kill_grace) if self.cancelled else grace
+            if self.cancelled:
+                grace = min(grace, self.policy.kill_grace)
+                self.peers.send_to_replica(replica, {"type": "shutdown", "grace": grace, "jit": False})
             self.steps.end(replica, grace, partial(self.liveness.lost_agents, replica.id))

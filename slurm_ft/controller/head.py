@@ -142,7 +142,9 @@ class Head:
     async def _until_warning(self, started: float) -> float:
         """Returns the seconds until the warning. Slow steps and checkpoints advance it (save_deadline.py), but at least
         half of the time since `started` remains for training."""
-        needed = await self._access(partial(read_number, self._paths.save_seconds)) or 0.0
+        needed = 0.0
+        if self._policy.extends_saves:
+            needed = await self._access(partial(read_number, self._paths.save_seconds)) or 0.0
         advance = min(max(0.0, needed - self._save_window), (self._warned_at - started) / 2)
         return self._warned_at - advance - time.monotonic()
 
@@ -152,7 +154,7 @@ class Head:
     async def _access(self, operation: Callable[[], float | None]) -> float | None:
         """Exchanges a number with the controller. A stalled run folder must not hold up the warning."""
         with contextlib.suppress(OSError):  # including TimeoutError
-            if self._policy.extends_saves and self._files.busy_for < ALARM_POLL_INTERVAL:
+            if self._files.busy_for < ALARM_POLL_INTERVAL:
                 return await asyncio.wait_for(self._files.do(operation), ALARM_POLL_INTERVAL)
         return None
 

@@ -65,4 +65,6 @@ class LivenessMonitor:
         problem = f"{peer.host} has been unreachable" if unreachable else f"no heartbeat from the agent on {peer.host}"
         problem = with_node_names(problem, self._supervisor.state.nodes)
         agent = {"step": peer.step, "index": peer.index, "host": peer.host}
+        if kind is Kind.AGENT_UNREACHABLE and self._peers.jit_states(replica):
+            agent["survivors_armed"] = True
         self._supervisor.record(kind, peer.replica, **agent, what=f"{problem} for {silence:.0f} s", age=silence)

@@ -41,6 +41,10 @@ class SaveDeadline:
     def check(self) -> None:
         """Extends the open request once half of its time is over, so that it also outlasts a controller restart."""
         supervisor, policy, now = self.stopper.supervisor, self.spec.policy, self.clock()
+        # A just-in-time checkpoint may use the ranks' grace period. Any longer, and the job could not requeue itself.
+        late = self.limit and now > self.limit + policy.stop_grace and supervisor.state.stop_code == EXIT_TRY_AGAIN
+        if late and any(replica.jit.writing for replica in supervisor.state.replicas):
+            self.stopper.cancel("the time limit leaves no time for the just-in-time checkpoint")
         if not policy.extends_saves or self.stopper.hurried:
             return
         self.estimate.sample(self.training.progress.replicas.items(), now)
@@ -54,13 +58,14 @@ class SaveDeadline:
             supervisor.record(Kind.SAVE_EXTENDED, id=state.save.id, within=round(due - now, 1))
 
     async def exchange(self, paths: RunPaths, files: IOThread) -> None:
-        """Publishes the estimate, and reads the head's deadline while a request is open."""
+        """Publishes the estimate, and reads the head's deadline while the run saves or stops."""
         published = 0.0
-        while self.spec.cluster == "slurm" and self.spec.policy.extends_saves:
+        while self.spec.cluster == "slurm":
             with contextlib.suppress(OSError):
-                if not math.isclose(seconds := self.estimate.seconds, published, rel_tol=TOLERANCE):
+                seconds = self.estimate.seconds if self.spec.policy.extends_saves else 0.0
+                if not math.isclose(seconds, published, rel_tol=TOLERANCE):
                     await files.do(partial(write_atomic, paths.save_seconds, str(seconds)))
                     published = seconds
-            if self.stopper.supervisor.state.save:
+            if self.stopper.supervisor.state.save or self.stopper.supervisor.state.stop:
                 self.limit = await files.do(partial(read_number, paths.save_deadline)) or self.limit
             await asyncio.sleep(EXCHANGE_INTERVAL)

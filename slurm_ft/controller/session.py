@@ -28,6 +28,7 @@ from slurm_ft.errors import (
     UsageError,
 )
 from slurm_ft.files import read_json, write_json
+from slurm_ft.jit_dir import create_jit_directory
 from slurm_ft.launch import local
 from slurm_ft.launch.base import Allocation, Session
 from slurm_ft.launch.srun import allocation_from
@@ -87,6 +88,7 @@ def supervise_run(
     paths.again.unlink(missing_ok=True)
     code = EXIT_FAILED
     try:
+        create_jit_directory(paths, spec)
         check_container(spec, paths, location.host)
         code = run_head(paths, spec, location, lease, warn_in, warning_signal, slack)
         if spec.cluster == "slurm" and (message := requeue_or_end(paths, session, code, spec.policy.requeue).message):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NamedTuple
 
 from slurm_ft.controller.agents import Peers
@@ -13,6 +14,7 @@ from slurm_ft.controller.standbys import Standbys, combine_steps
 from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.state import Replica
 from slurm_ft.launch.base import Ended, Launcher, StepHandle, StepRequest
+from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.group import StepGroup
 from slurm_ft.paths import RunPaths
 
@@ -42,6 +44,8 @@ class Steps:
         self._spawn, self._exited = spawn, exited
         self._steps: dict[int, tuple[StepHandle, asyncio.Event]] = {}
         self._numbers: dict[int, int] = {}
+        self.before_kill: Callable[[int, int, Ended], Awaitable[None]] | None = None
+        """Like `CoupledStep.before_kill`, with the replica as the first argument."""
 
     def launch(self, replica: Replica, step: int) -> Launched:
         """Launches a job step, or uses standby agents if they are ready. Raises LaunchError."""
@@ -79,6 +83,8 @@ class Steps:
         return StepRequest(self._paths, replica.id, step, replica.hosts, name)
 
     def _watch(self, replica: int, step: int, handle: StepHandle) -> None:
+        if self.before_kill and isinstance(handle, CoupledStep):
+            handle.before_kill = partial(self.before_kill, replica)
         done = asyncio.Event()
         self._steps[replica], self._numbers[replica] = (handle, done), step
         self._spawn(self._wait_for_exit(replica, step, handle, done))
@@ -98,6 +104,8 @@ class Steps:
             while not await _wait_for_event(END_POLL, done):
                 if not self._peers.has_step(replica.id, replica.step) and lost():
                     break
+                if "writing" in self._peers.jit_states(replica):  # the agents time out a write that stalls
+                    deadline = time.monotonic() + seconds
                 if time.monotonic() > deadline:
                     return False
             return True

@@ -49,16 +49,22 @@ class Stopper:
             self.save(why, timeout)
         self.supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=reason, code=code, within=timeout)
 
+    def cancel(self, why: str) -> None:
+        """Stops waiting for checkpoints, because Slurm is about to kill the job."""
+        if self.effects.cancelled:
+            return
+        self.effects.cancelled = True
+        self.supervisor.note(f"{why}: terminating the remaining ranks now")
+        if save := self.supervisor.state.save:
+            self.supervisor.record(Kind.SAVE_ENDED, id=save.id, complete=False, why="the run was cancelled")
+        for replica in self.supervisor.state.replicas:
+            if replica.state is State.ENDING:
+                self.effects.end_step(replica, self.policy.kill_grace)
+
     def _on_signal(self, why: str, code: int) -> None:
         self.hurried |= code != EXIT_TRY_AGAIN and bool(self.supervisor.state.stop)
         # A signal during `slurm-ft stop` is a cancellation. The run must record its end before Slurm kills it.
         cancelled = code != EXIT_TRY_AGAIN and self.supervisor.state.stop_reason is Reason.USER_STOP
-        if cancelled and not self.effects.cancelled:
-            self.effects.cancelled = True
-            self.supervisor.note(f"{why} while it was stopping: terminating the remaining ranks now")
-            if save := self.supervisor.state.save:
-                self.supervisor.record(Kind.SAVE_ENDED, id=save.id, complete=False, why="the run was cancelled")
-            for replica in self.supervisor.state.replicas:
-                if replica.state is State.ENDING:
-                    self.effects.end_step(replica, self.policy.kill_grace)
+        if cancelled:
+            self.cancel(f"{why} while it was stopping")
         self.stop(why, code)

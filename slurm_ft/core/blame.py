@@ -25,6 +25,7 @@ def remedy(now: float, r: Replica, state: RunState, policy: Policy) -> tuple[Rem
         trial_since=r.trials.get(suspect),
         outage=r.outage.seconds if r.outage and r.failure and r.outage.last >= r.failure.t else None,
         progressed=r.progressed,
+        jit_resume=bool(r.failure and r.failure.jit_resume),
     )
     return restart_policy.choose(now, situation, policy), bad or suspect
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from slurm_ft.core import blame, saves
+from slurm_ft.core import blame, jit, saves
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.restart_policy import GIVE_UP
 from slurm_ft.core.spec import Policy
@@ -171,10 +171,12 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
     ending = why_end or state.first_done is not None
     for replica in state.replicas:
         if replica.state is State.TRAINING and not (
-            ending or replica.unreachable or _straggler(replica, state, policy)
+            ending or replica.unreachable or replica.jit.writing or _straggler(replica, state, policy)
         ):
             continue
         action, reasons[replica.id] = _choose(now, replica, state, policy, why_end)
+        if replica.jit.writing:
+            reasons[replica.id] = _writing_jit(now, replica)
         if isinstance(action, LaunchStep):
             launch_slots -= 1
             if launch_slots < 0:
@@ -190,6 +192,10 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
     if all(r.state in FINAL for r in state.replicas):
         actions.append(_verdict(now, state, policy))
     return actions, reasons
+
+
+def _writing_jit(now: float, r: Replica) -> str:
+    return f"its ranks have been writing a just-in-time checkpoint for {now - r.jit.since:.0f} s"
 
 
 def _save_is_open(now: float, state: RunState, save: saves.Save, policy: Policy) -> bool:
@@ -279,7 +285,7 @@ def _keeps_ranks(now: float, r: Replica, state: RunState, policy: Policy) -> boo
     if timed_out or r.state not in RANKS_RUN or not state.removed.isdisjoint(r.unreachable):
         return False
     if state.stop:
-        return not _has_donor(state)  # wait only if no other replica can save the checkpoint
+        return not (_has_donor(state) or r.survivors_armed)  # wait only if nobody else can save the checkpoint
     if state.collective and len(state.replicas) > 1 and r.state is State.TRAINING and not _has_donor(state):
         return True  # a spare would have no peer to heal from
     reserved = sum(len(x.suspects) for x in state.replicas if x.state not in FINAL)
@@ -293,6 +299,8 @@ def _has_donor(state: RunState) -> bool:
 def _reconnect_deadline(r: Replica, state: RunState, policy: Policy) -> float:
     """Returns when to stop waiting for unreachable nodes. Ranks that hold the last copy of the training state get the
     longer `outage_timeout`."""
+    if r.survivors_armed:
+        return min(r.unreachable.values()) + min(policy.reconnect_timeout, jit.MAX_RECONNECT_WAIT)
     last_copy = policy.reconnect_timeout and not _has_donor(state)
     return min(r.unreachable.values()) + max(policy.reconnect_timeout, policy.outage_timeout if last_copy else 0.0)
 
@@ -406,9 +414,16 @@ def _next(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:
         case State.BROKEN:
             what = r.failure.what if r.failure else "a rank failed"
             return ClearRanks(r.id), f"{what}; stopping the remaining ranks"
-        case State.CLEARING if now - r.since < policy.kill_grace + policy.agent_timeout:
+        case State.CLEARING if r.jit.writing or now < _clearing_deadline(r, policy):
             return None, "waiting for the remaining ranks to exit"
     return _recover(now, r, state, policy)
+
+
+def _clearing_deadline(r: Replica, policy: Policy) -> float:
+    """Returns when to give up on an in-place restart. When a just-in-time checkpoint is complete, an agent may still be
+    waiting for a rank that has stalled."""
+    since = max(r.since, r.jit.since + policy.jit_timeout) if r.jit.since and r.jit.attempt == r.attempt else r.since
+    return since + policy.kill_grace + policy.agent_timeout
 
 
 def _recover(now: float, r: Replica, state: RunState, policy: Policy) -> Choice:

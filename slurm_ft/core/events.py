@@ -69,6 +69,8 @@ class Kind(StrEnum):
     SAVE_ENDED = "save_ended"
     CHECKPOINT_STARTED = "checkpoint_started"
     CHECKPOINT_ENDED = "checkpoint_ended"
+    JIT_STARTED = "jit_started"  # the remaining ranks write a just-in-time checkpoint
+    JIT_ENDED = "jit_ended"
 
     PHASE = "phase"
     PHASES = "phases"

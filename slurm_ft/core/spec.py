@@ -218,6 +218,7 @@ class Policy:
         staging_timeout: How long staging may take before the nodes use the shared environment.
         keeper_timeout: How long a rank waits for its keeper, and for the other ranks to restore their state.
         on_event_timeout: How long one call of the `on_event` command may take.
+        jit_timeout: How long a just-in-time checkpoint may stall before its ranks are stopped.
     """
 
     min_replicas: int = 1
@@ -258,6 +259,7 @@ class Policy:
     staging_timeout: float = 900.0
     keeper_timeout: float = 1800.0
     on_event_timeout: float = 30.0
+    jit_timeout: float = 60.0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
@@ -293,7 +295,7 @@ class Policy:
         times = (
             "launch_timeout", "kill_grace", "stop_grace", "save_within", "agent_timeout", "finish_grace",
             "orphan_timeout", "save_timeout", "transfer_timeout", "staging_timeout", "keeper_timeout",
-            "on_event_timeout",
+            "on_event_timeout", "jit_timeout",
         )  # fmt: skip
         derived = ("connect_timeout", "collective_timeout", "manager_timeout", "quorum_timeout", "startup_timeout")
         return problems + self.lighthouse.problems() + _failed_checks(
@@ -346,6 +348,9 @@ class ReplicaSpec:
         copies: 2 also stores keeper snapshots on another node.
         periodic_signal: Also send `save_signal` for periodic checkpoints. The program must keep training after it.
         compile_cache: Keep the caches of Inductor, Triton and MIOpen across restarts, nodes and jobs.
+        adapters: Save and resume unmodified Trainer and Lightning scripts.
+        jit_dir: An absolute path on a shared file system, in which the run gets a directory for its just-in-time
+            checkpoints. Empty keeps them in the run folder.
     """
 
     command: tuple[str, ...]
@@ -361,6 +366,8 @@ class ReplicaSpec:
     copies: int = 1
     periodic_signal: bool = False
     compile_cache: bool = True
+    adapters: bool = True
+    jit_dir: str = ""
 
     @property
     def ranks(self) -> int:
@@ -383,6 +390,7 @@ class ReplicaSpec:
             (self.copies > 1 and "snapshot" not in KEEPER_MODES.get(self.keeper, ("snapshot",)),
              f"--copies is {self.copies} with --keeper {self.keeper}",
              "only snapshots are copied: use --keeper snapshot or --keeper both"),
+            (self.jit_dir and self.jit_dir[0] != "/", f"--jit-dir is `{self.jit_dir}`", "use an absolute path"),
             (self.standby not in STANDBY, f"--standby is `{self.standby}`", f"one of {', '.join(STANDBY)}"),
             (not STATE_TRANSPORTS.fullmatch(transport), f"--state-transport is `{transport}`", STATE_TRANSPORT_HINT),
             (slurm, f"the environment sets {', '.join(slurm)}", "only Slurm may set SLURM_* variables"),

@@ -12,6 +12,7 @@ from typing import Any
 from slurm_ft.core import repeated_failures, saves
 from slurm_ft.core.checkpoints import Writes
 from slurm_ft.core.events import fast_replace
+from slurm_ft.core.jit import JitStatus
 from slurm_ft.core.reasons import Reason
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT
 
@@ -59,7 +60,8 @@ class Failure:
 
     `launch`: the job step did not start. `unhealthy`: the node failed its health check. `diverged`: the weights
     differed from the peers', so the keeper's copy must not be restored. `cause` is the class from known_errors.py, if
-    any. `nonfinite`: the node is blamed for non-finite gradients.
+    any. `nonfinite`: the node is blamed for non-finite gradients. `jit_resume`: the just-in-time checkpoint that
+    the attempt resumed from may be the cause.
     """
 
     t: float
@@ -75,6 +77,7 @@ class Failure:
     diverged: bool = False
     cause: str = ""
     nonfinite: bool = False
+    jit_resume: bool = False
 
     @property
     def unfit(self) -> bool:
@@ -129,6 +132,8 @@ class Replica:
         trials: Maps each spare that replaced a merely suspected node to the time of the swap.
         rank_counts: Empty unless the attempt runs a launcher such as torchrun, which changes `ranks_per_host`. Then it
             holds the original value, followed by that of each successive launcher.
+        jit: Its just-in-time checkpoints.
+        survivors_armed: Whether the other nodes could write one when a node last became unreachable.
     """
 
     id: int
@@ -165,6 +170,8 @@ class Replica:
     trials: Mapping[str, float] = field(default_factory=dict)
     outage: Outage | None = None
     rank_counts: tuple[int, ...] = ()
+    jit: JitStatus = field(default_factory=JitStatus)
+    survivors_armed: bool = False
 
     @property
     def ranks(self) -> int:

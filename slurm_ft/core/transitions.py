@@ -16,7 +16,7 @@ from functools import reduce
 
 from slurm_ft.core import known_errors, nonfinite, phases, repeated_failures, saves
 from slurm_ft.core.commits import from_record
-from slurm_ft.core.events import Event, Kind, fast_replace, get_reason, occurred_at
+from slurm_ft.core.events import Event, Kind, fast_replace, get_int, get_reason, occurred_at
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import (
     ASSUME_PROGRESS_AFTER,
@@ -142,7 +142,8 @@ def _failed(state: State) -> Handler:
     """Returns a handler that records the attempt's failure and moves the replica to `state`."""
 
     def handler(r: Replica, e: Event) -> Replica:
-        failed = _with_failure(r, _failure(e, launch=r.state is State.LAUNCHING)).to(state, e.t)
+        failure = replace(_failure(e, launch=r.state is State.LAUNCHING), jit_resume=_is_failed_jit_resume(r, e))
+        failed = _with_failure(r, failure).to(state, e.t)
         if r.state is State.RUNNING and _ran_long(r, e) and not e.data.get("hung"):
             return replace(failed, ever_joined=True, progressed=r.since + ASSUME_PROGRESS_AFTER, streak=1)
         return failed
@@ -150,12 +151,17 @@ def _failed(state: State) -> Handler:
     return handler
 
 
+def _is_failed_jit_resume(r: Replica, e: Event) -> bool:
+    return e.kind is Kind.RANK_FAILED and r.jit.may_have_caused(r.attempt, get_int(e.data, "train_step"))
+
+
 def _ran_long(r: Replica, e: Event) -> bool:
     return r.state in RANKS_RUN and e.t - r.since > ASSUME_PROGRESS_AFTER
 
 
 def _unreachable(r: Replica, e: Event) -> Replica:
-    return replace(r, unreachable={str(e.data.get("host", "")): occurred_at(e), **r.unreachable})
+    unreachable = {str(e.data.get("host", "")): occurred_at(e), **r.unreachable}
+    return replace(r, unreachable=unreachable, survivors_armed=bool(e.data.get("survivors_armed")))
 
 
 def _reconnected(r: Replica, e: Event) -> Replica:
@@ -163,9 +169,12 @@ def _reconnected(r: Replica, e: Event) -> Replica:
 
 
 def _agent_lost(r: Replica, e: Event) -> Replica:
-    """Marks the node of an agent without heartbeats as suspect."""
+    """Marks the node of an agent without heartbeats as suspect. An agent that has `exited` counts like the exit of
+    its job step, which is only delayed for a just-in-time checkpoint."""
     lost = r.to(State.LOST, e.t) if r.state in (State.BROKEN, State.CLEARING) else _failed(State.LOST)(r, e)
     named = [str(e.data["host"])] if "host" in e.data else []
+    if e.data.get("exited"):
+        lost, named = replace(lost, deaths=(*lost.deaths, *((e.t, host) for host in named))), []
     return replace(lost, suspects=tuple(dict.fromkeys((*lost.suspects, *named, *r.unreachable))))
 
 
@@ -399,6 +408,13 @@ def _checkpoint(state: RunState, event: Event) -> RunState:
     return replace(state, writes=state.writes.observe(event), interrupted_write=interrupted_write)
 
 
+def _jit(state: RunState, event: Event) -> RunState:
+    if event.replica is None or not 0 <= event.replica < len(state.replicas):
+        return state
+    replica = state.replicas[event.replica]
+    return state.with_replica(replace(replica, jit=replica.jit.observe(event)))
+
+
 def _save_response(state: RunState, event: Event) -> RunState:
     return replace(state, save=saves.observe(state.save, event)) if state.save else state
 
@@ -486,6 +502,8 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.SAVE_ENDED: lambda state, _: replace(state, save=None),
     Kind.CHECKPOINT_STARTED: _checkpoint,
     Kind.CHECKPOINT_ENDED: _checkpoint,
+    Kind.JIT_STARTED: _jit,
+    Kind.JIT_ENDED: _jit,
     Kind.HOST_RETURNED: _host_returned,
     Kind.HOST_PLACED: _host_placed,
     Kind.HOST_REMOVED: _host_removed,
@@ -597,7 +615,7 @@ def _after_failure(state: RunState, before: Replica, after: Replica, event: Even
 def _track_outage(before: Replica, after: Replica, event: Event, trained: bool) -> Replica:
     """Starts or extends the replica's outage if the event is a failure of the infrastructure."""
     failure = after.failure if after.failure is not before.failure else None
-    agent_lost = event.kind is Kind.AGENT_LOST or event.data.get("evicted")
+    agent_lost = (event.kind is Kind.AGENT_LOST and not event.data.get("exited")) or event.data.get("evicted")
     if failure is None and not agent_lost:
         return after
     step = event.data.get("train_step")
@@ -640,7 +658,8 @@ def _clear_suspicion(state: RunState, record: repeated_failures.PastFailure) -> 
 def _failure_record(before: Replica, event: Event, cause: str) -> repeated_failures.PastFailure:
     step, host = event.data.get("train_step"), str(event.data.get("host", ""))
     ran_long = step is None and _ran_long(before, event)
-    sign = repeated_failures.signature(event.data, ran_long) if event.kind is Kind.RANK_FAILED else ""
+    counts = event.kind is Kind.RANK_FAILED and not _is_failed_jit_resume(before, event)
+    sign = repeated_failures.signature(event.data, ran_long) if counts else ""
     return repeated_failures.PastFailure(event.t, before.id, host, sign, step if isinstance(step, int) else None, cause)
 
 

@@ -10,9 +10,10 @@ from collections.abc import Mapping
 
 from slurm_ft.core.transitions import NODE_FAILURE
 from slurm_ft.launch.base import Ended, StepHandle
+from slurm_ft.launch.coupling import CoupledStep
 
 
-class StepGroup:
+class StepGroup(CoupledStep):
     """A StepHandle for several job steps. `steps` maps names to handles, in the order of the replica's nodes."""
 
     def __init__(self, steps: Mapping[str, StepHandle]) -> None:
@@ -27,12 +28,14 @@ class StepGroup:
         return {step: int(pid) for step, pid in pairs}
 
     async def wait(self) -> Ended:
-        """As with `srun --kill-on-bad-exit`, the first failure ends the other steps and is the result."""
+        """The first failure ends the other steps and is the result."""
         waits = [asyncio.ensure_future(step.wait()) for step in self._steps]
         try:
             for finished in asyncio.as_completed(waits):
                 ended = await finished
                 if ended.code or NODE_FAILURE.search(ended.what):
+                    index = next(n for n, wait in enumerate(waits) if wait.done() and wait.result() is ended)
+                    await self._agent_failed(index, ended)
                     await self.kill()
                     await asyncio.wait(waits)
                     break

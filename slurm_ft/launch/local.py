@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable, Sequence
@@ -18,12 +19,14 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Allocation, Ended, Request
+from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.health_check import check_argv, check_environment
 from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
 from slurm_ft.staging.layout import start_argv
 from slurm_ft.syscalls import ProcessHandle
 
 STEP_SCRIPT = str(Path(__file__).with_name("localstep.py"))
+AGENT_DIED = re.compile(r"the agent on (\S+) exited with code ")
 
 
 def hosts(count: int) -> list[str]:
@@ -63,16 +66,16 @@ def _step_marker(request: Request) -> str:
     return f"{request.paths.root}#{request.name}#"  # the final '#' keeps a marker from being another's prefix
 
 
-class LocalStep:
+class LocalStep(CoupledStep):
     """A job step on this machine. `pid` is its first process, which is also the session leader."""
 
     def __init__(self, request: Request, leader: WatchedProcess, pid: int = 0) -> None:
         self.pid = pid or leader.pid
         self._marker = _step_marker(request)
-        self._leader = leader
+        self._request, self._leader = request, leader
 
     async def wait(self) -> Ended:
-        code = await self._leader.wait()
+        code = await self._wait_coupled(self._request, self._leader, AGENT_DIED, signal.SIGQUIT)
         while survivors := members(self._marker):
             for member in survivors:
                 member.kill()

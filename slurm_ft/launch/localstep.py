@@ -1,11 +1,12 @@
 """A local substitute for srun that starts one agent per node name: `python localstep.py HOST... -- AGENT-ARGV`.
 
-As with `srun --kill-on-bad-exit`, one failing agent causes the others to be killed. The agents die with this process,
+Like srun, it logs an agent that fails, and kills all on SIGQUIT (see coupling.py). The agents die with this process,
 and their ranks die with them. To start quickly, this file is run by path and imports only the standard library.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import signal
@@ -29,25 +30,28 @@ def main() -> int:
 
     agents = [subprocess.Popen([*command, f"--host={host}"], preexec_fn=die_with_leader) for host in hosts]
 
+    running = {agent.pid: host for agent, host in zip(agents, hosts, strict=True)}
+
     def forward_signal(number: int, _: object) -> None:
-        for agent in agents:
-            if agent.poll() is None:
-                agent.send_signal(number)
+        for pid in running:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL if number == signal.SIGQUIT else number)
 
     signal.signal(signal.SIGTERM, forward_signal)
+    signal.signal(signal.SIGQUIT, forward_signal)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    highest_code, running = 0, {agent.pid for agent in agents}
+    highest_code = 0
     while running:
         pid, status = os.wait()
         if pid not in running:
             continue
-        running.discard(pid)
+        host = running.pop(pid)
         code = os.waitstatus_to_exitcode(status)
         code = 128 - code if code < 0 else code
         highest_code = max(highest_code, code)
-        if code:
-            for other in running:
-                os.kill(other, signal.SIGKILL)
+        if code and running:
+            with contextlib.suppress(OSError):
+                os.write(2, f"the agent on {host} exited with code {code}\n".encode())
     return highest_code
 
 

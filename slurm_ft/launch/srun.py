@@ -26,6 +26,7 @@ from slurm_ft.core.transitions import AGENT_DIED, NODE_FAILURE
 from slurm_ft.errors import EXIT_LAUNCH, LaunchError, SlurmFTError
 from slurm_ft.io_thread import IOThread
 from slurm_ft.launch.base import Allocation, Ended, Request
+from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.health_check import check_argv, check_environment
 from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
 from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
@@ -103,8 +104,8 @@ def srun_argv(
 def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -> list[str]:
     """Returns the srun command line for a job step of agents, using the environment in `staging_dir` if given."""
     options, argv = (*allocation.gpus, *COUPLED_TASKS), start_argv(staging_dir, request.agent_argv())
-    if len(request.hosts) > 1:  # if the head's node dies, the other agents must survive to elect a new head
-        options += ("--no-kill",)
+    if len(request.hosts) > 1:  # survivors may have to elect a new head, or to write a checkpoint (coupling.py)
+        options = (*allocation.gpus, "--exact", *INDEPENDENT_TASKS, "--unbuffered", "--no-kill")
     return srun_argv(allocation, request.name, request.hosts, argv, *options, cpus=allocation.cpus_per_host)
 
 
@@ -168,7 +169,7 @@ class SrunLauncher:
             process = start_detached(step_argv(request, self.allocation, self._staging_dir), environ, request.log)
         except OSError as error:
             raise LaunchError(f"cannot start srun: {error.strerror}", "check that srun is on the PATH") from None
-        return SrunStep(request, self._listing, WatchedProcess(process.pid, process))
+        return SrunStep(request, self._listing, WatchedProcess(process.pid, process), coupled=True)
 
     def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
         name = f"sft-check-{host}"
@@ -176,7 +177,7 @@ class SrunLauncher:
         return argv, check_environment(step_environment(os.environ, os.environ.get(env.RUN, "")))
 
     def adopt(self, request: Request, pid: int) -> SrunStep:
-        return SrunStep(request, self._listing, watch_if_same(pid, f"--job-name={request.name}"))
+        return SrunStep(request, self._listing, watch_if_same(pid, f"--job-name={request.name}"), coupled=True)
 
 
 def watch_if_same(pid: int, argument: str) -> WatchedProcess:
@@ -228,10 +229,12 @@ class StepListing:
             await asyncio.to_thread(self._slurm.signal_step, job, int(step), number)
 
 
-class SrunStep:
+class SrunStep(CoupledStep):
     """A Slurm job step, tracked through its srun client or, once that is gone, by polling Slurm."""
 
-    def __init__(self, request: Request, listing: StepListing, client: WatchedProcess) -> None:
+    def __init__(self, request: Request, listing: StepListing, client: WatchedProcess, coupled: bool = False) -> None:
+        """If `coupled`, the failure of one task ends the others."""
+        self._coupled = coupled
         self.pid = client.pid
         self.request = request
         self._listing = listing
@@ -241,7 +244,10 @@ class SrunStep:
         self._cancel_task: asyncio.Task[None] | None = None
 
     async def wait(self) -> Ended:
-        code = await self._client.wait()
+        if self._coupled:  # on SIGTERM, srun sends SIGKILL to its tasks
+            code = await self._wait_coupled(self.request, self._client, AGENT_DIED, signal.SIGTERM)
+        else:
+            code = await self._client.wait()
         if code is not None and code >= 0:
             errors: list[str] = []
             # Read the log in a thread, because the run folder's file system may hang.
@@ -314,7 +320,7 @@ class SrunStep:
 def root_cause(errors: Sequence[str]) -> list[str]:
     """Returns at most one srun error line that explains why the job step ended.
 
-    It prefers a node failure, then the first agent that died, because srun killed the others in response.
+    It prefers a node failure, then the first agent that died, because the others were killed in response.
     """
     for pattern in (NODE_FAILURE, AGENT_DIED):
         if matches := [line for line in errors if pattern.search(line)]:

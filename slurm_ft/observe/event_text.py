@@ -12,18 +12,18 @@ from typing import Any
 
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.divergence import describe_separate
-from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.events import Event, Kind, get_number
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import BY_STEP, FREE, SPARE, State, with_node_names
 from slurm_ft.errors import (
     EXIT_LAUNCH,
 )
 from slurm_ft.faults.kinds import FAULTS, Target
-from slurm_ft.observe.text import clean, exit_meaning, hostlist, pad, plural, short
+from slurm_ft.observe.text import clean, exit_meaning, format_bytes, hostlist, pad, plural, short
 
 REPEAT_INTERVAL = 10.0
 
-RESTART_LEVELS = {BY_STEP: "in a new job step", SPARE: "on a spare node", FREE: "during an outage"}
+RESTART_LEVELS = {BY_STEP: "in a new job step", SPARE: "on a spare node", FREE: "without using the budget"}
 """Display names of the stored restart levels. `in place` is shown unchanged."""
 
 NODE_FAULTS = frozenset({Kind.RANK_FAILED, Kind.HOST_UNFIT, Kind.HOST_SLOW})
@@ -232,6 +232,7 @@ def _injected(data: Data) -> str:
 
 SOURCES = {"live": "live memory", "snapshot": "a snapshot in memory",
            "neighbour": "another node's memory", "peer": "a peer", "disk": "disk",
+           "jit": "a just-in-time checkpoint",
            "none": "scratch: no checkpoint was loaded"}  # fmt: skip
 
 
@@ -283,6 +284,14 @@ def _checkpoint_ended(data: Data) -> str | None:
     return f"{what} failed: {data['error']}" if data.get("error") else None
 
 
+def describe_jit(data: Data) -> str:
+    """Describes the result of a just-in-time checkpoint."""
+    if not data.get("complete"):
+        return f"no just-in-time checkpoint was saved: {data.get('error') or 'the ranks had nothing new to save'}"
+    size = f"{format_bytes(_count(data, 'bytes'))} in {short(get_number(data, 'seconds') or 0.0)}"
+    return f"just-in-time checkpoint of training step {data.get('step', '?')} saved ({size})"
+
+
 _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.RUN_STARTED: _run_started,
     Kind.HEAD_STARTED: _head_started,
@@ -316,6 +325,8 @@ _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.SAVE_EXTENDED: lambda _: "still waiting for the checkpoint",
     Kind.SAVE_ENDED: _save_ended,
     Kind.CHECKPOINT_ENDED: _checkpoint_ended,
+    Kind.JIT_STARTED: lambda _: "writing a just-in-time checkpoint",
+    Kind.JIT_ENDED: describe_jit,
     Kind.INJECTED: _injected,
     Kind.KEEPER: _keeper,
     Kind.SEPARATE: lambda data: describe_separate(_count(data, "replicas"), _count(data, "hosts")),

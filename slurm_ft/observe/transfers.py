@@ -8,6 +8,7 @@ from typing import Any
 
 from slurm_ft.core.events import Event, get_int, get_number, occurred_at
 from slurm_ft.observe import text
+from slurm_ft.observe.text import format_bytes
 
 MAX_LINES = 50
 
@@ -84,17 +85,12 @@ def lines(transfers: Sequence[Transfer]) -> list[str]:
 
 
 def _line(transfer: Transfer) -> str:
-    rate = "" if transfer.rate is None else f" ({_size(transfer.rate)}/s)"
+    rate = "" if transfer.rate is None else f" ({format_bytes(transfer.rate)}/s)"
     return text.clean(
-        f"replica {transfer.replica}, attempt {transfer.attempt}: {_size(transfer.bytes)} in "
+        f"replica {transfer.replica}, attempt {transfer.attempt}: {format_bytes(transfer.bytes)} in "
         f"{text.short(transfer.seconds)}{rate} over {transfer.transport} to {min(transfer.addresses)} from "
         f"{text.plural(transfer.donors, 'donor')}; peers paused {text.short(transfer.paused)}"
     )
-
-
-def _size(count: float) -> str:
-    units = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
-    return next((f"{count / size:.1f} {unit}" for unit, size in units if count >= size), f"{count:.0f} B")
 
 
 def to_json(transfer: Transfer) -> dict[str, Any]:

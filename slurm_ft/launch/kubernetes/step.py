@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.base import Ended
+from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
 from slurm_ft.launch.kubernetes.manifests import Manifest
 from slurm_ft.launch.kubernetes.pods import RETRY_DELAY, PodCache
@@ -23,7 +24,7 @@ EXCLUSION_TIMEOUT = 60.0
 """Seconds that a pod may be unschedulable before the run's excluded nodes get another try."""
 
 
-class KubernetesStep:
+class KubernetesStep(CoupledStep):
     """The pods of a job step. If one pod fails, the others are deleted."""
 
     pid = 0
@@ -60,6 +61,8 @@ class KubernetesStep:
             if ended is None:
                 self._report(next(filter(None, (pending_reason(pod) for pod in pods.values() if pod)), ""))
                 await self._pause(RETRY_DELAY if self._unschedulable_since < math.inf else None)
+            elif not self._cancelled and (index := _first_failed(pods)) is not None:
+                await self._agent_failed(index, self._eviction or ended)
         await self._clean_up()
         return self._eviction or ended
 
@@ -159,6 +162,11 @@ class KubernetesStep:
         for name in self._manifests:
             with contextlib.suppress(Busy, Refused):
                 await asyncio.to_thread(self._api.delete, "Pod", name, grace)
+
+
+def _first_failed(pods: Mapping[str, Manifest | None]) -> int | None:
+    """Returns the index of the first pod that has failed or vanished."""
+    return next((n for n, pod in enumerate(pods.values()) if pod is None or (exit_status(pod) or (0,))[0]), None)
 
 
 def _eviction(pods: Mapping[str, Manifest | None]) -> Ended | None:

@@ -78,7 +78,7 @@ def test_rw_04_first_error_is_the_root_cause() -> None:
 
 
 def test_rw_13_site_defaults_do_not_affect_task_cleanup() -> None:
-    assert "--wait=60" in STEP and "--kill-on-bad-exit=1" in STEP
+    assert "--wait=0" in STEP and "--kill-on-bad-exit=0" in STEP
     assert not {"SLURM_WAIT", "SLURM_KILL_BAD_EXIT"} & step_environment({"SLURM_WAIT": "30"}, "/r").keys()
 
 

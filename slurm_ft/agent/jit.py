@@ -1,0 +1,150 @@
+"""Lets a node's ranks write a just-in-time (JIT) checkpoint before they are stopped.
+
+A rank sends `jit` packets with a `state`: `armed` once it can write one, `off` when it no longer can, `writing` while
+the write makes progress, and `done` with the result. It may also start by itself, after an exception or SIGTERM.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from slurm_ft.agent.rank_socket import RankSocket
+from slurm_ft.core.events import get_int, get_number
+from slurm_ft.protocol import JitReport, JitResult, JitState, Packet
+
+ACK_TIMEOUT = 5.0
+"""Seconds for a rank to respond to the command. A frozen rank, or one whose GIL is held, never does."""
+POLL_INTERVAL = 0.01
+
+
+class JitWrites:
+    """Tracks the JIT checkpoints of one attempt on this node.
+
+    Args:
+        attempt: The attempt's number.
+        stall_timeout: Seconds without a `writing` packet after which a rank is given up. There is no total limit.
+        socket: The connection to the ranks.
+        running: Returns the ranks that have a process.
+        report: Sends a report to the controller.
+        on_change: Called when `state` may have changed.
+    """
+
+    def __init__(
+        self,
+        attempt: int,
+        stall_timeout: float,
+        socket: RankSocket,
+        running: Callable[[], list[int]],
+        report: Callable[[JitReport], None],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._attempt, self._stall_timeout, self._socket = attempt, stall_timeout, socket
+        self._running, self._report, self._on_change = running, report, on_change
+        self._armed: set[int] = set()
+        self._writers: dict[int, tuple[float, float]] = {}  # when each rank was last heard, and its timeout
+        self._result: JitResult | None = None
+        self._round = 0
+        self._requested = self._cancelled = False
+        self._idle = asyncio.Event()
+        self._idle.set()
+
+    @property
+    def state(self) -> JitState:
+        if self._writers:
+            return "writing"
+        return "armed" if any(map(self._is_alive, self._armed)) else ""
+
+    def handle_packet(self, rank: int, packet: Packet) -> None:
+        state = packet.get("state")
+        if self._cancelled:
+            return
+        if state == "armed" and rank not in self._armed:
+            if self._result is not None and not self._writers:  # the program has caught its exception and trains on
+                self._round, self._result = self._round + 1, None
+            self._armed.add(rank)
+            self._on_change()
+        elif state == "off":
+            self._armed.discard(rank)
+            self._on_change()
+        elif state == "writing":
+            self._expect(rank, self._stall_timeout)
+        elif state == "done":
+            result: JitResult = {
+                "step": get_int(packet, "step"),
+                "bytes": get_int(packet, "bytes") or 0,
+                "seconds": round(get_number(packet, "seconds") or 0.0, 3),
+                "error": str(packet.get("error") or ""),
+            }
+            self._finish(rank, result)
+
+    async def write(self) -> None:
+        """Asks the armed ranks to write, and waits until each writer is done, dead or stalled."""
+        self._requested = True
+        for rank in sorted(self._armed):
+            if self._is_alive(rank) and self._socket.send(rank, {"type": "jit"}) and rank not in self._writers:
+                self._expect(rank, min(ACK_TIMEOUT, self._stall_timeout))
+        self._armed.clear()
+        await self._idle.wait()
+
+    def cancel(self) -> None:
+        """Stops waiting, for the rest of the attempt."""
+        self._cancelled = True
+        self._armed.clear()
+        for rank in list(self._writers):
+            self._fail(rank, "the ranks were stopped before they had finished")
+
+    def _is_alive(self, rank: int) -> bool:
+        return rank in self._socket.ranks() and rank in self._running()
+
+    def _expect(self, rank: int, timeout: float) -> None:
+        self._writers[rank] = time.monotonic(), timeout
+        if self._idle.is_set():
+            self._idle.clear()
+            self._send(None)
+            asyncio.get_running_loop().call_soon(self._check_writers)
+
+    def _check_writers(self) -> None:
+        for rank in list(self._writers):
+            self._socket.drain(rank)  # a result that is still unread must not count as a death or a stall
+            if rank not in self._writers:
+                continue
+            heard, timeout = self._writers[rank]
+            if not self._is_alive(rank):
+                self._fail(rank, f"rank {rank} exited before it had finished")
+            elif time.monotonic() - heard > timeout:
+                self._fail(rank, f"rank {rank} made no progress for {timeout:g} s")
+        if self._writers:
+            asyncio.get_running_loop().call_later(POLL_INTERVAL, self._check_writers)
+
+    def _fail(self, rank: int, error: str) -> None:
+        self._finish(rank, {"step": None, "bytes": 0, "seconds": 0.0, "error": error})
+
+    def _finish(self, rank: int, result: JitResult) -> None:
+        self._armed.discard(rank)
+        self._writers.pop(rank, None)
+        better = self._result is None or _precedence(result) > _precedence(self._result)
+        if better:
+            self._result = result
+        if better or not self._writers:
+            self._send(self._result)
+        if not self._writers:
+            self._idle.set()
+
+    def _send(self, result: JitResult | None) -> None:
+        self._report(
+            {
+                "type": "jit",
+                "attempt": self._attempt,
+                "round": self._round,
+                "state": self.state,
+                "stopping": self._requested,
+                "result": result,
+            }
+        )
+
+
+def _precedence(result: JitResult) -> tuple[bool, bool]:
+    """One rank that has seen the complete checkpoint outweighs the errors of the others."""
+    return result["step"] is not None and not result["error"], bool(result["error"])

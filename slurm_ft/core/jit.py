@@ -1,0 +1,54 @@
+"""The state of a replica's just-in-time (JIT) checkpoints, which its ranks write when they are about to be stopped."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from slurm_ft.core.events import Event, Kind, get_int
+
+MAX_RESUMES = 2
+"""After this many resumes without a new update, the ranks fall back to the last ordinary checkpoint."""
+MAX_RECONNECT_WAIT = 180.0
+"""The most seconds that survivors wait for an unreachable node before they write. They are blocked in a collective, and
+torch's NCCL watchdog kills them after 600 s."""
+
+
+@dataclass(frozen=True)
+class JitStatus:
+    """The latest write, and the latest complete checkpoint.
+
+    Attributes:
+        attempt: The attempt of the latest write.
+        round: The number of that write within its attempt.
+        writing: Whether it is in progress.
+        since: When it started or, if it is over, ended.
+        complete: Whether it has succeeded.
+        step: The training step of the latest complete checkpoint.
+        saved_by: The attempt that first saved this step.
+    """
+
+    attempt: int = 0
+    round: int = 0
+    writing: bool = False
+    since: float = 0.0
+    complete: bool = False
+    step: int | None = None
+    saved_by: int = 0
+
+    def observe(self, event: Event) -> JitStatus:
+        data = event.data
+        after = replace(
+            self,
+            attempt=get_int(data, "attempt") or 0,
+            round=get_int(data, "round") or 0,
+            writing=event.kind is Kind.JIT_STARTED,
+            since=event.t,
+            complete=bool(data.get("complete")),
+        )
+        step = get_int(data, "step")
+        return replace(after, step=step, saved_by=after.attempt) if after.complete and step != self.step else after
+
+    def may_have_caused(self, attempt: int, step: int | None) -> bool:
+        """Returns whether an attempt that failed at training step `step` had resumed from the checkpoint and got no
+        further. Such a failure is not held against the program, which has yet to try its ordinary checkpoint."""
+        return self.step is not None and 0 < attempt - self.saved_by <= MAX_RESUMES and (step or 0) <= self.step

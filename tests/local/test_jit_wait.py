@@ -1,0 +1,74 @@
+"""Agents and the controller wait for just-in-time checkpoints. The ranks need no torch."""
+
+import os
+import signal
+from pathlib import Path
+
+from slurm_ft.core.events import Kind
+from tests.local.running import PYTHON
+
+WRITER = str(Path(__file__).parent / "programs" / "jit_writer.py")
+
+
+def start(run, *options):
+    return run.start("--timeout=kill=0.1", "--timeout=stop=0.1", *options, command=(PYTHON, WRITER, str(run.folder)))
+
+
+def release(run, folder, attempt, rank, packets=8):
+    """Lets the write finish once the rank has lived to send this many more packets."""
+    file = folder / f"writing-{attempt}-{rank}"
+    run.wait_until(file.exists)
+    size = file.stat().st_size
+    run.wait_until(lambda: file.stat().st_size >= size + packets, what=f"rank {rank} keeps writing")
+    (folder / f"release-{attempt}").touch()
+
+
+def results(run):
+    return [(event.data["attempt"], event.data.get("step")) for event in run.events(Kind.JIT_ENDED)]
+
+
+def test_survivors_finish_writing_after_each_kind_of_failure(run):
+    start(run, "--nodes-per-replica=2", "--jit-dir=fast")
+
+    def agent(index):
+        return [e.data["agent_pid"] for e in run.events(Kind.AGENT_JOINED) if e.data["index"] == index][-1]
+
+    faults = (
+        lambda: os.kill(run.trains(0, 1, 1), signal.SIGKILL),
+        (run.folder / "crash-2-0").touch,
+        lambda: os.kill(agent(1), signal.SIGKILL),
+        lambda: os.kill(agent(1), signal.SIGTERM),
+        run.paths.stop.touch,
+    )
+    for attempt, fault in enumerate(faults, 1):
+        run.trains(0, attempt, 0), run.trains(0, attempt, 1)
+        fault()
+        if attempt <= 2:
+            run.until(Kind.CLEARING, count=attempt)
+            run.wait_until(lambda: "writing a just-in-time checkpoint" in run.state()["replicas"][0]["reason"])
+        release(run, run.folder, attempt, 0)
+    code, output = run.ended()
+    assert code == 143
+    assert results(run) == [(1, 5), (2, 10), (3, 15), (4, 20), (5, 25)]
+    assert [level for _, level in run.attempts(0)] == ["", "in place", "in place", "", ""]
+    assert "just-in-time checkpoint of training step 25 saved (84" in output
+    assert not run.paths.saved.exists() and not run.paths.jit.exists()
+
+    run.finish()
+    code, output = start(run, "--nodes-per-replica=2", "--jit-dir=fast").ended()
+    assert code == 0 and "from a just-in-time checkpoint (training step 25)" in output
+
+
+def test_a_bad_checkpoint_falls_back_within_a_budget_of_one_restart(run):
+    start(run, "--ranks-per-node=2", "--restarts-in-place=1", "--restarts-by-step=0", "--timeout=backoff=0")
+    for name in ("poisoned", "release-1"):
+        (run.folder / name).touch()
+    run.trains(0, 1, 0), run.trains(0, 1, 1)
+    run.inject(0, "exit:1")
+    run.trains(0, 4)
+    assert run.finished() == 0
+
+
+def test_an_unusable_directory_is_an_error_at_the_start(run):
+    code, output = start(run, f"--jit-dir={run.program}/jit").ended()
+    assert code and "cannot be written: Not a directory" in output

@@ -72,7 +72,8 @@ class Planner:
     def preload(self) -> ZygoteSpec | None:
         """Returns how to start the zygote, or None if none is needed. Ranks in a container always need one."""
         replica = self.spec.replica
-        modules = modules_to_preload(replica.command, host_has_gpu()) if replica.zygote else ()
+        environ = {**os.environ, **replica.environment}
+        modules = modules_to_preload(replica.command, host_has_gpu(), environ) if replica.zygote else ()
         if not modules and not replica.image:
             return None
         # A module that checks for GPUs on import must not initialize CUDA, which would break forked ranks.

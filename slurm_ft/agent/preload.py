@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
-import ast
-from collections.abc import Iterator, Sequence
+import logging
+import os
+import re
+import shutil
+import sys
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from slurm_ft.rank_command import needs_launcher_hook, program_index
+from slurm_ft.agent.import_scan import BASE_PACKAGES, FRAMEWORKS, IMPORT_FIRST, ImportScan
+from slurm_ft.rank_command import needs_launcher_hook, program_index, split_program_flag
 from slurm_ft.train import titan
 
-FORK_SAFE_PACKAGES = frozenset({"torch", "torchft", "numpy", "datasets", "tokenizers"})
+log = logging.getLogger(__name__)
+
 DYNAMO_MODULE = "torch._dynamo"
 """torch imports this lazily at the first optimizer step, which takes as long as importing torch itself."""
 
 REPLICATED_MODULE = "slurm_ft.train.replicated"
 LOCAL_SGD_MODULE = "slurm_ft.train.local_sgd"
+DDP_HOOKS_MODULE = "torch.distributed.algorithms.ddp_comm_hooks"
+TRAINER_MODULES = (DDP_HOOKS_MODULE, "torchdata.stateful_dataloader", "slurm_ft.train.adapters.trainer")
+LIGHTNING_MODULES = (DDP_HOOKS_MODULE, "slurm_ft.train.adapters.lightning")
 
 GPU_DEVICES = ("/dev/kfd", "/dev/nvidiactl")
 
@@ -23,39 +33,52 @@ def host_has_gpu() -> bool:
     return any(Path(device).exists() for device in GPU_DEVICES)
 
 
-def modules_to_preload(command: Sequence[str], gpu: bool) -> tuple[str, ...]:
-    """Returns the modules to preload for a command, or () if a zygote would not help.
-
-    For a script, these are its top-level imports that are known to be slow and fork-safe.
-    """
+def modules_to_preload(command: Sequence[str], gpu: bool, environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
+    """Returns the steps for the zygote of a command (see preloader.py), or () if a zygote would not help."""
     if command[0] == "titan":
         return titan.PRELOAD if gpu else titan.PRELOAD_WITHOUT_GPU
-    index = None if needs_launcher_hook(command) else program_index(command)
-    if index is None or command[index].startswith("-"):
+    with warnings.catch_warnings(action="ignore"):  # the program's syntax warnings belong in its own log
+        scan = None if needs_launcher_hook(command) else _scan(split_program_flag(command), environ)
+    if scan is None:
         return ()
-    try:
-        source = Path(command[index]).read_bytes()
-        tree = ast.parse(source)
-    except (OSError, SyntaxError, ValueError):
-        return ()  # the rank reports the error when it runs the script
-    imported = list(_imports(tree.body))
-    modules = [name for name in imported if name.partition(".")[0] in FORK_SAFE_PACKAGES]
-    packages = {name.partition(".")[0] for name in modules}
-    if any(name.startswith("slurm_ft.train") for name in imported) and "torch" in modules:
+    if scan.skipped:
+        packages = ", ".join(sorted(scan.skipped))
+        log.warning("not preloading %s, because %s must run first: restarts will be slower", packages, scan.stopped_at)
+    if not scan.packages & (BASE_PACKAGES | FRAMEWORKS):
+        return ()
+    return (*scan.steps, *_implied_modules(scan))
+
+
+def _scan(command: Sequence[str], environ: Mapping[str, str]) -> ImportScan | None:
+    index = program_index(command)
+    if index is None or command[index] == "-c" or list(command[index:]) == ["-m"]:
+        return None
+    program = command[index]
+    home = os.getcwd() if program == "-m" else os.path.dirname(os.path.realpath(program))
+    path = [home, *(os.path.abspath(entry) for entry in environ.get("PYTHONPATH", "").split(":") if entry)]
+    python = shutil.which(command[0], path=environ.get("PATH")) or ""
+    scan = ImportScan(path, same_python=Path(python).absolute().parent == Path(sys.executable).parent)
+    if program == "-m":
+        scan.scan_main_module(command[index + 1])
+    else:
+        scan.scan_script(os.path.abspath(program))
+    return scan
+
+
+def _implied_modules(scan: ImportScan) -> Iterator[str]:
+    """Yields the slow modules that torch, the frameworks and the bootstrap import before the first update."""
+    if not scan.packages & {"torch", "torchft", *FRAMEWORKS}:
+        return
+    if any(name.partition(".")[0] in IMPORT_FIRST for name in scan.names):
+        return
+    if own := [name for name in scan.names if name.startswith("slurm_ft.train")]:
         # `keep` imports DTensor, and ReplicatedOptimizer also imports torchft. Both are slow.
-        modules.append(REPLICATED_MODULE if b"ReplicatedOptimizer" in source else "slurm_ft.train.kept")
-    if "torchft" in packages:  # the bootstrap imports these modules to patch torchft
-        modules.append(LOCAL_SGD_MODULE if "torchft.local_sgd" in modules else "slurm_ft.train.ft")
-    if packages & {"torch", "torchft"}:
-        modules.append(DYNAMO_MODULE)
-    return tuple(dict.fromkeys(modules))
-
-
-def _imports(body: Sequence[ast.stmt]) -> Iterator[str]:
-    for statement in body:
-        if isinstance(statement, ast.Import):
-            yield from (alias.name for alias in statement.names)
-        elif isinstance(statement, ast.ImportFrom) and statement.module and not statement.level:
-            yield statement.module
-        elif isinstance(statement, ast.Try):
-            yield from _imports(statement.body)
+        yield REPLICATED_MODULE if any("ReplicatedOptimizer" in name for name in own) else "slurm_ft.train.kept"
+    if "torchft" in scan.packages:  # the bootstrap imports these modules to patch torchft
+        local_sgd = any(name.startswith("torchft.local_sgd") for name in scan.names)
+        yield LOCAL_SGD_MODULE if local_sgd else "slurm_ft.train.ft"
+    yield DYNAMO_MODULE
+    if any(re.fullmatch(r"(transformers|trl)\b.*[Tt]rainer", step) for step in scan.steps):
+        yield from TRAINER_MODULES
+    if scan.packages & {"lightning", "pytorch_lightning"}:
+        yield from LIGHTNING_MODULES

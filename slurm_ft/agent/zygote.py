@@ -1,13 +1,15 @@
 """The zygote: a fork server that imports the program's slow modules once and then forks a node's ranks.
 
-    python FLAGS zygote.py SOCKET-FD BOOTSTRAP MODULE,MODULE,... PROGRAM ARGS
+    python FLAGS zygote.py SOCKET-FD BOOTSTRAP preload[,REJECTED-STEP...] PROGRAM ARGS
     python -I -S zygote.py SOCKET-FD BOOTSTRAP '' COMMAND ARGS       (in a container: forks and execs COMMAND)
 
 Importing torch takes seconds, or tens of seconds on a busy node, which would delay every restart. A forked rank skips
 the imports, but otherwise runs and exits like a fresh interpreter.
 
 The zygote must never compute: a multithreaded operation, a backward pass or any GPU access before the fork makes ranks
-hang or crash. It kills an exited rank's process group before reaping the rank, while the PID cannot be reused. It exits
+hang or crash. If an import turns out to be unsafe (preloader.py), the zygote starts over without it.
+
+It kills an exited rank's process group before reaping the rank, while the PID cannot be reused. It exits
 with the agent, and its ranks die with it. This file is run by path and uses only the standard library.
 """
 
@@ -21,7 +23,6 @@ import importlib
 import importlib.util
 import json
 import os
-import random
 import select
 import signal
 import socket
@@ -44,16 +45,21 @@ def _load(name: str, path: str) -> ModuleType:
     return module
 
 
-def _preload(modules: list[str]) -> None:
-    gc.disable()  # Collections find almost nothing here, and cost a tenth of the time that importing torch takes.
-    for name in modules:
-        try:
-            importlib.import_module(name)
-        except Exception as error:  # the program will hit the same error and log it
-            print(f"slurm-ft zygote: cannot preload {name}: {error}", file=sys.stderr)
-    gc.collect()
-    gc.freeze()  # a collection would write to the shared pages and force each rank to copy them
-    gc.enable()
+def _preload(agent: socket.socket, preloader: ModuleType, mode: str) -> None:
+    """Runs the steps in the agent's first packet. They may hold secrets, so they are not on the command line."""
+    environment = dict(os.environ)
+    packet = agent.recv(PACKET_BYTES, socket.MSG_PEEK)  # another try needs it again
+    try:
+        preloader.preload(json.loads(packet or "[]"), [int(index) for index in mode.split(",")[1:]])
+    except preloader.UnsafeImport as error:
+        print(f"slurm-ft zygote: {error}. Each rank will import it itself.", file=sys.stderr, flush=True)
+        argv = [sys.executable, *sys.orig_argv[1:]]
+        argv[argv.index(mode)] = f"{mode},{error.index}"
+        for descriptor in map(int, os.listdir("/proc/self/fd")):
+            with contextlib.suppress(OSError):
+                os.set_inheritable(descriptor, descriptor in (0, 1, 2, agent.fileno()))
+        os.execve(sys.executable, argv, environment)
+    agent.recv(PACKET_BYTES)
 
 
 class _Zygote:
@@ -145,8 +151,7 @@ def _open_log(path: str) -> int:
 
 
 def _set_up_rank(request: dict[str, Any]) -> None:
-    """Sets the rank's process group, log, CPU affinity and environment, and reseeds `random` and numpy. torch needs
-    no reseeding, because its default seed is a constant."""
+    """Sets the rank's process group, log, CPU affinity and environment."""
     os.setpgid(0, 0)
     log = _open_log(request["log"])
     os.dup2(log, 1)
@@ -156,11 +161,6 @@ def _set_up_rank(request: dict[str, Any]) -> None:
         os.sched_setaffinity(0, request["cpus"])
     os.environ.update(request["environment"])
     atexit.register(gc.unfreeze)  # otherwise extension modules report false leaks at exit
-
-    random.seed()
-    numpy = sys.modules.get("numpy")
-    if numpy is not None:
-        numpy.random.seed()
 
 
 def _exec_program(command: list[str]) -> None:
@@ -176,10 +176,10 @@ def _exec_program(command: list[str]) -> None:
 
 def main() -> None:
     """Serves fork requests in the zygote, and runs the program in each forked rank."""
-    descriptor, bootstrap_path, modules, *program = sys.argv[1:]
+    descriptor, bootstrap_path, mode, *program = sys.argv[1:]
     agent = socket.socket(fileno=int(descriptor))
     agent.set_inheritable(False)
-    if not modules:
+    if not mode:
         request = _Zygote(agent).serve()
         if request is not None:
             _set_up_rank(request)
@@ -192,10 +192,12 @@ def main() -> None:
     bootstrap.OWN_FILES.add(__file__)
     bootstrap.set_import_path(program)
     bootstrap.find_own_package()
-    _preload(modules.split(","))
+    preloader = _load("_slurm_ft_preloader", os.path.join(os.path.dirname(__file__), "preloader.py"))
+    _preload(agent, preloader, mode)
     request = _Zygote(agent).serve()
     if request is not None:
         _set_up_rank(request)
+        preloader.reset_after_fork()
         sys.argv = [bootstrap_path, *program]
         bootstrap.main()
 

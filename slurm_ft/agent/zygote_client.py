@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import socket
@@ -16,14 +17,14 @@ from slurm_ft.containers.environ import split_by_precedence
 from slurm_ft.containers.process import ContainerProcess, ExecRequest
 from slurm_ft.containers.runtimes import Container
 from slurm_ft.processes import die_with_parent, find_host_pid
-from slurm_ft.rank_command import BOOTSTRAP, ZYGOTE, expand_titan, program_index
+from slurm_ft.rank_command import BOOTSTRAP, ZYGOTE, expand_titan, program_index, split_program_flag
 from slurm_ft.slurm import job_signals
 
 PACKET_BYTES = 60_000
 
 
 class ZygoteSpec(NamedTuple):
-    """How to start a zygote. `modules` are imported before any fork. `overrides` is the part of `environment` that
+    """How to start a zygote. `modules` are the steps of preloader.py. `overrides` is the part of `environment` that
     the user set explicitly, which takes precedence over a container image's variables."""
 
     command: Sequence[str]
@@ -52,6 +53,8 @@ class ZygoteClient:
         self._on_pid, self._on_exit, self._on_gone = on_pid, on_exit, on_gone
         self._socket: socket.socket | None = None
         self._queued: list[bytes] = []  # requests queued while the container starts
+        if spec.modules:
+            self._queued.append(json.dumps(list(spec.modules)).encode())
         self.error = ""
         self._process: subprocess.Popen[bytes] | ContainerProcess
         if spec.container is None:
@@ -66,7 +69,7 @@ class ZygoteClient:
         parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with child_end:
             self._process = subprocess.Popen(
-                zygote_argv(spec.command, spec.modules, child_end.fileno()),
+                zygote_argv(spec.command, child_end.fileno()),
                 env=self._environment,
                 stdin=subprocess.DEVNULL,
                 process_group=0,
@@ -80,8 +83,9 @@ class ZygoteClient:
         self._socket = connection
         connection.setblocking(False)
         asyncio.get_running_loop().add_reader(connection, self._read)
-        for request in self._queued:
-            connection.send(request)
+        with contextlib.suppress(ConnectionError):  # _read reports a zygote that has already died
+            for request in self._queued:
+                connection.send(request)
         self._queued.clear()
 
     def _on_start_failed(self, error: str) -> None:
@@ -135,9 +139,9 @@ class ZygoteClient:
             self._on_pid(message["rank"], message["pid"])
 
 
-def zygote_argv(command: Sequence[str], modules: Sequence[str], descriptor: int) -> list[str]:
+def zygote_argv(command: Sequence[str], descriptor: int) -> list[str]:
     """Returns the zygote's argv, which uses the interpreter and interpreter flags of `command`."""
-    argv = expand_titan(command, sys.executable)
+    argv = split_program_flag(expand_titan(command, sys.executable))
     index = program_index(argv)
     assert index is not None, "only a Python program has a zygote"
-    return [*argv[:index], ZYGOTE, str(descriptor), BOOTSTRAP, ",".join(modules), *argv[index:]]
+    return [*argv[:index], ZYGOTE, str(descriptor), BOOTSTRAP, "preload", *argv[index:]]

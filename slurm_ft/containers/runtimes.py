@@ -23,7 +23,15 @@ from slurm_ft.errors import UsageError
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.srun import INDEPENDENT_TASKS, srun_argv, step_environment
 from slurm_ft.paths import RunPaths
-from slurm_ft.rank_command import BOOTSTRAP, ZYGOTE, expand_titan, is_python, program_index, rank_argv
+from slurm_ft.rank_command import (
+    BOOTSTRAP,
+    ZYGOTE,
+    expand_titan,
+    is_python,
+    program_index,
+    rank_argv,
+    split_program_flag,
+)
 
 PROGRAMS = {"apptainer": ("apptainer", "singularity"), "podman": ("podman",), "pyxis": ("srun",), "oci": ("srun",)}
 """The executables of each runtime, in order of preference."""
@@ -177,9 +185,9 @@ def container_argv(command: Sequence[str], modules: Sequence[str]) -> tuple[str,
 
     Without modules to preload, the zygote execs the command for each rank.
     """
-    argv = expand_titan(command, PYTHON)
+    argv = split_program_flag(expand_titan(command, PYTHON))
     python = argv[0] if is_python(argv[0]) else PYTHON
     if modules:
         index = program_index(argv)
-        return python, [*argv[:index], ZYGOTE, None, BOOTSTRAP, ",".join(modules), *argv[index:]]
+        return python, [*argv[:index], ZYGOTE, None, BOOTSTRAP, "preload", *argv[index:]]
     return python, [python, "-I", "-S", ZYGOTE, None, BOOTSTRAP, "", *rank_argv(argv, PYTHON)]

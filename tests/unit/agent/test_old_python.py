@@ -45,7 +45,7 @@ sys.meta_path.append(Others())
 import slurm_ft.train
 for module in pkgutil.walk_packages(slurm_ft.train.__path__, "slurm_ft.train."):
     importlib.import_module(module.name)
-import slurm_ft.agent.zygote, slurm_ft.containers.entrypoint
+import slurm_ft.agent.zygote, slurm_ft.agent.preloader, slurm_ft.containers.entrypoint
 slurm_ft.train.progress._faults()
 """
 

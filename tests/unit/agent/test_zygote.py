@@ -172,3 +172,41 @@ def test_preload_failure_is_not_fatal(tmp_path: Path) -> None:
         assert [end.code for end in await host.wait_exits()] == [0]
 
     assert run_scenario(tmp_path, "print('I run')", scenario, modules="no_such_module").log() == "I run\n"
+
+
+async def run_two_ranks(host: Host) -> None:
+    host.ranks.start([host.plan(rank, RANK=str(rank)) for rank in range(2)])
+    assert [end.code for end in await host.wait_exits(2)] == [0, 0], host.log()
+
+
+@pytest.mark.parametrize(
+    ("step", "source", "output", "reason"),
+    [
+        ("A=1", "value = os.environ['A']", "True 1", ""),
+        ("COLOUR?=blue", "value = os.environ['COLOUR']", "True red", ""),
+        ("?COLOUR", "value = bool(os.environ.copy())", "True True", ""),
+        ("?A", "value = os.getenv('A')", "False 1", "reads A"),
+        ("A=1", "value = os.environ.get('RANK')", "False 1", "reads RANK"),
+        ("?", "value = random.randrange(1000)", "False 864", "draws random numbers"),
+        ("os", "value = threading.Thread(target=signal.pause, daemon=True).start()", "False None", "starts a thread"),
+    ],
+)
+def test_only_safe_imports_are_preloaded(tmp_path, capfd, step, source, output, reason):
+    (tmp_path / "library.py").write_text(f"import os, random, signal, threading\n{source}")
+    script = """
+import os, random, sys
+assert "colorsys" in sys.modules and "A" not in os.environ
+os.environ["A"] = "1"
+random.seed(0)
+print("library" in sys.modules, __import__("library").value)
+"""
+    assert run_scenario(tmp_path, script, run_two_ranks, f"colorsys,{step},library").log(1).strip() == output
+    assert reason in capfd.readouterr().err
+
+
+def test_generators_of_preloaded_modules_are_reseeded_unless_they_have_a_seed(tmp_path):
+    (tmp_path / "library.py").write_text("from random import Random\nfree, fixed = Random(), Random(1)")
+    script = "from library import *\nprint(free.random(), fixed.random())"
+    host = run_scenario(tmp_path, script, run_two_ranks, "library")
+    first, second = host.log(0).split(), host.log(1).split()
+    assert first[0] != second[0] and first[1] == second[1]

@@ -1,0 +1,174 @@
+"""Imports modules in the zygote, checks that it may still fork, and resets their per-process state in each rank.
+
+The agent sends a list of steps (preload.py):
+
+    MODULE          import MODULE
+    MODULE:NAME     from MODULE import NAME, which loads the lazy names of packages such as transformers
+    NAME=VALUE      the program has set this variable before the following imports
+    NAME?=VALUE     the same, unless it was already set
+    ?NAME           the same, with an unknown value: the following imports must not read it
+    ?               the program has seeded `random`: the following imports must not draw from it
+
+This file is loaded by path and uses only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import random
+import re
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from types import FrameType
+from typing import Any
+
+SEEDED = "?"
+
+RANK_VARIABLES = re.compile(
+    r"((LOCAL|GROUP|NODE|ROLE)_)?RANK|MASTER_(ADDR|PORT)|REPLICA_GROUP_ID|WANDB_(RUN_ID|NAME)"
+    r"|TORCHELASTIC_(RESTART_COUNT|RUN_ID|ERROR_FILE)|SLURM_(PROCID|LOCALID|NODEID|GTIDS|\w*NODELIST)"
+    r"|SLURM_FT_(REPLICA|ATTEMPT)"
+)
+"""Variables whose values in the zygote are not those of its ranks."""
+
+RANK_ZERO_MODULES = {
+    "lightning.fabric.utilities.rank_zero": "RANK",
+    "lightning_fabric.utilities.rank_zero": "RANK",
+    "torchmetrics.utilities.prints": "LOCAL_RANK",
+}
+"""Modules that copy a variable to `rank_zero_only.rank` on import. Each rank sets that again."""
+
+COMPUTE_DEVICES = ("/dev/kfd", "/dev/nvidia-uvm")
+"""The GPU runtimes keep these open. /dev/nvidiactl is also opened to count GPUs, which is safe."""
+
+_unseeded: list[random.Random] = []
+
+
+class UnsafeImport(Exception):
+    """Step `index` has left this process in a state that ranks must not inherit."""
+
+    def __init__(self, index: int, reason: str) -> None:
+        super().__init__(reason)
+        self.index = index
+
+
+def preload(steps: Sequence[str], rejected: Sequence[int]) -> None:
+    """Runs the steps, or raises UnsafeImport. `rejected` has the indexes that raised it in earlier tries."""
+    gc.disable()  # Collections find almost nothing here, and cost a tenth of the time that importing torch takes.
+    unknown: set[str] = set()
+    replaced: dict[str, str | None] = {}
+    for index, step in enumerate(steps):
+        name, equals, value = step.partition("=")
+        if equals:
+            variable = name.removesuffix("?")
+            replaced.setdefault(variable, os.environ.get(variable))
+            if variable == name or variable not in os.environ:
+                os.environ[variable] = value
+        elif step.startswith("?"):
+            unknown.add(step)
+        elif _worth_trying(steps, index, rejected) and (reason := _import(step, unknown)):
+            raise UnsafeImport(index, f"importing {step.replace(':', '.')} {reason}")
+    for name, original in replaced.items():  # the program sets them itself
+        os.environ.pop(name, None)
+        if original is not None:
+            os.environ[name] = original
+    gc.collect()
+    gc.freeze()  # a collection would write to the shared pages and force each rank to copy them
+    gc.enable()
+
+
+def _worth_trying(steps: Sequence[str], index: int, rejected: Sequence[int]) -> bool:
+    """After an unsafe import only torch is tried: other packages tend to share the cause, and each try is slow."""
+    earlier = [steps[other] for other in rejected if other <= index]
+    return not earlier or (_is_torch(steps[index]) and not any(map(_is_torch, earlier)))
+
+
+def _is_torch(step: str) -> bool:
+    return re.match(r"torch\b", step) is not None
+
+
+def _import(step: str, unknown: set[str]) -> str:
+    """Runs an import step. Returns why forking is no longer safe, or ''."""
+    module, _, name = step.partition(":")
+    count, threads, state = len(sys.modules), set(threading.enumerate()), random.getstate()
+    with _observe() as reads:
+        try:
+            __import__(module, fromlist=[name] if name else [])
+        except ModuleNotFoundError:
+            pass  # the import is optional, or the program will report it
+        except Exception as error:
+            print(f"slurm-ft zygote: cannot preload {step}: {error}", file=sys.stderr)
+    for variable, reader in reads:
+        if f"?{variable}" in unknown:
+            return f"reads {variable} (in {reader}), which the program sets first"
+        if RANK_VARIABLES.fullmatch(variable) and reader not in RANK_ZERO_MODULES:
+            return f"reads {variable} (in {reader}), which differs between ranks"
+    if SEEDED in unknown and random.getstate() != state:
+        return "draws random numbers after the program has set a seed"
+    if started := set(threading.enumerate()) - threads:
+        return f"starts a thread ({started.pop().name})"
+    return "initializes a GPU" if len(sys.modules) != count and _gpu_initialized() else ""
+
+
+@contextlib.contextmanager
+def _observe() -> Iterator[list[tuple[str, str]]]:
+    """Yields a list of (variable, module that has read it), and collects generators that are created without a seed."""
+    reads: list[tuple[str, str]] = []
+    environ: Any = type(os.environ)
+    generator: Any = random.Random
+    getitem, initialize = environ.__getitem__, generator.__init__
+
+    def record_read(self: Any, key: str) -> Any:
+        frame: FrameType | None = sys._getframe(1)
+        # Copying or iterating over the whole environment says nothing about one variable.
+        while frame is not None and frame.f_code.co_name not in ("<module>", "copy", "__iter__"):
+            frame = frame.f_back
+        if frame is not None and frame.f_code.co_name == "<module>":
+            reads.append((os.fsdecode(key), frame.f_globals.get("__name__", "")))
+        return getitem(self, key)
+
+    def record_generator(self: random.Random, x: Any = None) -> None:
+        initialize(self, x)
+        if x is None:
+            _unseeded.append(self)
+
+    environ.__getitem__, generator.__init__ = record_read, record_generator
+    try:
+        yield reads
+    finally:
+        environ.__getitem__, generator.__init__ = getitem, initialize
+
+
+def _gpu_initialized() -> bool:
+    for descriptor in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):
+            if os.readlink(f"/proc/self/fd/{descriptor}") in COMPUTE_DEVICES:
+                return True
+    version = sys.modules.get("torch.version")
+    if not (getattr(version, "cuda", None) or getattr(version, "hip", None)):
+        return False
+    # is_initialized() misses calls that only start the driver. torch reveals those only in a child.
+    pid = os.fork()
+    if not pid:
+        try:
+            os._exit(int(sys.modules["torch.cuda"]._is_in_bad_fork()))
+        finally:
+            os._exit(1)
+    return os.waitpid(pid, 0)[1] != 0
+
+
+def reset_after_fork() -> None:
+    """Gives preloaded modules the seeds and the rank that they would have in a fresh interpreter."""
+    random.seed()
+    for generator in _unseeded:  # datasets, for one, names cache files with its own generator
+        generator.seed()
+    if numpy_random := sys.modules.get("numpy.random"):
+        numpy_random.seed()
+    if torch_random := sys.modules.get("torch.random"):
+        torch_random.default_generator.seed()  # torch.seed() would also queue calls for the GPUs
+    for name, variable in RANK_ZERO_MODULES.items():
+        if decorator := getattr(sys.modules.get(name), "rank_zero_only", None):
+            decorator.rank = int(os.environ.get(variable, "0"))

@@ -1,8 +1,10 @@
-"""Locates the directory of a run's just-in-time checkpoints."""
+"""Manages the directory of a run's just-in-time checkpoints."""
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import shutil
 import tempfile
 from pathlib import Path
 
@@ -39,3 +41,16 @@ def create_jit_directory(paths: RunPaths, spec: RunSpec) -> None:
             f"--jit-dir `{spec.replica.jit_dir}` cannot be written: {error.strerror}",
             "choose a directory on a file system that all nodes share",
         ) from None
+
+
+def jit_checkpoints(directory: Path) -> list[Path]:
+    with contextlib.suppress(OSError):
+        return list(directory.rglob("step-*"))
+    return []
+
+
+def delete_jit_checkpoints(paths: RunPaths, spec: RunSpec) -> None:
+    """Frees the space of a finished run's checkpoints. Errors are ignored."""
+    with contextlib.suppress(OSError):
+        for checkpoint in jit_checkpoints(jit_directory(paths, spec)):
+            shutil.rmtree(checkpoint, ignore_errors=True)

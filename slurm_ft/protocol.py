@@ -343,6 +343,7 @@ class RankActivity(_Message):
     optimizer_steps: NotRequired[int]
     report_seconds: NotRequired[float]  # median time between progress reports
     saver: NotRequired[SaverDefaults]  # present if a rank accepts save requests
+    keeper: NotRequired[bool]  # a rank has asked for keepers
     jit: NotRequired[JitState]
 
 
@@ -551,6 +552,13 @@ class RankConfirmed(TypedDict):
     granted: bool
 
 
+class RankKeeper(TypedDict):
+    """The reply to a request for a keeper. `path` is its socket, or empty if there is none."""
+
+    type: Literal["keeper"]
+    path: str
+
+
 InProcessFault = Literal["exit", "hang", "gil-deadlock", "oom", "comm-abort"]
 
 
@@ -561,7 +569,7 @@ class RankFault(TypedDict):
     code: NotRequired[int]  # for `exit`
 
 
-RankCommand = Abort | RankSave | RankConfirmed | RankFault | WriteJit
+RankCommand = Abort | RankSave | RankConfirmed | RankFault | RankKeeper | WriteJit
 
 
 # --- Between an agent and the user's launcher -------------------------------------------------------------------------

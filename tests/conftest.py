@@ -41,6 +41,7 @@ SLOW = (
     "cluster/test_faults.py",
     "cluster/test_health.py",
     "cluster/test_hostile_environment.py",
+    "cluster/test_jit_survivors.py",
     "cluster/test_hydra.py",
     "cluster/test_keeper.py",
     "cluster/test_limits.py",

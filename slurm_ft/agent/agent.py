@@ -24,6 +24,7 @@ from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.checkpoints import HostWrites
 from slurm_ft.agent.failover import HeadFailover
 from slurm_ft.agent.jit import JitWrites
+from slurm_ft.agent.keeper_requests import KeeperRequests
 from slurm_ft.agent.launched import LaunchedRanks
 from slurm_ft.agent.leftovers import Cleaner
 from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
@@ -133,6 +134,7 @@ class Agent:
         self._time_limit_warned = False
         self._heartbeat_due = asyncio.Event()  # set to send the next heartbeat early
         self._jit = self._new_jit_writes(accepted=False)
+        self._keeper = KeeperRequests(self._paths, self._spec, host, self._heartbeat_due.set)
         self._start_done = asyncio.Event()  # set once this attempt has been started or canceled
         self._start_done.set()
         self._epoch = 0  # epoch of the newest known head
@@ -355,6 +357,8 @@ class Agent:
             self._writes.handle_packet(rank, packet)
         elif packet.get("type") == "jit":
             self._jit.handle_packet(rank, packet)
+        elif packet.get("type") == "keeper":
+            self._spawn(self._provide_keeper(rank, self._attempt))
         elif packet.get("type") == "crashed":
             self._ranks.crashed(rank, packet["code"], packet["m"])
         elif packet.get("type") == "confirm":
@@ -363,6 +367,11 @@ class Agent:
             self._aggregator.handle_packet(rank, packet)
         if packet.get("type") in ("waits", "can_save"):
             self._heartbeat_due.set()
+
+    async def _provide_keeper(self, rank: int, attempt: int) -> None:
+        path = await self._keeper.get()
+        if attempt == self._attempt:
+            self._socket.send(rank, {"type": "keeper", "path": path})
 
     def _signal_rank(self, number: int, rank: int) -> bool:
         """Signals a rank only if it has a handler, since it could not save otherwise. Returns whether it was
@@ -424,6 +433,8 @@ class Agent:
                 heartbeat["saver"] = self._saves.savers[min(self._saves.savers)]
             if jit := self._jit.state:
                 heartbeat["jit"] = jit
+            if self._keeper.wanted:
+                heartbeat["keeper"] = True
             self._client.send(heartbeat)
             silence = self._silence()
             if silence > RECONNECT_AFTER:
@@ -529,6 +540,7 @@ class Agent:
         self._start_done.clear()
         self._rendezvous = message["first_host"], message["port"]
         use_keeper, fencing = bool(message.get("kept", True)), bool(message.get("fencing"))
+        self._keeper.allowed = use_keeper
         settings = attempt, *self._rendezvous, use_keeper, fencing
         plans, replan = self._planner.plans(*settings), partial(self._planner.launched_plans, *settings)
         self._launched = LaunchedRanks(

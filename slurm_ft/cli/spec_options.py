@@ -19,6 +19,7 @@ from slurm_ft.cli.common import DRY_RUN_HELP, RUNS_HELP, VERBOSE_HELP, F, is_exp
 from slurm_ft.cli.timeout_option import TIMEOUT, with_timeouts
 from slurm_ft.core.spec import (
     CONTAINER_RUNTIMES,
+    MAX_COPIES,
     ON_DIVERGENCE,
     STANDBY,
     Budget,
@@ -107,11 +108,12 @@ _OPTIONS = (
                  help="Command to run on important events, such as the end of the run. It receives JSON on stdin."),
     click.option("--gpu-cpus", default="", metavar="LISTS",
                  help="Pin ranks to CPUs: one CPU list per GPU, such as `0-7 8-15`."),
-    click.option("--keeper", type=click.Choice(list(KEEPER_MODES)), default="off", show_default=True,
+    click.option("--keeper", type=click.Choice(list(KEEPER_MODES)),
                  help="Keep training state in memory that survives a rank's crash: the live tensors, snapshots, or "
-                      "both."),
-    click.option("--copies", type=int, default=1, show_default=True, metavar="N",
-                 help="Number of copies of each --keeper snapshot. 2 stores one in another node's memory."),
+                      "both.  [default: snapshots if the state is sharded, else off]"),
+    click.option("--copies", type=int, metavar="N",
+                 help="Number of copies of each --keeper snapshot. 2 stores one in another node's memory.  "
+                      "[default: 1 with --keeper, else 2]"),
     click.option("--state-transport", default="", metavar="TRANSPORT",
                  help="How a restarted replica fetches a peer's state: auto, tcp, fabric (libfabric) or "
                       "fabric:PROVIDER.  [default: auto]"),
@@ -194,13 +196,14 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
             | _variable_if_set(env.STATE_INTERFACE, options["state_interface"]),
             options["zygote"],
             _signal_name(options["save_signal"]),
-            options["keeper"],
+            options["keeper"] or "off",
             options["standby"],
             image,
             (*config.settings(os.environ, Path.cwd()).get_list("binds"), *options["binds"]) if image else (),
-            options["copies"],
+            1 if options["copies"] is None else options["copies"],
             _periodic_signal(options),
             compile_cache=options["compile_cache"],
+            on_demand_copies=0 if options["keeper"] == "off" else 1 if options["copies"] == 1 else MAX_COPIES,
             adapters=options["adapters"],
             jit_dir=os.path.abspath(os.path.expanduser(options["jit_dir"])) if options["jit_dir"] else "",
         ),

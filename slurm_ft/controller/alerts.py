@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from slurm_ft.core.hangs import GRACE_FACTOR, STEPLESS_PHASES, StepTimes, hang_timeout
 from slurm_ft.core.progress import ReplicaProgress, RunProgress
-from slurm_ft.core.state import Replica, RunState, State
+from slurm_ft.core.state import AFTER_TRAINING, FINAL, Replica, RunState, State
 from slurm_ft.core.timeouts import HANG_AFTER
 
 LOSS_INTERVAL = 600.0
@@ -54,6 +54,7 @@ class Alerts:
         if state.stop or state.ended is not None:
             return
         self._check_loss(training, now)
+        self._skip_finished(state, now)
         counts = {number: _count(progress) for number, progress in training.replicas.items()}
         finishing = state.collective and state.first_done is not None
         if not finishing and any(
@@ -69,6 +70,14 @@ class Alerts:
                 self._check_stall(replica.id, counts.get(replica.id, 0), _paused(state, replica), training, now)
             else:
                 self._timers.pop(replica.id, None)
+
+    def _skip_finished(self, state: RunState, now: float) -> None:
+        """Restarts the timers of scripts that continue after their training."""
+        finished: set[int | None] = {r.id for r in state.replicas if AFTER_TRAINING in r.phases.values()}
+        if finished and all(r.id in finished or r.state in FINAL for r in state.replicas):
+            finished.add(None)
+        for replica in finished & self._timers.keys():
+            self._timers[replica].step_times.moved_at = now
 
     def _check_stall(self, replica: int | None, count: int, paused: bool, training: RunProgress, now: float) -> None:
         if replica not in self._timers:

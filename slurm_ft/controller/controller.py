@@ -116,7 +116,7 @@ class Controller:
         majority = 0 if spec.cluster == "local" else agent_count // 2 + 1  # one machine cannot be partitioned
         self.dispatcher = dispatcher = Dispatcher(
             policy, supervisor, lease, recorder, peers, Deliveries(spec.replica.ranks_per_host), prober, steps,
-            standbys, Confirmations(peers, lease, majority), training, failures, checkpoints, stopper, jit,
+            standbys, Confirmations(peers, lease, majority), training, failures, checkpoints, stopper, jit, keepers,
         )  # fmt: skip
         self.startup = Startup(
             paths, spec, session, clock, files, lease, supervisor, recorder, peers, dispatcher, steps, keepers,

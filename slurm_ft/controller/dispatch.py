@@ -17,6 +17,7 @@ from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.failure_detector import FailureDetector
 from slurm_ft.controller.host_probe import HostProber
 from slurm_ft.controller.jit import JitTracker
+from slurm_ft.controller.keepers import Keepers
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.standbys import Standbys
@@ -50,6 +51,7 @@ class Dispatcher:
     checkpoints: CheckpointManager
     stopper: Stopper
     jit: JitTracker
+    keepers: Keepers
 
     def __post_init__(self) -> None:
         self._on_disk: dict[AgentKey, int] = {}  # sequence number of the last report written
@@ -147,6 +149,8 @@ class Dispatcher:
         if message.get("warned") and not self.supervisor.state.stop:  # Slurm signaled the job steps, not the head
             self.stopper.stop(*SIGNALS[signal.SIGUSR2])
         peer.jit = message.get("jit", "")
+        if message.get("keeper"):
+            self.keepers.start_on_demand(self.supervisor.state)
         self.failures.on_heartbeat(peer, message, now)
         self.checkpoints.on_heartbeat(peer, message)
         received = self.deliveries.last(peer.key)

@@ -8,6 +8,7 @@ from slurm_ft.controller.deliveries import Deliveries
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.commits import join_records
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.jit import JitIndex
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RunState
 from slurm_ft.core.transitions import observe
@@ -34,6 +35,7 @@ class History:
     trained: bool = False
     """Whether any session has made progress."""
     earlier_step: int = 0
+    jit: JitIndex = field(default_factory=JitIndex)
 
     @property
     def step_reached(self) -> int:
@@ -47,6 +49,7 @@ class History:
 
     def observe(self, event: Event) -> None:
         self.epoch = max(self.epoch, event.epoch)
+        self.jit.observe(event)
         if event.kind in Index.KINDS:
             self.saves.append(event)
         self.trained = self.trained or event.kind is Kind.PROGRESSED

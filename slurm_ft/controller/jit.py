@@ -78,7 +78,8 @@ class JitTracker:
             self._training.sample(number, last=True)
             agent = {"step": replica.step, "index": index, "host": replica.hosts[index], "what": ended.what}
             exited = not NODE_FAILURE.search(ended.what)
-            self._supervisor.record(Kind.AGENT_LOST, number, **agent, exited=exited, evicted=ended.evicted)
+            eviction = {"evicted": True, "node": ended.node} if ended.evicted else {}
+            self._supervisor.record(Kind.AGENT_LOST, number, **agent, **eviction, exited=exited)
         while self._peers.jit_states(replica):
             await asyncio.sleep(POLL_INTERVAL)
 

@@ -11,6 +11,7 @@ from typing import Any
 from slurm_ft.controller.loop import Record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.state import RunState
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Launcher, StepHandle
 from slurm_ft.launch.keeper import KeeperRequest, adopt_keeper, launch_local_keepers, launch_service_step
@@ -29,6 +30,7 @@ class Keepers:
     def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, record: Record) -> None:
         self._paths, self._spec, self._record = paths, spec, record
         self._enabled = spec.replica.keeper != "off"
+        self._copies = spec.replica.copies if self._enabled else min(spec.replica.on_demand_copies, spec.hosts)
         self._launcher, self._allocation = launcher, launcher.allocation
         self._running: dict[int, Mapping[str, Any]] = {}
         self._handles: list[StepHandle] = []
@@ -48,6 +50,7 @@ class Keepers:
 
     def start(self, hosts: Iterable[str]) -> None:
         """Adopts the running keepers or, if there are none, launches one on each node."""
+        self._enabled |= self._starts > 0  # a rank has asked an earlier controller
         if not self._enabled:
             return
         for pid, data in self._running.items():
@@ -56,9 +59,16 @@ class Keepers:
         if not self._running:
             self._launch(list(hosts))
 
+    def start_on_demand(self, state: RunState) -> None:
+        """Starts the keepers for a rank that has asked for them. Skips lost nodes, which would fail the job step."""
+        if self._enabled or self._ending or not self._copies:
+            return
+        self._enabled = True
+        hosts = [host for r in state.replicas for host in r.hosts if host not in (*r.suspects, *r.unreachable)]
+        self._launch([host for host in (*hosts, *state.spares) if host not in state.removed])
+
     def _request(self, hosts: list[str], start: int) -> KeeperRequest:
-        copies = self._spec.replica.copies
-        return KeeperRequest.of(self._paths, hosts, start, self._spec.policy.orphan_timeout, copies)
+        return KeeperRequest.of(self._paths, hosts, start, self._spec.policy.orphan_timeout, self._copies)
 
     def _launch(self, hosts: list[str]) -> None:
         if not self._starts:  # the memory of an earlier job's keepers no longer exists

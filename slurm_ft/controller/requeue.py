@@ -42,6 +42,7 @@ FINISHED = frozenset({EXIT_DONE, EXIT_PERMANENT})
 """Exit codes after which a later job of the chain, or a requeued job, must not restart the run."""
 PROGRESS_EVENTS = frozenset({Kind.MEMBER, Kind.QUORUM, Kind.PROGRESS})
 """Events that show that the program reports its progress."""
+SAVE_EVENTS = frozenset({Kind.SAVE_ENDED, Kind.JIT_ENDED})
 MIN_RESUME_FRACTION = 0.5
 """A session that starts below this fraction of the highest training step so far has not loaded a checkpoint. A program
 that saves every n training steps always resumes from at least half."""
@@ -87,7 +88,7 @@ class _Session:
 
     def observe(self, event: Event, ran_long: bool) -> None:
         self.moved = self.moved or ran_long or event.kind is Kind.PROGRESSED
-        self.saved = self.saved or (event.kind is Kind.SAVE_ENDED and event.data.get("complete") is True)
+        self.saved = self.saved or (event.kind in SAVE_EVENTS and event.data.get("complete") is True)
         steps = [event.data.get("step")] if event.kind is Kind.PROGRESS else []
         for _, commits in from_record(event) if event.kind is Kind.COMMITS else ():
             steps += commits.train or ()

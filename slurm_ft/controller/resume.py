@@ -17,6 +17,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
 from slurm_ft.event_log import log_size
 from slurm_ft.files import read_json, write_json
+from slurm_ft.jit_dir import jit_checkpoints, jit_directory
 from slurm_ft.paths import RunPaths
 
 
@@ -77,7 +78,8 @@ class Resume:
         self._recorded = recorded_checkpoints(paths)
         self._checkpoints = [_newest_for(replica, self._recorded) for replica in range(spec.replicas)]
         self._unchecked = set(range(spec.replicas))
-        self.notes = self._starting_point()
+        self._jit_directory = ""
+        self.notes = self._add_jit_checkpoints(paths, spec, history) + self._starting_point()
         with contextlib.suppress(SlurmFTError):
             if (previous := previous_spec(paths)) and (changed := changes(previous, spec)):
                 self.notes += [f"changed: {change}" for change in changed]
@@ -87,6 +89,19 @@ class Resume:
     def _has_progress(self) -> bool:
         return bool(self._trained or self._recorded)
 
+    def _add_jit_checkpoints(self, paths: RunPaths, spec: RunSpec, history: History) -> list[str]:
+        """Prefers the just-in-time checkpoints that are newer. Returns a warning if this job cannot find them."""
+        for replica, ordinary in enumerate(self._checkpoints):
+            saved = history.jit.current.get(replica)
+            if saved is None or (ordinary and ordinary[0] >= saved.data["step"]):
+                continue
+            step, directory = saved.data["step"], jit_directory(paths, spec)
+            if not self._jit_directory and not jit_checkpoints(directory):
+                return [f"warning: the just-in-time checkpoint of step {step} is not in {directory}: check --jit-dir"]
+            self._jit_directory = str(directory)
+            self._checkpoints[replica] = step, self._jit_directory
+        return []
+
     def _starting_point(self) -> list[str]:
         notes = []
         if self._recorded and (newest := self._recorded[0]).get("path") and not os.path.exists(newest["path"]):
@@ -94,7 +109,8 @@ class Resume:
         if available := set(filter(None, self._checkpoints)):
             step, path = min(available)
             lost = f" (the run had reached step {self._reached})" if self._reached > step else ""
-            notes.append(f"resuming from the checkpoint of step {step}{lost}{f': {path}' if path else ''}")
+            kind = "just-in-time checkpoint" if path and path == self._jit_directory else "checkpoint"
+            notes.append(f"resuming from the {kind} of step {step}{lost}{f': {path}' if path else ''}")
             if len(available) > 1:
                 notes.append(f"each replica has its own checkpoint, of step {step} to {max(available)[0]}")
             if lacking := [str(replica) for replica, own in enumerate(self._checkpoints) if own is None]:

@@ -21,6 +21,7 @@ from slurm_ft.controller.requeue import requeue_or_end
 from slurm_ft.controller.resume import check_same_training, install_spec
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import (
+    EXIT_DONE,
     EXIT_FAILED,
     EXIT_TRY_AGAIN,
     RunFolderError,
@@ -28,7 +29,7 @@ from slurm_ft.errors import (
     UsageError,
 )
 from slurm_ft.files import read_json, write_json
-from slurm_ft.jit_dir import create_jit_directory
+from slurm_ft.jit_dir import create_jit_directory, delete_jit_checkpoints
 from slurm_ft.launch import local
 from slurm_ft.launch.base import Allocation, Session
 from slurm_ft.launch.srun import allocation_from
@@ -132,7 +133,10 @@ def run_head(
     """Runs the head until the run ends, and returns the exit code. Raises Deposed if another head takes over."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the children's exit codes
     make_keys(paths)
-    return asyncio.run(Head(paths, spec, location, lease, warn_in, warning_signal, slack).run())
+    code = asyncio.run(Head(paths, spec, location, lease, warn_in, warning_signal, slack).run())
+    if code == EXIT_DONE:
+        delete_jit_checkpoints(paths, spec)
+    return code
 
 
 def _begin_session(spec: RunSpec, location: HeadLocation, copy: str = "") -> Session:

@@ -11,7 +11,9 @@ A replica moves when it reports a new training step or a commit. It hangs if it 
 - All replicas have stalled for that long. They are deadlocked, and the one that stalled first is restarted.
 
 A program that reports neither steps nor commits is judged by its optimizer steps. It cannot announce an evaluation, so
-it is restarted only if the user has set `hang_after`; controller/alerts.py reports its stall in any case.
+it is restarted only if the user has set `hang_after`; controller/alerts.py reports its stall in any case. Without
+torchft, the same holds in a phase without steps, where no peer is kept waiting. A script that has finished its training
+never hangs.
 
 A new controller resets each replica's timer and gets its step time from the agents.
 """
@@ -25,7 +27,7 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from slurm_ft.core.progress import ReplicaProgress, RunProgress
-from slurm_ft.core.state import CHECKPOINT, FINAL, RANKS_RUN, Replica, RunState, State
+from slurm_ft.core.state import AFTER_TRAINING, CHECKPOINT, FINAL, RANKS_RUN, Replica, RunState, State
 
 FACTOR = 20.0
 """A replica may stall for this many median step times, which is far more than healthy steps vary."""
@@ -144,7 +146,7 @@ def _position(progress: ReplicaProgress) -> str:
     return f" after {max(progress.optimizer_steps.values())} optimizer steps" if progress.optimizer_steps else ""
 
 
-STEPLESS_PHASES = frozenset({CHECKPOINT, "eval"})
+STEPLESS_PHASES = frozenset({CHECKPOINT, "eval", "restore"})
 """Phases without training steps, in which a replica gets a longer hang timeout."""
 
 
@@ -215,9 +217,12 @@ class HangDetector:
         `wall` is the time on the event log's clock."""
         if self._hang_after <= 0:
             return
+        exempt = self._exempt(state)
+        for number in exempt & self._step_times.keys():
+            self._step_times[number].moved_at = now  # the timeout starts when the phase ends
         hung = self._find_stalled(state, now)
         for number, seconds in self._find_stuck_at_exit(state, now):
-            if number not in hung:
+            if number not in hung and number not in exempt:
                 yield number, seconds, f"hang: no progress for {seconds:.0f} s after some ranks exited with code 0"
         for number, seconds in hung.items():
             yield number, seconds, f"hang: no progress for {seconds:.0f} s{_position(progress.of(number))}"
@@ -229,6 +234,13 @@ class HangDetector:
             stuck = stuck_at_start(started, joined, peers_train, wall, limit)
             for number, seconds in stuck.items():
                 yield number, seconds, f"hang: training did not start within {seconds:.0f} s"
+
+    def _exempt(self, state: RunState) -> set[int]:
+        """Returns the replicas whose current phase may take any time."""
+        if state.collective:
+            return set()
+        phases = {AFTER_TRAINING, *(() if self._restarts_unreported else STEPLESS_PHASES)}
+        return {r.id for r in state.replicas if not phases.isdisjoint(r.phases.values())}
 
     def _catches_up(self, replica: Replica, now: float, wall: float) -> bool:
         """Returns whether a replica without a commit may still be compiling, or is waiting for its peers."""
@@ -247,7 +259,7 @@ class HangDetector:
         finished = state.collective and state.first_done is not None  # the rest may be writing the last checkpoint
         training = frozenset(r.id for r in replicas if r.state is State.TRAINING)
         stepless = frozenset(r.id for r in replicas if not STEPLESS_PHASES.isdisjoint(r.phases.values()))
-        stepless |= {r.id for r in replicas if state.is_writing(r)}
+        stepless |= {r.id for r in replicas if state.is_writing(r)} | self._exempt(state)
         alone = finished or sum(r.state not in FINAL for r in replicas) == 1
         waiting = frozenset(r.id for r in replicas if self._all_ranks_wait(r))
         hung = hanging(self._step_times, training, stepless, alone, now, self._hang_after, waiting)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from slurm_ft.core.events import Event, Kind, get_int
 
 MAX_RESUMES = 2
 """After this many resumes without a new update, the ranks fall back to the last ordinary checkpoint."""
+SOURCES = ("jit", "snapshot", "neighbour")
+"""The sources of state to which MAX_RESUMES applies. Sharded state has snapshots instead of JIT checkpoints."""
 MAX_RECONNECT_WAIT = 180.0
 """The most seconds that survivors wait for an unreachable node before they write. They are blocked in a collective, and
 torch's NCCL watchdog kills them after 600 s."""
@@ -23,7 +25,7 @@ class JitStatus:
         writing: Whether it is in progress.
         since: When it started or, if it is over, ended.
         complete: Whether it has succeeded.
-        step: The training step of the latest complete checkpoint.
+        step: The training step of the latest complete checkpoint, or of the snapshot that the replica resumed from.
         saved_by: The attempt that first saved this step.
     """
 
@@ -48,7 +50,37 @@ class JitStatus:
         step = get_int(data, "step")
         return replace(after, step=step, saved_by=after.attempt) if after.complete and step != self.step else after
 
+    def resumed(self, attempt: int, step: int | None) -> JitStatus:
+        """Records a resume from one of SOURCES, which an earlier job may have written."""
+        return self if step == self.step else replace(self, step=step, saved_by=attempt - 1)
+
     def may_have_caused(self, attempt: int, step: int | None) -> bool:
         """Returns whether an attempt that failed at training step `step` had resumed from the checkpoint and got no
         further. Such a failure is not held against the program, which has yet to try its ordinary checkpoint."""
         return self.step is not None and 0 < attempt - self.saved_by <= MAX_RESUMES and (step or 0) <= self.step
+
+
+@dataclass
+class JitIndex:
+    """The JIT_ENDED events of all jobs of a run. `current` has those that replicas would resume from."""
+
+    all: list[Event] = field(default_factory=list)
+    current: dict[int | None, Event] = field(default_factory=dict)
+
+    def observe(self, event: Event) -> None:
+        kind, data = event.kind, event.data
+        if kind is Kind.JIT_ENDED:
+            self.all.append(event)
+            if data.get("complete") and type(data.get("step")) is int:
+                self.current[event.replica] = event
+        elif kind is Kind.RUN_ENDED and data.get("code") == 0:
+            self.current.clear()
+        elif (saved := self.current.get(event.replica)) is not None:
+            superseded = kind is Kind.CHECKPOINT_ENDED and data.get("complete")
+            set_aside = (kind is Kind.PHASE and data.get("source") == "disk") or (
+                kind is Kind.PROGRESS
+                and data.get("attempt") != saved.data.get("attempt")
+                and (get_int(data, "step") or 0) < saved.data["step"]
+            )
+            if superseded or set_aside:
+                del self.current[event.replica]

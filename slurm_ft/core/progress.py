@@ -12,7 +12,7 @@ from typing import Any
 
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number, occurred_at
-from slurm_ft.core.state import FINAL, Replica, RunState, State
+from slurm_ft.core.state import AFTER_TRAINING, FINAL, Replica, RunState, State
 
 SAMPLE_INTERVAL = 5.0
 """The minimum number of seconds between two logged progress samples of a replica."""
@@ -82,6 +82,11 @@ class ReplicaProgress:
     def reports(self) -> bool:
         """Whether the program calls report() or commits through torchft."""
         return bool(self.step or self.votes)
+
+    @property
+    def counted_step(self) -> int | None:
+        """The optimizer steps of this attempt, if the program reports no training step of its own."""
+        return None if self.reports else max(self.optimizer_steps.values(), default=None)
 
 
 @dataclass
@@ -160,12 +165,16 @@ class RunProgress:
     def reason(self, state: RunState, replica: Replica, decided: str) -> str:
         """Returns the REASON column of `status`: the message from `decide`, amended if the replica is stalled or is not
         monitored for hangs."""
-        if state.stop or state.save or state.ended is not None:
+        if state.stop or state.save or state.ended is not None or replica.jit.writing:
             return decided
         if replica.state is State.TRAINING and self.stalls.keys() & {None, replica.id}:
             return "it is stalled"
         if replica.state is State.RUNNING and not state.collective:
             return f"{decided}: not watched for hangs"
+        if replica.state is State.TRAINING and AFTER_TRAINING in replica.phases.values():
+            return "the training has finished and the script continues: not watched for hangs"
+        if replica.state is State.TRAINING and self.of(replica.id).counted_step:
+            return f"{decided}; counting the optimizer steps of this attempt"
         return decided
 
     def started(self, replica: int, attempt: int) -> None:

@@ -69,7 +69,7 @@ def choose(now: float, situation: Situation, policy: Policy) -> Remedy:
         if situation.outage is not None and situation.outage < policy.outage_timeout:
             return Remedy(level, f"outage for {situation.outage:.0f} of at most {policy.outage_timeout:g} s", free=True)
         if situation.jit_resume:
-            return Remedy(level, "the just-in-time checkpoint may be the cause", free=True)
+            return Remedy(level, "the state that it resumed from may be the cause", free=True)
         count = used(now, situation.restarts, level, budget, situation.progressed)
         if count < budget.restarts:
             return Remedy(level, f"{count} of {budget.restarts} {'job step ' if level == BY_STEP else ''}restarts used")

@@ -351,6 +351,8 @@ class ReplicaSpec:
         adapters: Save and resume unmodified Trainer and Lightning scripts.
         jit_dir: An absolute path on a shared file system, in which the run gets a directory for its just-in-time
             checkpoints. Empty keeps them in the run folder.
+        on_demand_copies: If `keeper` is `off`, keepers still start when the program turns out to have sharded state.
+            This is their `copies`, as far as the run has nodes. 0 never starts them.
     """
 
     command: tuple[str, ...]
@@ -368,6 +370,7 @@ class ReplicaSpec:
     compile_cache: bool = True
     adapters: bool = True
     jit_dir: str = ""
+    on_demand_copies: int = MAX_COPIES
 
     @property
     def ranks(self) -> int:
@@ -391,6 +394,7 @@ class ReplicaSpec:
              f"--copies is {self.copies} with --keeper {self.keeper}",
              "only snapshots are copied: use --keeper snapshot or --keeper both"),
             (self.jit_dir and self.jit_dir[0] != "/", f"--jit-dir is `{self.jit_dir}`", "use an absolute path"),
+            (not 0 <= self.on_demand_copies <= MAX_COPIES, f"on_demand_copies is {self.on_demand_copies}", "0, 1 or 2"),
             (self.standby not in STANDBY, f"--standby is `{self.standby}`", f"one of {', '.join(STANDBY)}"),
             (not STATE_TRANSPORTS.fullmatch(transport), f"--state-transport is `{transport}`", STATE_TRANSPORT_HINT),
             (slurm, f"the environment sets {', '.join(slurm)}", "only Slurm may set SLURM_* variables"),

@@ -46,6 +46,9 @@ ASSUME_PROGRESS_AFTER = 600.0
 CHECKPOINT, TRAIN = "checkpoint", "train"
 """The phases of a rank that is saving or training; see slurm_ft.train.progress."""
 
+AFTER_TRAINING = "finished"
+"""The phase of a rank whose training loop has returned. The script may continue for hours."""
+
 # Restart levels. Events store them in the field `rung`.
 IN_PLACE = "in place"
 BY_STEP = "by step"

@@ -39,7 +39,7 @@ def _row(replica: Replica, training: RunProgress, reason: str) -> dict[str, Any]
         "id": replica.id,
         "state": str(replica.state),
         "hosts": list(replica.hosts),
-        "step": progress.step,
+        "step": progress.counted_step or progress.step,
         "attempt": replica.attempt,
         "restarts": len(replica.restarts),
         "committed": len(progress.committed),

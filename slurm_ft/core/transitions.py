@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import reduce
 
-from slurm_ft.core import known_errors, nonfinite, phases, repeated_failures, saves
+from slurm_ft.core import jit, known_errors, nonfinite, phases, repeated_failures, saves
 from slurm_ft.core.commits import from_record
 from slurm_ft.core.events import Event, Kind, fast_replace, get_int, get_reason, occurred_at
 from slurm_ft.core.reasons import Reason
@@ -531,6 +531,9 @@ def _apply_to_replica(state: RunState, replica: Replica, event: Event) -> RunSta
     if event.kind is Kind.COMMIT:
         return _committed(state, _with_training_step(replica, event.data.get("train_step")), event)
     if event.kind is Kind.PHASE:
+        if event.data.get("source") in jit.SOURCES and not state.collective:
+            resumed = replica.jit.resumed(replica.attempt, get_int(event.data, "source_step"))
+            state = state.with_replica(replace(replica, jit=resumed))
         return _set_phases(state, [(replica.id, int(event.data.get("rank", 0)), str(event.data.get("phase", "")))])
     if event.kind is Kind.AGENT_JOINED:  # the node passed its health check
         state = _update_health(state, event)

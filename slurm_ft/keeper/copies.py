@@ -127,10 +127,11 @@ class Replicator:
         switch: str,
         key: bytes,
         stall: float = STALL_TIMEOUT,
+        multi_node: bool = False,
     ) -> None:
-        """Binds the listening socket. Raises OSError."""
+        """Binds the listening socket. `multi_node` says whether a replica has several nodes. Raises OSError."""
         self._store, self._registry, self._host, self._key = store, registry, host, key
-        self._stall = stall
+        self._stall, self._multi_node = stall, multi_node
         self._listener = _Listener(self)
         self._address = KeeperAddress(address, self._listener.socket.getsockname()[1], switch)
         self.unauthenticated = 0
@@ -186,9 +187,18 @@ class Replicator:
         for name, entry in entries.items():
             with contextlib.suppress(ValueError, OSError):
                 snapshots[name] = self._snapshots(name, SnapshotFile(entry.descriptors[0]))
-        for name, snapshot in latest_common_snapshots(snapshots).items():
-            if self._copied.get(name) != snapshot:
-                self._copy(name, entries[name], snapshot)
+        started = time.monotonic()
+        new = {
+            name: item for name, item in latest_common_snapshots(snapshots).items() if self._copied.get(name) != item
+        }
+        for name, snapshot in new.items():
+            self._copy(name, entries[name], snapshot)
+        # The replica's other nodes hold two snapshots, so a copy that is two behind is useless. Have the ranks leave
+        # time for all copies of this node.
+        for name in new if self._multi_node else ():
+            SnapshotFile(entries[name].descriptors[0]).set_copy_seconds(
+                2 * (time.monotonic() - started + POLL_INTERVAL)
+            )
 
     def _snapshots(self, name: str, source: SnapshotFile) -> list[SnapshotInfo]:
         """Returns the complete snapshots in `source`, cached until its commit word changes."""
@@ -226,6 +236,8 @@ class Replicator:
             self._candidates = self._registry.neighbors(self._host)
             self._candidates_expire = now + (RETRY_DELAY if self._candidates else STARTUP_DELAY)
         available = [neighbor for neighbor in self._candidates if self._retry_at.get(neighbor[0], 0.0) < now]
+        if not available:  # a spare may have replaced the only neighbor
+            self._candidates_expire = min(self._candidates_expire, now + STARTUP_DELAY)
         return rank_neighbors(available, self._address.switch, self._neighbor)
 
     def _send(

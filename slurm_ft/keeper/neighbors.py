@@ -37,9 +37,14 @@ def switch_of(environ: Mapping[str, str]) -> str:
 
 
 def host_groups(state: Mapping[str, Any]) -> list[list[str]]:
-    """Returns the nodes of each replica, then one group per spare, from the contents of `state.json`."""
-    spares = [[str(host)] for host in state.get("spares", ())]
-    return [[str(host) for host in replica["hosts"]] for replica in state.get("replicas", ())] + spares
+    """Returns the nodes of each replica, then one group per spare, from the contents of `state.json`.
+
+    The nodes of a run's only replica copy to each other. A spare would have to hold the state of all of them.
+    """
+    replicas = [[str(host) for host in replica["hosts"]] for replica in state.get("replicas", ())]
+    if len(replicas) == 1 and len(replicas[0]) > 1:
+        return replicas
+    return replicas + [[str(host)] for host in state.get("spares", ())]
 
 
 def candidates(host: str, groups: Sequence[Sequence[str]]) -> list[str]:

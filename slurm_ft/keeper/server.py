@@ -245,7 +245,14 @@ def start_replicator(paths: RunPaths, store: MemoryStore, host: str) -> Replicat
             address = select_network(paths, environ, host, "keeper", address, spec.hosts).address or address
         key = derived_key(paths.transport_secret, PURPOSE)
         replicator = Replicator(
-            store, KeeperRegistry(paths), host, address, switch_of(os.environ), key, spec.policy.transfer_timeout
+            store,
+            KeeperRegistry(paths),
+            host,
+            address,
+            switch_of(os.environ),
+            key,
+            spec.policy.transfer_timeout,
+            spec.replica.hosts > 1,
         )
     except (OSError, UsageError) as error:
         print(f"slurm-ft keeper: cannot replicate the snapshots of {host}: {error}", file=sys.stderr)

@@ -11,10 +11,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from slurm_ft.core import timeouts
+from slurm_ft.core.events import Event
 from slurm_ft.core.restart_policy import used
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import BY_STEP, FINAL, IN_PLACE, RANKS_RUN, Failure, LostHost, Replica, RunState, State
-from slurm_ft.observe import text
+from slurm_ft.observe import jit, text
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import Snapshot, explain_all, note_lines
 from slurm_ft.observe.text import exit_meaning
@@ -31,13 +32,15 @@ TIMES = {
 
 @dataclass(frozen=True)
 class Explained:
-    """The state of one replica, with the reason, the next action and its first failure."""
+    """The state of one replica, with the reason, the next action, its first failure and its last just-in-time
+    checkpoint."""
 
     replica: int
     state: str
     reason: str
     next: str
     failure: Failure | None
+    jit_checkpoint: Event | None = None
 
 
 def explain(
@@ -47,13 +50,14 @@ def explain(
     ended = snapshot.ended is not None or alive is False
     states = {replica.id: replica for replica in ledger.state.replicas}
     reasons = explain_all(ledger, now, policy)
+    last_jit = {event.replica: event for event in ledger.jit.all}
     explained = []
     for row in snapshot.replicas:
         replica = states.get(row.id)
         next_action = what_next(now, replica, policy, ledger.state) if replica and not ended else ""
         first = replica.first_failure if replica else None
         reason = row.reason or reasons.get(row.id) or "reason unknown"
-        explained.append(Explained(row.id, row.state, reason, next_action, first))
+        explained.append(Explained(row.id, row.state, reason, next_action, first, last_jit.get(row.id)))
     return explained
 
 
@@ -62,6 +66,8 @@ def what_next(now: float, r: Replica, policy: Policy, state: RunState) -> str:
     states."""
     if r.state in FINAL:
         return ""
+    if r.jit.writing:
+        return f"they are stopped when it is complete, or after {policy.jit_timeout:g} s without progress"
     if r.state in RANKS_RUN:
         return f"if a rank fails, {_next_restart(now, r, policy, state)}"
     return {
@@ -114,6 +120,7 @@ def lines(
     for item in explained:
         next_action = f"; next: {item.next}" if item.next else ""
         output.append(text.clean(f"replica {item.replica} is {item.state}: {item.reason}{next_action}"))
+    output += [jit.line(item.jit_checkpoint) for item in explained if item.jit_checkpoint]
     if snapshot.weights_equal_at is not None:
         output.append(f"all replicas had the same weights at sync step {snapshot.weights_equal_at}")
     for item in explained:
@@ -173,6 +180,7 @@ def to_json(explained: list[Explained], policy: Policy) -> dict[str, Any]:
                 "reason": item.reason,
                 "next": item.next,
                 "first_failure": failure_json(item.failure),
+                **({"jit_checkpoint": jit.to_json(item.jit_checkpoint)} if item.jit_checkpoint else {}),
             }
             for item in explained
         ],

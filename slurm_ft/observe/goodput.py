@@ -278,6 +278,8 @@ def _from_progress(attempt: Attempt, session: SessionLedger, high_water: HighWat
         return
     at, step = attempt.first, None
     for t, reached in sorted(attempt.samples):
+        if step is not None and reached < step:  # the script has begun another training, which repeats nothing
+            step = high_water.step = 0
         before = high_water.step if step is None else step
         gained = reached - before
         fresh = max(0, reached - max(before, high_water.step)) / gained if gained > 0 else 0.0

@@ -67,8 +67,8 @@ class Incident:
         outcome: `open`, `healed` (recovered), `failed again`, `given up`, `stopped`, `finished` (the other replicas
             finished first), `interrupted` (the job ended) or `parted` (the weights still differ).
         why: The reason for the outcome, if the replica did not recover.
-        source: Where the restarted ranks got their state: `live`, `snapshot`, `neighbour`, `peer`, `disk` or `none`.
-            Empty if they did not report it.
+        source: Where the restarted ranks got their state: `live`, `snapshot`, `neighbour`, `peer`, `jit`, `disk` or
+            `none`. Empty if they did not report it.
         source_step: The step of that state: a sync step for `peer`, otherwise a training step.
         survivor_commits: Sync steps that the other replicas committed during the incident, summed over them.
         survivor_lost: Training steps that each other replica had to discard.
@@ -396,6 +396,9 @@ def _correct_cause(incident: Incident, event: Event, state: RunState) -> None:
     if event.data.get("evicted"):
         incident.rank, incident.cause = None, "evicted"
         incident.host, incident.what = str(event.data.get("node", "")), str(event.data.get("what", ""))
+    elif event.kind is Kind.AGENT_LOST and event.data.get("exited"):
+        incident.rank, incident.cause, host = None, "agent lost", str(event.data.get("host", ""))
+        incident.host, incident.what = state.nodes.get(host, host), str(event.data.get("what", ""))
     elif lost := _lost_host(event):
         node = state.nodes.get(lost, lost)
         incident.rank, incident.host, incident.cause, incident.what = None, node, "host lost", f"{node} was lost"
@@ -423,7 +426,7 @@ def _cause(event: Event, launch: bool) -> str:
     """Returns the category of a failure. The values appear in JSON and metric labels, and must not change."""
     data: Any = event.data
     if event.kind is Kind.AGENT_LOST:
-        return "agent lost"
+        return "evicted" if data.get("evicted") else "agent lost"
     if event.kind is Kind.STEP_EXITED:
         return "evicted" if data.get("evicted") else "step ended"
     if event.kind is Kind.STEP_ENDING:

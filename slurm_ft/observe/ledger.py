@@ -13,6 +13,7 @@ from typing import Any
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.commits import from_event, from_record, join_commits, join_records
 from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
+from slurm_ft.core.jit import JitIndex
 from slurm_ft.core.loss_curve import LossCurve
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RANKS_RUN, RunState, State
@@ -89,6 +90,7 @@ class Ledger:
         self.incidents = IncidentTracker()
         self.loss = LossCurve()
         self.checkpoints = Index()
+        self.jit = JitIndex()
         self.last_save: Event | None = None
         """The end of the latest session's last checkpoint request."""
         self.transfers = Transfers()
@@ -115,6 +117,7 @@ class Ledger:
                 self.state = observe(before, event)
             if event.kind in Index.KINDS:
                 self.checkpoints.observe(event)
+            self.jit.observe(event)
         except (KeyError, ValueError, TypeError, AttributeError, OverflowError):
             return
         self.last = event.t if self.last is None else max(self.last, event.t)

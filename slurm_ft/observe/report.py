@@ -12,10 +12,11 @@ from typing import Any
 
 from slurm_ft.core.checkpoints import Checkpoint
 from slurm_ft.core.divergence import sync_warnings
+from slurm_ft.core.events import Event
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, NonFinite, State
-from slurm_ft.observe import ledger, results, runs, text, transfers
+from slurm_ft.observe import jit, ledger, results, runs, text, transfers
 from slurm_ft.observe.advice import advise
 from slurm_ft.observe.explain import failure_json, failure_lines, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
@@ -72,6 +73,7 @@ class Report:
         out_of_sync: Whether the replicas have diverged weights or train separate models.
         nonfinite: The nodes that had non-finite gradients in the latest job.
         skipped: The batches that failures kept from being trained, or None without torchft.
+        jit_checkpoints: The `jit_ended` event of each just-in-time checkpoint.
     """
 
     snapshot: Snapshot
@@ -92,6 +94,7 @@ class Report:
     out_of_sync: bool = False
     nonfinite: tuple[NonFinite, ...] = ()
     skipped: Skipped | None = None
+    jit_checkpoints: tuple[Event, ...] = ()
 
     @property
     def unhealthy(self) -> Mapping[str, str]:
@@ -145,6 +148,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
             (session.job_id, tuple(session.resume_notes)) for session in ledger.sessions if session.resume_notes
         ),
         transfers=tuple(ledger.transfers.all),
+        jit_checkpoints=tuple(ledger.jit.all),
         slow_before=tuple(host.description for host in ledger.state.slow.values() if host.until is not None),
     )
 
@@ -191,6 +195,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
         synchronized = len(snapshot.replicas) > 1 and report.goodput.basis == "commits"
         output += incident_lines(incident, synchronized and incident.replica >= 0)
     output += transfers.lines(report.transfers)
+    output += jit.lines(report.jit_checkpoints)
     output += [_goodput_line(report), *_time_lines(report.goodput, report.sessions)]
     if report.skipped and report.skipped.total:
         output.append(report.skipped.describe())
@@ -283,6 +288,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
         ],
         "incidents": [incident_json(incident) for incident in report.incidents],
         "transfers": [transfers.to_json(transfer) for transfer in report.transfers],
+        **({"jit_checkpoints": list(map(jit.to_json, report.jit_checkpoints))} if report.jit_checkpoints else {}),
         "goodput": {
             "percent": text.rounded(report.goodput.percent),
             "basis": report.goodput.basis,

@@ -23,10 +23,22 @@ def lines(results: Mapping[int, Checkpoint]) -> list[str]:
     return output if omitted <= 0 else [*output[:MAX_LINES], f"... and {omitted} more; see `slurm-ft report --json`"]
 
 
+def jit_lines(ledger: Ledger) -> list[str]:
+    """Lists the just-in-time checkpoints from which the run would resume."""
+    several = len(ledger.state.replicas) > 1
+    return [
+        f"just-in-time checkpoint{f' of replica {replica}' if several else ''} (training step {event.data['step']}): "
+        "to resume from it, use the same --run-dir"
+        for replica, event in ledger.jit.current.items()
+    ][:MAX_LINES]
+
+
 def stop_lines(ledger: Ledger) -> list[str]:
     """Says what a run that was stopped can resume from, and whether the stop failed to save a checkpoint."""
-    checkpoints, save = lines(ledger.checkpoints.results()), ledger.last_save
+    checkpoints, save = lines(ledger.checkpoints.results()) + jit_lines(ledger), ledger.last_save
     if save is None or save.data.get("complete") or ledger.state.writes.final_writer:
+        return checkpoints
+    if any(r.jit.complete and r.jit.attempt == r.attempt for r in ledger.state.replicas):
         return checkpoints
     why = text.clean(str(save.data.get("why", "")))
     if save.data.get("unconfirmed"):

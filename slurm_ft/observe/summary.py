@@ -31,7 +31,7 @@ def exit_summary(paths: RunPaths, code: int) -> list[str]:
             *tail,
         ]
     lines = [f"run ended with exit code {ledger.state.ended}: {ledger.end_reason}"]
-    lines += results.lines(ledger.checkpoints.results())
+    lines += results.lines(ledger.checkpoints.results()) + results.jit_lines(ledger)
     states = (State.FAILED, State.STOPPED) if code == EXIT_PERMANENT else (State.FAILED,)
     failed = [(r.id, r.first_failure) for r in ledger.state.replicas if r.state in states and r.first_failure]
     for replica, failure in failed[:MAX_REPLICAS]:

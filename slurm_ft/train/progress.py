@@ -163,8 +163,9 @@ def report_phase(phase: str, source: str | None = None, step: int | None = None,
     """Reports what this rank is doing.
 
     Args:
-        phase: Any name. The report's timeline recognizes `imported`, `joined`, `healed` and `train`.
-        source: With `healed`, where the state came from: `live`, `snapshot`, `peer` or `disk`.
+        phase: Any name. The report's timeline recognizes `imported`, `joined`, `healed` and `train`. Hang detection
+            allows for `eval`, `checkpoint`, `restore` and `finished`.
+        source: With `healed`, where the state came from: `live`, `snapshot`, `peer`, `jit` or `disk`.
         step: With `healed`, the step of that state.
         donor: With `healed`, the torchft replica ID of the peer that sent it.
     """

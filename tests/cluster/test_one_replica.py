@@ -1,9 +1,14 @@
 """One replica of several nodes on a real Slurm: a bad GPU, and the loss of the head node."""
 
+import os
+import signal
 import subprocess
 
 from slurm_ft.core.events import Kind
+from slurm_ft.keeper.neighbors import KeeperRegistry
+from slurm_ft.paths import RunPaths
 from tests.cluster.test_training import PROGRAMS, submit  # noqa: F401
+from tests.local.test_keeper_on_demand import SHARDED
 
 SHAPE = ("--replicas", "1", "--nodes-per-replica", "2", "--spares", "1")
 BAD_GPU = """
@@ -40,3 +45,24 @@ def test_it_survives_the_loss_of_the_head_node_that_slurm_notices_first(devclust
         job.finish(143)
     finally:
         devcluster.revive_host(dead)
+
+
+def test_keepers_on_demand_restore_the_shard_of_a_lost_node(devcluster, submit, tmp_path):  # noqa: F811
+    job = submit(*SHAPE, "--standby=off", "--", "python", SHARDED, str(tmp_path))
+    job.until(Kind.PROGRESSED, 0)
+    paths = RunPaths(job.run)
+    registry, started = KeeperRegistry(paths), job.events(Kind.RUN_STARTED)[0].data
+    survivor, dead = started["replicas"][0]
+    assert job.wait_until(lambda: registry.locate_copy("0-1.snapshot")[1]) == survivor
+    os.kill(job.events(Kind.CONTROLLER_STARTED)[0].data["pid"], signal.SIGKILL)
+    job.until(Kind.ADOPTED, None)
+    devcluster.kill_host(dead)
+    try:
+        job.until(Kind.PROGRESSED, 0, lambda e: e.data["attempt"] == 2)
+        (tmp_path / "finish").touch()
+        job.finish(0)
+    finally:
+        devcluster.revive_host(dead)
+    assert "shard 0 from here" in paths.rank_log(0, 2, 0).read_text()
+    assert f"shard 1 from {survivor}" in paths.rank_log(0, 2, 1).read_text()
+    assert [event.data["what"] for event in job.events(Kind.KEEPER)] == ["started"]

@@ -57,6 +57,8 @@ def test_survivors_finish_writing_after_each_kind_of_failure(run):
     run.finish()
     code, output = start(run, "--nodes-per-replica=2", "--jit-dir=fast").ended()
     assert code == 0 and "from a just-in-time checkpoint (training step 25)" in output
+    assert "resuming from the just-in-time checkpoint of step 25" in output and "warning" not in output
+    assert not list((run.folder / "fast").rglob("step-*"))
 
 
 def test_a_bad_checkpoint_falls_back_within_a_budget_of_one_restart(run):

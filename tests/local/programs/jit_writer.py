@@ -13,7 +13,7 @@ from pathlib import Path
 from slurm_ft.train import progress
 
 folder, attempt, rank = Path(sys.argv[1]), os.environ["SLURM_FT_ATTEMPT"], os.environ["RANK"]
-checkpoint = Path(os.environ["SLURM_FT_JIT_DIR"], "step")
+checkpoint = Path(os.environ["SLURM_FT_JIT_DIR"], "step-last", "step")
 agent, updating = progress.channel(), threading.Lock()
 
 
@@ -24,7 +24,7 @@ def write(command=None):
         with open(folder / f"writing-{attempt}-{rank}", "a") as file:
             file.write(".")
         time.sleep(0.1)
-    checkpoint.parent.mkdir(exist_ok=True)
+    checkpoint.parent.mkdir(parents=True, exist_ok=True)
     checkpoint.with_suffix(f".{rank}").write_text(str(step))
     checkpoint.with_suffix(f".{rank}").replace(checkpoint)
     agent.send("jit", state="done", step=step, bytes=84_000_000_000, seconds=90.0, error="")

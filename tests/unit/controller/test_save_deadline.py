@@ -110,3 +110,13 @@ def test_program_that_got_the_save_signal_is_awaited_while_its_steps_pause():
     run = StoppingRun(5, asked="signalled")
     assert run.wait(600) is None
     assert run.wait(600, training=True) <= 660
+
+
+def test_a_just_in_time_checkpoint_ends_in_time_for_the_requeue():
+    run, cancelled = StoppingRun(code=75, limit=60), []
+    run.deadline.stopper.cancel = cancelled.append
+    run.report(Kind.JIT_STARTED)
+    for seconds, expected in ((85, 0), (95, 1)):
+        run.t = STOP + seconds
+        run.deadline.check()
+        assert len(cancelled) == expected

@@ -13,7 +13,7 @@ from slurm_ft.controller.history import History as ControllerHistory
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.observe import metrics, status
+from slurm_ft.observe import goodput, metrics, status
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.paths import RunPaths
 from tests.histories import History
@@ -153,3 +153,33 @@ def test_a_loss_that_is_not_finite_is_reported_once(start, loss):
 def test_status_says_when_nothing_is_watched():
     ledger = Ledger(History(1).launch(0.1, 0).ranks(0.5, 0).sorted())
     assert status.from_ledger(ledger, ledger.last).replicas[0].reason.endswith("not watched for hangs")
+
+
+@pytest.mark.parametrize("given", [False, True])
+@pytest.mark.parametrize("phase", ["eval", "checkpoint", "restore", "finished"])
+def test_a_long_phase_is_a_hang_only_with_hang_after(start, phase, given):
+    training = start(hang_after_given=given)
+    training.run(100, loss=1.0)
+    training.controller.supervisor.record(Kind.PHASE, 0, phase=phase)
+    training.run(4000)
+    training.controller.supervisor.record(Kind.PHASE, 0, phase="train")
+    training.run(100)
+    assert training.count("hung") == (given and phase != "finished")
+    assert training.count("still") == (phase != "finished")
+    training.run(3000)
+    assert training.count("hung") == 1
+
+
+def test_a_second_training_from_step_0_is_progress(start):
+    training = start()
+    training.run(4000, loss=1.0)
+    training.step = 0
+    training.run(3900, loss=1.0)
+    assert (training.count("hung"), training.count("still")) == (0, 0)
+    assert goodput.measure(Ledger(training.events)).percent > 98
+
+
+def test_status_counts_the_optimizer_steps_of_a_program_that_reports_none(start):
+    training = start()
+    training.run(70, [0])
+    assert status.from_state(training.controller.state_writer.snapshot()).replicas[0].step == 7

@@ -32,7 +32,7 @@ from slurm_ft.keeper.memory_format import (  # fmt: skip
     SnapshotFile,
     SnapshotInfo,
 )
-from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry, candidates, rank_neighbors, switch_of
+from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry, candidates, host_groups, rank_neighbors, switch_of
 from slurm_ft.keeper.store import MemoryStore
 from slurm_ft.paths import RunPaths
 
@@ -300,3 +300,19 @@ def test_too_frequent_snapshots_are_logged(
     assert "0-0.snapshot" not in capsys.readouterr().err
     hosts["h0"].copies.send_new()
     assert "snapshots of 0-0.snapshot come faster than they can be copied" in capsys.readouterr().err
+
+
+def test_nodes_of_the_only_replica_copy_to_each_other_and_not_all_to_the_spare() -> None:
+    nodes = [f"n{number}" for number in range(16)]
+    groups = host_groups({"replicas": [{"hosts": nodes}], "spares": ["spare"]})
+    assert {candidates(node, groups)[0] for node in nodes} == set(nodes)
+    assert candidates("n0", host_groups({"replicas": [{"hosts": ["n0"]}], "spares": ["spare"]})) == ["spare"]
+
+
+def test_ranks_of_a_multi_node_replica_leave_time_for_a_round_of_copies(hosts, monkeypatch) -> None:
+    host = hosts["h0"]
+    host.copies._multi_node = True
+    host.write_snapshot(8, 1)
+    monkeypatch.setattr(copying, "POLL_INTERVAL", 100.0)
+    host.copies.send_new()
+    assert COPY_SECONDS.unpack(os.pread(host.file().descriptor, COPY_SECONDS.size, COPY_SECONDS_AT))[0] > 200

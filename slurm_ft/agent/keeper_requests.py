@@ -1,0 +1,55 @@
+"""Answers the ranks' requests for a keeper (train/keeper_request.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import LaunchError
+from slurm_ft.keeper.address import socket_path
+from slurm_ft.keeper.client import KeeperClient
+from slurm_ft.launch.keeper import KeeperRequest, launch_local_keepers
+from slurm_ft.paths import RunPaths
+from slurm_ft.train.keeper_request import START_TIMEOUT
+
+POLL_INTERVAL = 0.05
+RESTART_TIMEOUT = 5.0
+"""Seconds that later requests wait, so that a keeper that is gone for good does not hold up every restart."""
+
+
+class KeeperRequests:
+    """Once `wanted` is set, every heartbeat asks for keepers, so the request outlasts a controller restart."""
+
+    def __init__(self, paths: RunPaths, spec: RunSpec, host: str, send_heartbeat: Callable[[], None]) -> None:
+        self._paths, self._spec, self._host, self._send_heartbeat = paths, spec, host, send_heartbeat
+        self._start_deadline = 0.0
+        self.wanted = False
+        self.allowed = True
+        """False in an attempt that must not resume from the keeper."""
+
+    async def get(self) -> str:
+        """Returns the socket path of this node's keeper once it listens, or '' if there will be none."""
+        if not (self.allowed and self._spec.replica.on_demand_copies):
+            return ""
+        if not self.wanted:
+            self.wanted, self._start_deadline = True, time.monotonic() + START_TIMEOUT
+            self._start()
+        path = socket_path(self._paths.root, self._host)
+        deadline = max(self._start_deadline, time.monotonic() + RESTART_TIMEOUT)
+        while time.monotonic() < deadline:
+            with contextlib.suppress(OSError), await asyncio.to_thread(KeeperClient.connect, path, 0.0):
+                return str(path)
+            await asyncio.sleep(POLL_INTERVAL)
+        return ""
+
+    def _start(self) -> None:
+        if self._spec.cluster != "kubernetes":
+            self._send_heartbeat()
+            return
+        try:  # pods cannot share memory, so each runs its own keeper
+            launch_local_keepers(KeeperRequest.of(self._paths, [self._host], 1, self._spec.policy.orphan_timeout))
+        except LaunchError:
+            self._start_deadline = 0.0

@@ -1,0 +1,150 @@
+"""Just-in-time checkpoints in the controller: events, timeouts, the restart policy and what the user sees."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from slurm_ft.controller import requeue, steps
+from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.jit import JitTracker
+from slurm_ft.core.events import Kind
+from slurm_ft.core.state import State
+from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.launch.base import Ended
+from slurm_ft.launch.group import StepGroup
+from slurm_ft.observe import explain, report, results, status
+from slurm_ft.observe.ledger import Ledger
+from tests.world import World
+
+
+class Training(World):
+    """One replica of two armed nodes, at step 7."""
+
+    def __init__(self):
+        super().__init__(hosts=2)
+        self.join(0)
+        self.reach(0, 7)
+        self.peers = Peers(SimpleNamespace(send=lambda *_: None))
+        for index in range(2):
+            self.peers.add(b"%d" % index, Peer(0, 1, index, f"node{index}", 0.0, "armed"))
+        self.tracker = JitTracker(self.supervisor, self.peers, SimpleNamespace(sample=lambda *_, last: None))
+
+    def report(self, index, error=None):
+        """Reports the start of a write or, with `error`, its end."""
+        result = None if error is None else {"step": 7, "bytes": 2_000_000, "seconds": 1.0, "error": error}
+        message = {"attempt": self.replica(0).attempt, "round": 0, "stopping": False, "result": result}
+        self.tracker.on_report(self.peers.get(b"%d" % index), {**message, "state": "" if result else "writing"})
+
+
+@pytest.mark.parametrize(
+    ("errors", "error"), [(("", ""), None), (("torn", ""), None), (("", "frozen"), None), (("full", "also"), "full")]
+)
+def test_one_result_for_all_nodes(errors, error):
+    world = Training()
+    for index in range(2):
+        world.report(index)
+        world.report(index, errors[index])
+    _, ended = (event.data for event in world.recorded if event.kind in (Kind.JIT_STARTED, Kind.JIT_ENDED))
+    assert (ended["complete"], ended.get("error")) == (error is None, error)
+
+
+def test_a_write_fails_with_its_last_node():
+    world = Training()
+    world.report(0)
+    world.peers.drop_step(0, 1)
+    world.tracker.check_all()
+    assert "are lost" in world.recorded[-1].data["error"]
+
+
+def test_clearing_times_out_only_after_the_write():
+    world = Training()
+    world.fail(0)
+    world.report(0)
+    world.wait(3600)
+    world.report(0, "")
+    world.wait(70)
+    assert world.replica(0).state is State.CLEARING
+    world.wait(10)
+    assert world.replica(0).state is State.ENDING
+
+
+def test_a_job_step_is_terminated_only_after_the_write(monkeypatch):
+    world, handle, clock = Training(), AsyncMock(), SimpleNamespace(now=0)
+
+    async def tick(*_):
+        clock.now += 1
+        assert clock.now > 600 or not handle.terminate.called
+        if clock.now == 600:
+            world.report(0, "")
+
+    monkeypatch.setattr(steps, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(steps, "_wait_for_event", tick)
+    world.report(0)
+    job_steps = steps.Steps(None, None, world.peers, None, asyncio.run, None)
+    job_steps._steps[0] = handle, asyncio.Event()
+    job_steps.end(world.replica(0), 5.0, list)
+    assert handle.kill.called
+
+
+def test_a_group_of_job_steps_is_killed_only_after_the_write():
+    async def main():
+        world, killed = Training(), asyncio.Event()
+        survivor = SimpleNamespace(pid=1, wait=killed.wait, kill=AsyncMock(side_effect=lambda _: killed.set()))
+        dead = SimpleNamespace(pid=2, wait=AsyncMock(return_value=Ended(137, "killed")), kill=AsyncMock())
+        group = StepGroup({"a": survivor, "b": dead})
+        group.before_kill = lambda index, ended: world.tracker.protect_survivors(0, index, ended)
+        waiting = asyncio.ensure_future(group.wait())
+        for _ in range(20):
+            await asyncio.sleep(0)
+        replica = world.replica(0)
+        assert (replica.failure.host, replica.suspects, replica.outage, killed.is_set()) == ("node1", (), None, False)
+        world.report(0, "")
+        assert (await waiting).code == 137
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("armed", "seconds"), [(True, 120), (False, 900)])
+def test_armed_survivors_do_not_wait_for_an_unreachable_node_until_nccl_times_out(armed, seconds):
+    world = Training()
+    world.take(Kind.AGENT_UNREACHABLE, 0, step=1, index=1, host="node1", survivors_armed=armed)
+    world.wait(seconds - 1)
+    assert not world.asked
+    world.wait(2)
+    assert world.asked == {0: "end"}
+
+
+@pytest.mark.parametrize("source", ["jit", "snapshot"])
+def test_a_crash_loop_ends_the_run_only_after_the_fallback(source):
+    world = Training()
+    for attempt in range(1, 6):
+        assert (world.replica(0).attempt, world.asked) == (attempt, {})
+        if source == "jit":
+            world.report(0, "")
+        elif attempt > 1:
+            world.take(Kind.PHASE, 0, phase="healed", source=source, source_step=7)
+        world.crash(0, 7)
+        world.wait(30)
+    world.settle()
+    assert world.code == EXIT_PERMANENT
+
+
+def test_a_checkpoint_at_a_stop_counts_as_saved():
+    world = Training()
+    world.stop()
+    world.take(Kind.SAVE_ENDED, id="s", complete=False, why="no rank responded")
+    assert results.stop_lines(Ledger(world.recorded))[0].startswith("nothing was saved")
+    assert requeue.ending(2 * world.recorded, 75).idle == 1
+    world.report(0, "")
+    world.settle()
+    ledger = Ledger(world.recorded)
+    (line,) = results.stop_lines(ledger)
+    assert line.startswith("just-in-time checkpoint (training step 7)")
+    assert requeue.ending(2 * world.recorded, 75).idle == 0
+    assert not ledger.checkpoints.results()
+    snapshot = status.from_ledger(ledger, world.now)
+    explained = explain.lines(explain.explain(snapshot, ledger, world.now, world.policy), snapshot, world.policy)
+    for lines in (explained, report.lines(report.compute(ledger))):
+        assert "attempt 1: just-in-time checkpoint of training step 7 saved (2.0 MB in 1" in "".join(lines)

@@ -153,14 +153,20 @@ def _hide_ignored_signals() -> None:
 
 CRASH_GRACE, EXIT_GRACE = 3.0, 30.0
 """Seconds that a process has to exit after an uncaught exception, and after sys.exit() with an error."""
+TRACEBACK_GRACE = 0.2
+"""Seconds for printing the traceback, if the other ranks are needed for a just-in-time checkpoint."""
 
 
-def _report_crash(channel: Any, error: BaseException) -> None:
+def _report_crash(progress: ModuleType, error: BaseException) -> None:
     """Reports a failed main thread to the agent, because other threads or exit handlers may keep the process alive."""
     code, grace = 1, CRASH_GRACE
     if isinstance(error, SystemExit):  # Hydra, for one, turns exceptions into sys.exit(1)
         code, grace = error.code % 256 if isinstance(error.code, int) else int(error.code is not None), EXIT_GRACE
+    channel, on_crash = progress.channel(), getattr(progress, "on_crash", None)
     if channel is not None and code:
+        if on_crash is not None:
+            grace = TRACEBACK_GRACE
+            on_crash()
         channel.send("crashed", code=code, grace=grace)
         channel.flush()
 
@@ -187,7 +193,7 @@ def main() -> None:
     try:
         _run(sys.argv[1:])
     except BaseException as error:
-        _report_crash(progress.channel(), error)
+        _report_crash(progress, error)
         raise
 
 

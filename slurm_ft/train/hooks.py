@@ -12,7 +12,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from slurm_ft.train import nccl, progress, survivors, utilization, weights
+from slurm_ft.train import adapters, nccl, progress, survivors, utilization, weights
 from slurm_ft.train.address import state_address, url_host
 from slurm_ft.train.load_tracker import LoadTracker
 from slurm_ft.train.patches import torch as torch_patches
@@ -37,6 +37,7 @@ def install(channel: progress.Channel) -> None:
         after_import("torch.distributed", _serve_store)
     _apply_patches()
     _substitute_torchft_classes()
+    adapters.install()
 
 
 def watch_torchft(channel: progress.Channel) -> None:
@@ -65,7 +66,7 @@ def _watch_training(channel: progress.Channel) -> None:
     after_import("torch", lambda module: torch_patches.on_load(module, loads.record))
     after_import("torch.optim.optimizer", monitor.watch_optimizers)
     after_import("torch.optim.optimizer", lambda module: utilization.watch(channel.send, module))
-    after_import("torch.nn.parallel.distributed", lambda module: torch_patches.on_ddp_created(module, monitor.add_ddp))
+    after_import("torch.nn.parallel.distributed", lambda module: torch_patches.on_ddp_created(module, weights.add_ddp))
 
 
 def _serve_store(distributed: ModuleType) -> None:

@@ -112,6 +112,8 @@ def _faults() -> Any:
 _channel: Channel | None = None
 at_step: Callable[[int], None] | None = None
 """A callback that `report(step)` runs in the training thread. `on_save` sets it."""
+on_crash: Callable[[], None] | None = None
+"""Starts a just-in-time checkpoint after an uncaught exception."""
 latest: dict[str, Any] = {}
 """The `step` and `loss` that this rank has reported last."""
 
@@ -126,8 +128,8 @@ def channel() -> Channel | None:
 
 
 def _forget_after_fork() -> None:
-    global _channel, at_step
-    _channel = at_step = None
+    global _channel, at_step, on_crash
+    _channel = at_step = on_crash = None
     os.environ.pop("SLURM_FT_SOCKET", None)
 
 

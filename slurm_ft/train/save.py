@@ -35,6 +35,7 @@ def on_save(save: Callback, *, every: str | int = "", keep: int = 0) -> None:
         raise UsageError(f"on_save: keep is {keep!r}", "give a number of checkpoints, or 0 to keep all")
     saver = local_saver()
     if saver is not None:
+        saver.used_by_script = True
         saver.register(str(every), keep)
         saver.callback = save
         progress.at_step = saver.at_step
@@ -49,6 +50,7 @@ def save_requested() -> bool:
     saver = local_saver()
     if saver is None:
         return False
+    saver.used_by_script = True
     saver.register()
     return saver.due()
 

@@ -53,6 +53,7 @@ class Saver:
         self._registered = False
         self.every_steps: int | None = None
         self.callback: Callback | None = None
+        self.used_by_script = False
 
     def register(self, every: str = "", keep: int = 0) -> None:
         """Notifies the agent that this rank accepts checkpoint requests, with the program's default interval and
@@ -195,6 +196,11 @@ class Saver:
             self._last_own = pending
             if final or not write.done():
                 pending.finish(folder)
+
+    def protect(self) -> None:
+        """Exempts the checkpoint that is being written from the controller's retention."""
+        if self._current is not None:
+            self._current.removable = False
 
     def answer(self, step: int, path: str, wrote: bool, error: str, final: bool = False) -> None:
         """Ends the request being answered, or reports a checkpoint of the script's own."""

@@ -139,7 +139,6 @@ class WeightMonitor(logging.Handler):
         self._schedule = SamplingSchedule()
         self._signs: Any = None
         self._pending: tuple[dict[str, Any], AsyncFingerprint] | None = None
-        self._ddp_wrappers: list[weakref.ref[Any]] = []
 
     def emit(self, record: logging.LogRecord) -> None:
         """Records a commit vote. The weights that it refers to stay unchanged until the next optimizer step."""
@@ -154,10 +153,6 @@ class WeightMonitor(logging.Handler):
         self._torch = module.torch
         module.register_optimizer_step_pre_hook(self._before_step)
         logging.getLogger("torchft_commits").addHandler(self)
-
-    def add_ddp(self, wrapper: Any) -> None:
-        """Records a DistributedDataParallel, which keeps its parameters equal across ranks."""
-        self._ddp_wrappers.append(weakref.ref(wrapper))
 
     def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
         if self._torch.compiler.is_compiling():  # keep this hook out of torch.compile's trace
@@ -228,10 +223,20 @@ class WeightMonitor(logging.Handler):
             return self._ranks == 1
         if self._group_size() == 1:
             return True
-        wrappers = [wrapper for reference in self._ddp_wrappers if (wrapper := reference()) is not None]
-        spanning = [wrapper for wrapper in wrappers if wrapper.process_group.size() == self._ranks]
+        spanning = [wrapper for wrapper in live_ddp_wrappers() if wrapper.process_group.size() == self._ranks]
         return any(p is parameters[0] for wrapper in spanning for p in wrapper.parameters())
 
 
+def add_ddp(wrapper: Any) -> None:
+    """Records a DistributedDataParallel, which keeps its parameters equal across ranks."""
+    _ddp_wrappers.append(weakref.ref(wrapper))
+
+
+def live_ddp_wrappers() -> list[Any]:
+    """Returns this process's DistributedDataParallel wrappers, newest first."""
+    return [wrapper for reference in reversed(_ddp_wrappers) if (wrapper := reference()) is not None]
+
+
+_ddp_wrappers: list[weakref.ref[Any]] = []
 optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
 """The optimizers that have stepped in this process. saver.py checks their parameters for NaN."""

@@ -8,7 +8,9 @@
     kept.close()
 
 Code that writes parameters or optimizer state outside `with kept.step()` must call `begin` before and `commit` after.
-Buffers may be written at any time. In a run without a keeper, these calls only count steps.
+Buffers may be written at any time.
+
+A state that DistributedDataParallel replicates needs no keeper: the survivors of a failure write it to disk (jit/).
 """
 
 from slurm_ft.train.kept.api import Kept, Restored, keep

@@ -6,8 +6,9 @@ import contextlib
 import functools
 import logging
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 
 import torch
 
@@ -15,13 +16,19 @@ from slurm_ft import env, native
 from slurm_ft.errors import UsageError
 from slurm_ft.keeper.client import REPLY_TIMEOUT, KeeperClient
 from slurm_ft.keeper.protocol import KeeperRefused
-from slurm_ft.train.kept import selection
+from slurm_ft.train.kept import collectives, data_position, parallelism, selection
+from slurm_ft.train import automatic
+from slurm_ft.train.keeper_request import request_keeper
+from slurm_ft.train.kept.jit.catalog import open_catalog
+from slurm_ft.train.kept.jit.store import JitStore
+from slurm_ft.train.kept.rng import load_random_states, random_states
+from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.kept.layout import digest
 from slurm_ft.train.kept.live_store import LiveStore
 from slurm_ft.train.kept.memory import InvalidState
 from slurm_ft.train.kept.records import UnsupportedValue
-from slurm_ft.train.kept.selection import LIVE, NEIGHBOR, NONE, SNAPSHOT, Candidate
-from slurm_ft.train.kept.snapshot_store import SnapshotSchedule, SnapshotStore
+from slurm_ft.train.kept.selection import JIT, LIVE, NEIGHBOR, NONE, SNAPSHOT, Candidate
+from slurm_ft.train.kept.snapshot_store import AgreedSchedule, SnapshotSchedule, SnapshotStore
 from slurm_ft.train.kept.sources import ManagerPart, Sources, SyncPart, in_flight, sync_tensors
 from slurm_ft.train.patches.torchft import before_heal
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
@@ -41,7 +48,8 @@ class Restored(NamedTuple):
     """The result of `Kept.restore`.
 
     Attributes:
-        source: `live`, `snapshot` (from this node or another), or `none` if nothing was restored.
+        source: `live`, `snapshot` (from this node or another), `jit` (a just-in-time checkpoint), or `none` if
+            nothing was restored.
         step: The number of completed training steps.
         pending: Whether the state was committed with `pending=True`, so that its sync step is still to be run.
         why: Why no better state was available, or "".
@@ -65,12 +73,14 @@ def keep(
     name: str = "",
     environ: Mapping[str, str] = os.environ,
 ) -> Kept:
-    """Keeps a training state in memory that outlives this process.
+    """Keeps a training state across restarts.
 
-    The state consists of parameters, buffers, optimizer state and hyperparameters, RNG states, and `extra`.
+    The state consists of parameters, buffers, optimizer state and hyperparameters, RNG states, and `extra`. Without
+    torchft, a state under DistributedDataParallel gets just-in-time checkpoints, and a sharded one gets snapshots in
+    the keeper's memory. Any other needs `--keeper`.
 
     Args:
-        model: One or more modules.
+        model: One or more modules, or a DeepSpeed engine.
         optimizer: One or more optimizers.
         extra: Other state by name, such as schedulers and data loaders: objects with `state_dict` and
             `load_state_dict`.
@@ -89,8 +99,9 @@ def keep(
     Raises:
         UsageError: `mode` is unknown, or `name` is already in use in this process.
     """
+    automatic.script_keeps_state = True
     modules = [model] if isinstance(model, torch.nn.Module) else list(model)
-    optimizers = [optimizer] if isinstance(optimizer, torch.optim.Optimizer) else list(optimizer)
+    optimizers: list[Any] = list(optimizer) if _is_several(optimizer) else [optimizer]
     parts = dict(extra or {})
     if manager is not None:
         parts["torchft"] = ManagerPart(manager)
@@ -102,13 +113,23 @@ def keep(
     modes = env.KEEPER_MODES.get(chosen)
     if modes is None:
         raise UsageError(f"unknown keeper mode {chosen!r}", f"use {', '.join(env.KEEPER_MODES)}")
-    replica, rank = environ.get(env.REPLICA, "0"), environ.get("RANK", "0")
-    key = ".".join(filter(None, (f"{replica}-{rank}", name)))
-    if key in _in_use:
+    if (key := _key(environ, name)) in _in_use:
         raise UsageError(f"this process already keeps a state as {key}", "name each one with keep(name=...)")
-    sources = Sources(modules, optimizers, tensors, parts)
-    schedule = SnapshotSchedule(every, int(environ.get("WORLD_SIZE", "1")))
-    kept = Kept(sources, modes if environ.get(env.KEEPER) else frozenset(), key, schedule, environ, name)
+    sources = parallelism.find_sources(modules, optimizers, parts, tensors)
+    schedule, jit = SnapshotSchedule(every, int(environ.get("WORLD_SIZE", "1"))), None
+    if modes and parallelism.uses_deepspeed(sources):  # its parameters are views of flat buffers, which cannot move
+        modes = frozenset({SNAPSHOT})
+    if mode != "off" and "torchft" not in sys.modules and automatic.applies(collectives.world_size()):
+        if parallelism.is_sharded(sources) and not environ.get(env.KEEPER):
+            environ, modes = with_keeper(environ), frozenset({SNAPSHOT})
+            schedule = schedule if every else AgreedSchedule()
+        elif LIVE not in modes and (wrappers := parallelism.replicating_wrappers(sources)):
+            catalog = open_catalog(name)
+            jit = catalog and JitStore(sources, catalog, wrappers, strict=True)
+    if modes and parallelism.uses_deepspeed(sources) and (why := parallelism.unsupported(sources)):
+        warn("no_snapshots", f"snapshots are off: {why}")
+        modes = frozenset()
+    kept = Kept(sources, modes if environ.get(env.KEEPER) else frozenset(), schedule, environ, name, jit)
     if sync is not None:
         kept.in_flight = functools.partial(in_flight, sync)
     if manager is not None and kept.active:
@@ -116,19 +137,37 @@ def keep(
     return kept
 
 
+def _is_several(optimizer: Any) -> TypeGuard[Iterable[Any]]:
+    return isinstance(optimizer, Iterable) and not isinstance(optimizer, torch.optim.Optimizer)
+
+
+def _key(environ: Mapping[str, str], name: str) -> str:
+    return ".".join(filter(None, (f"{environ.get(env.REPLICA, '0')}-{environ.get('RANK', '0')}", name)))
+
+
+def with_keeper(environ: Mapping[str, str]) -> Mapping[str, str]:
+    """Has the run start its keepers. Returns `environ` with this node's keeper, if all ranks got one. A collective."""
+    path = request_keeper()
+    if all(collectives.gather(path)):
+        return {**environ, env.KEEPER: path}
+    warn("no_snapshots", "the training state is sharded and there is no keeper: a restart uses the last checkpoint")
+    return environ
+
+
 class Kept:
-    """A training state in the keeper's memory. Create it with `keep`."""
+    """A training state that survives restarts. Create it with `keep`."""
 
     def __init__(
         self,
         sources: Sources,
         modes: frozenset[str],
-        key: str,
         schedule: SnapshotSchedule,
         environ: Mapping[str, str],
         name: str,
+        jit: JitStore | None = None,
     ) -> None:
-        self._sources, self._key, self._environ, self._name = sources, key, environ, name
+        self._sources, self._key, self._environ, self._name = sources, _key(environ, name), environ, name
+        self._schedule, self._jit, self._epoch_started = schedule, jit, False
         self.in_flight: Callable[[], bool] = bool
         """Returns whether an all-reduce is running, whose result would be lost with the process."""
         self._client: KeeperClient | None = None
@@ -139,7 +178,7 @@ class Kept:
         self.count = 0
         """The number of completed training steps, including those of a checkpoint that the script has loaded."""
         if modes:
-            _in_use.add(key)
+            _in_use.add(self._key)
             self._connect(modes, schedule)
 
     def _connect(self, modes: frozenset[str], schedule: SnapshotSchedule) -> None:
@@ -157,7 +196,7 @@ class Kept:
 
     @property
     def active(self) -> bool:
-        """Whether the state is being kept. False without a keeper, and after an error."""
+        """Whether the keeper holds the state. False without a keeper, and after an error."""
         return self._live is not None or self._snapshots is not None
 
     def _disable(self, reason: str) -> None:
@@ -182,7 +221,7 @@ class Kept:
         wait_for_gpu()
 
     def restore(self, newer_than: int = -1) -> Restored:
-        """Restores the newest live state or snapshot that all ranks of this replica have.
+        """Restores the newest state that all ranks of this replica have. Call it in every rank.
 
         It first waits for the previous process to exit, so the memory never has two writers.
 
@@ -192,6 +231,15 @@ class Kept:
         Returns:
             What was restored. If the source is `none`, the training state is unchanged.
         """
+        jit = self._jit
+        checkpoint = jit and collectives.from_first_rank(lambda: jit.catalog.choose(newer_than + 1))
+        restored = self._restore_from_keeper(checkpoint.step if checkpoint else newer_than)
+        if jit and checkpoint and restored.source == NONE:
+            jit.restore(checkpoint)
+            return Restored(JIT, checkpoint.step)
+        return restored
+
+    def _restore_from_keeper(self, newer_than: int) -> Restored:
         if not self.active and not self._reasons:
             self.count = max(newer_than, 0)
             return Restored(NONE, self.count)  # no rank of this run keeps anything
@@ -247,9 +295,44 @@ class Kept:
 
         If that code raises, the live state stays inconsistent and is not restored after a restart.
         """
-        self.begin()
-        yield
+        if parallelism.accumulates(self._sources):  # a resume from here would lack the accumulated gradients
+            yield
+            self.count += 1
+            return
+        with self._jit.update(self.count + 1) if self._jit else contextlib.nullcontext():
+            self.begin()
+            yield
         self.commit(self.count + 1)
+
+    @property
+    def epoch(self) -> int:
+        """The number of the pass over the data that `batches` is making or will resume, counting from 0."""
+        return self._sources.position.epoch
+
+    def batches(self, loader: Iterable[Any], epoch: int | None = None, skip: int = 0) -> Iterator[Any]:
+        """Iterates over one epoch. After `restore`, the first call continues behind the last batch that was trained.
+
+        Args:
+            loader: The training data loader.
+            epoch: The number of this epoch. Defaults to counting the calls.
+            skip: Batches to skip if no position was restored, for a resume from the script's own checkpoint.
+
+        Raises:
+            UsageError: `epoch` is not the restored epoch.
+        """
+        position = self._sources.position
+        if position.restored and epoch not in (None, position.epoch):
+            raise UsageError(f"training resumes in epoch {position.epoch}, not {epoch}", "start from kept.epoch")
+        position.epoch = position.epoch + self._epoch_started if epoch is None else epoch
+        self._epoch_started = True
+        if not position.restored:
+            position.start_epoch([loader], skip)
+            return position.track(data_position.skip([loader], loader.__iter__, skip) if skip else iter(loader))
+        rng = random_states()
+        batches = position.track(position.rewind([loader], loader.__iter__))
+        next(batches, None)
+        load_random_states(rng)
+        return batches
 
     def begin(self) -> None:
         """Marks the state as being written, until the next `commit`. Repeated calls are harmless."""
@@ -269,15 +352,21 @@ class Kept:
         """
         self.count = step
         torn = self._watched is not None and getattr(self._watched.transport, "torn", False)
-        if not self.active or torn or self.in_flight():
+        if self.active and not torn and not self.in_flight():
+            self._commit(step, pending, snapshot)
+        if isinstance(self._schedule, AgreedSchedule):
+            self._schedule.agree(step)
+
+    def _commit(self, step: int, pending: bool, snapshot: bool) -> None:
+        due = self._snapshots is not None and not pending and (self._snapshots.due(step) or snapshot)
+        stores = [store for store in (self._live, self._snapshots if due else None) if store is not None]
+        if not stores:
             return
         try:
             tensors = self._sources.tensors()
             record = {"step": step, "mark": PENDING if pending else SETTLED, "sources": self._sources.record()}
-            if self._live is not None:
-                self._live.commit(tensors, record)
-            if self._snapshots is not None and not pending:
-                self._snapshots.commit(tensors, record, snapshot)
+            for store in stores:
+                store.commit(tensors, record)
         except FAILURES as error:
             self._disable(str(error))
 
@@ -287,6 +376,11 @@ class Kept:
         Args:
             drop: Whether the keeper frees its memory. With False, a later process can still restore the state.
         """
+        if self._jit is not None and sys.exc_info()[0] is None:  # in a `finally`, the checkpoint is yet to be written
+            self._jit.close()
+            if drop:
+                self._jit.catalog.note(finished=self.count)
+            self._jit = None
         stores = [store for store in (self._live, self._snapshots) if store is not None]
         self._live = self._snapshots = None
         for store in stores:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from slurm_ft.keeper.client import REPLY_TIMEOUT
 from slurm_ft.train.survivors import default_timeouts
 
-LIVE, SNAPSHOT, NONE = "live", "snapshot", "none"
+LIVE, SNAPSHOT, JIT, NONE = "live", "snapshot", "jit", "none"
 NEIGHBOR = "neighbour"
 """The source that is reported for a snapshot from another node. Stored events use this spelling."""
 

@@ -11,6 +11,7 @@ import torch
 from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.keeper.memory_format import COPIES
 from slurm_ft.keeper.protocol import close_all
+from slurm_ft.train.kept import collectives
 from slurm_ft.train.kept.layout import plan
 from slurm_ft.train.kept.memory import InvalidState, KeptMemory
 from slurm_ft.train.kept.records import encode
@@ -24,6 +25,7 @@ MAX_OVERHEAD = 0.02
 MULTI_RANK_INTERVAL = 32
 """Training steps between snapshots in a replica with several ranks, which must all use the same interval."""
 MAX_INTERVAL = 4096
+CHECKSUM_BYTES = 64
 
 
 class SnapshotSchedule:
@@ -60,6 +62,23 @@ class SnapshotSchedule:
 
     def due(self, step: int) -> bool:
         return step % self.interval == 0
+
+
+class AgreedSchedule(SnapshotSchedule):
+    """An adaptive schedule for ranks that can use collectives. They follow the slowest one."""
+
+    def __init__(self) -> None:
+        super().__init__(None)
+        self.single_rank = collectives.world_size() == 1
+        self._next = 0
+
+    def due(self, step: int) -> bool:
+        return step >= self._next
+
+    def agree(self, step: int) -> None:
+        """Follows each training step in all ranks, also in those that have lost their keeper."""
+        if self.due(step):
+            self._next = step + min(max(collectives.gather(self.interval)), MULTI_RANK_INTERVAL)
 
 
 class SnapshotStore(StateStore):
@@ -123,13 +142,12 @@ class SnapshotStore(StateStore):
         if self.snapshots is not None:
             self.snapshots.wait_copied()
 
-    def commit(self, tensors: Mapping[str, torch.Tensor], record: dict[str, Any], now: bool) -> None:
-        """Starts a snapshot if one is due or `now` is set. The tensors must be consistent."""
+    def due(self, step: int) -> bool:
+        """Returns whether to take a snapshot. Call it once per training step."""
         self.schedule.record_step(time.monotonic())
-        if now or self.schedule.due(record["step"]) or self.snapshots is None:
-            self._start_snapshot(tensors, record)
+        return self.schedule.due(step) or self.snapshots is None
 
-    def _start_snapshot(self, tensors: Mapping[str, torch.Tensor], record: dict[str, Any]) -> None:
+    def commit(self, tensors: Mapping[str, torch.Tensor], record: dict[str, Any]) -> None:
         """Starts a snapshot. Waits for it if it needs a new segment: the first time, and after the layout has
         changed."""
         plain = {n: local(t).clone() if n.startswith(BUFFER) else local(t) for n, t in tensors.items()}
@@ -137,7 +155,9 @@ class SnapshotStore(StateStore):
         if self.snapshots is not None:
             self.snapshots.finish()
             self.schedule.record_cost(self.snapshots.seconds, self.snapshots.memory.replication_seconds)
-            if [e.signature for e in self.snapshots.memory.layout.entries] == [e.signature for e in layout.entries]:
+            memory = self.snapshots.memory
+            same = [e.signature for e in memory.layout.entries] == [e.signature for e in layout.entries]
+            if same and memory.fits(len(encode(record)) + CHECKSUM_BYTES):
                 self.snapshots.take(plain, record)
                 return
         old, self.snapshots = (

@@ -12,6 +12,10 @@ from typing import Any
 import torch
 from torch.distributed.tensor import DTensor
 
+from slurm_ft.train.kept import tensor_bytes
+from slurm_ft.train.kept.data_position import DataPosition
+from slurm_ft.train.kept.records import UnsupportedValue
+from slurm_ft.train.patches.deepspeed import partition
 from slurm_ft.train.kept.layout import Entry
 from slurm_ft.train.kept.rng import load_random_states, random_states
 from slurm_ft.train.patches.torch_internals import refresh_fsdp_shards
@@ -44,12 +48,25 @@ class Sources:
     ) -> None:
         self.modules, self.optimizers = list(modules), list(optimizers)
         self.extra_tensors, self.extra = tensors, dict(extra or {})
+        self.position = DataPosition()
+        self.frozen: set[int] = set()
+        """The IDs of parameters that never change, and that the script loads again after a restart."""
+        self.framework: Stateful | None = None
+        """A framework's state that is too costly to read at each step. It may hold any object that can be pickled."""
+
+    def parameters(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
+        return {name: partition(p) for name, p in module.named_parameters() if id(p) not in self.frozen}
+
+    def device(self) -> torch.device:
+        """Returns this rank's accelerator if the model uses one, and otherwise the CPU."""
+        devices = (p.device for module in self.modules for p in module.parameters() if not p.is_cpu)
+        return next(devices, torch.device("cpu"))
 
     def initial_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that exist before the first training step. They identify the model."""
         tensors = {f"tensor.{name}": tensor for name, tensor in self.extra_tensors().items()}
         for index, module in enumerate(self.modules):
-            tensors |= {f"model.{index}.{name}": tensor for name, tensor in module.named_parameters()}
+            tensors |= {f"model.{index}.{name}": tensor for name, tensor in self.parameters(module).items()}
             tensors |= {f"{BUFFER}{index}.{name}": tensor for name, tensor in module_buffers(module).items()}
         return tensors
 
@@ -101,37 +118,66 @@ class Sources:
         for module in self.modules:
             refresh_fsdp_shards(module)
 
+    def hyperparameters(self) -> list[list[State]]:
+        return [
+            [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
+            for optimizer in self.optimizers
+        ]
+
+    def load_hyperparameters(self, saved: list[list[State]]) -> None:
+        for optimizer, groups in zip(self.optimizers, saved, strict=True):
+            for group, values in zip(optimizer.param_groups, groups, strict=True):
+                group.update(values)
+
+    def deferred_state(self) -> State:
+        """Returns the optimizers' state other than tensors, and the framework's state."""
+        plain = [
+            [
+                [number, key, value]
+                for number, parameter in enumerate(parameters_of(optimizer))
+                for key, value in optimizer.state.get(parameter, {}).items()
+                if not isinstance(value, torch.Tensor)
+            ]
+            for optimizer in self.optimizers
+        ]
+        return {"plain": plain} | ({"framework": self.framework.state_dict()} if self.framework else {})
+
+    def load_deferred_state(self, state: State) -> None:
+        for optimizer, plain in zip(self.optimizers, state["plain"], strict=True):
+            parameters = parameters_of(optimizer)
+            for number, key, value in plain:
+                optimizer.state[parameters[number]][key] = value
+        if self.framework:
+            self.framework.load_state_dict(state["framework"])
+
     def record(self) -> State:
         """Returns the state other than model and optimizer tensors: RNG states, hyperparameters and `extra`."""
+        if self.framework is None:
+            return self._record()
+        try:
+            return {"pickled": tensor_bytes.pack(*tensor_bytes.split(self._record()))}
+        except Exception as error:  # raised by the script's own hooks, for example
+            raise UnsupportedValue(f"the training state cannot be serialized ({error!r})") from error
+
+    def _record(self) -> State:
         return {
             "rng": random_states(),
-            "groups": [
-                [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
-                for optimizer in self.optimizers
-            ],
-            "plain": [
-                [
-                    [number, key, value]
-                    for number, parameter in enumerate(parameters_of(optimizer))
-                    for key, value in optimizer.state.get(parameter, {}).items()
-                    if not isinstance(value, torch.Tensor)
-                ]
-                for optimizer in self.optimizers
-            ],
+            "groups": self.hyperparameters(),
+            "data": self.position.state_dict(),
             "extra": {name: part.state_dict() for name, part in self.extra.items()},
+            **self.deferred_state(),
         }
 
     def load_record(self, record: State) -> None:
         """Loads the result of `record`. Raises ValueError if the optimizers or the names in `extra` differ."""
+        if self.framework:
+            record = tensor_bytes.unpack(record["pickled"], self.device())
         if set(record["extra"]) != set(self.extra):
             names = sorted(set(record["extra"]) ^ set(self.extra))
             raise ValueError(f"the kept state and `extra` differ in these names: {', '.join(names)}")
-        for optimizer, groups, plain in zip(self.optimizers, record["groups"], record["plain"], strict=True):
-            for group, saved in zip(optimizer.param_groups, groups, strict=True):
-                group.update(saved)
-            parameters = parameters_of(optimizer)
-            for number, key, value in plain:
-                optimizer.state[parameters[number]][key] = value
+        self.load_hyperparameters(record["groups"])
+        self.load_deferred_state(record)
+        self.position.load_state_dict(record.get("data", {}))
         for name, part in self.extra.items():
             part.load_state_dict(record["extra"][name])
         load_random_states(record["rng"])

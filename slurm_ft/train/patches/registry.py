@@ -309,6 +309,18 @@ PATCHES = {
         reason="Starts the launcher's processes as ranks of the replica.",
         without="the launcher's ranks are not observed, and it cannot use spare nodes",
     ),
+    "trainer": Patch(
+        package="transformers",
+        target="Trainer.train and its loop",
+        reason="Reports progress, writes checkpoints on request and after a failure, and resumes.",
+        without="after a failure the script restarts from its own last checkpoint, and `stop` saves nothing",
+    ),
+    "lightning": Patch(
+        package="lightning",
+        target="Trainer.fit and its loops",
+        reason="Reports progress, writes checkpoints on request and after a failure, and resumes.",
+        without="after a failure the script restarts from its own last checkpoint, and `stop` saves nothing",
+    ),
     "offline_resume": Patch(
         package="wandb",
         target="wandb.init",
@@ -337,7 +349,8 @@ def _log(text: str) -> None:
         print(f"slurm-ft: warning: {text}", file=sys.stderr, flush=True)
 
 
-def _warn(key: str, text: str) -> None:
+def warn(key: str, text: str) -> None:
+    """Writes a warning to the log and to the run's status, once per key."""
     if key not in _warnings:
         _warnings[key] = text
         _log(text)
@@ -352,7 +365,7 @@ def check_version(package: str) -> None:
     _checked.add(package)
     text = untested_warning(package, find_version(package))
     if text and package in AT_RISK:
-        _warn(package, text)
+        warn(package, text)
     elif text:  # most runs have another version of these packages, so only a failed patch is worth a status line
         _log(text)
 
@@ -369,7 +382,7 @@ def applying(name: str) -> Iterator[None]:
         yield
     except Exception as error:
         cause = f"{type(error).__name__}: {error}".splitlines()[0][:300]
-        _warn(
+        warn(
             name,
             f"{patch.without}: the patch of {patch.target} failed with {patch.package} version "
             f"{find_version(patch.package) or UNKNOWN} ({cause}; supported: {describe_supported(patch.package)})",

@@ -14,6 +14,8 @@ SUPPORTED_VERSIONS = {
     "torchtitan": ("0.3.0", "0.4.0"),
     "datasets": ("4.7",),
     "accelerate": ("1.16",),
+    "transformers": ("5.24",),
+    "lightning": ("2.6",),
     "deepspeed": ("0.20",),
     "wandb": ("0.31",),
 }

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 
@@ -42,6 +43,20 @@ def wrap(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
             setattr(owner, name, patched)
 
     return decorator
+
+
+@contextlib.contextmanager
+def wrapped(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Like `wrap`, but only within the context."""
+    previous = vars(owner).get(name)
+    wrap(owner, name)(wrapper)
+    try:
+        yield
+    finally:
+        if previous is None:
+            delattr(owner, name)
+        else:
+            setattr(owner, name, previous)
 
 
 def call_before(owner: Any, name: str, callback: Callable[[], None]) -> None:

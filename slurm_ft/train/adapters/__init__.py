@@ -1,0 +1,31 @@
+"""Adapters that make unmodified Trainer and Lightning scripts fault tolerant.
+
+session.py has what both share. trainer.py and lightning.py map each framework's loop onto it, and the modules of the
+same names in patches/ have the private names that this needs. Importing this package needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import os
+from types import ModuleType
+
+from slurm_ft.train import automatic
+from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.patches.registry import applying
+
+ADAPTERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning", "pytorch_lightning": "lightning"}
+
+
+def install() -> None:
+    """Installs each adapter when the script imports its framework."""
+    automatic.replica_size = int(os.environ.get("WORLD_SIZE", "1"))
+    if automatic.enabled():
+        for module, adapter in ADAPTERS.items():
+            after_import(module, functools.partial(_install, adapter))
+
+
+def _install(adapter: str, framework: ModuleType) -> None:
+    with applying(adapter):
+        importlib.import_module(f"{__name__}.{adapter}").install(framework)

@@ -1,0 +1,59 @@
+"""Recognizes framework checkpoints whose writer was killed."""
+
+from __future__ import annotations
+
+import json
+import re
+import zipfile
+from pathlib import Path
+
+from slurm_ft.train.kept.jit.catalog import set_aside
+from slurm_ft.train.patches.registry import warn
+
+TRAINER_STATE = "trainer_state.json"
+"""Trainer writes this file last."""
+
+
+def is_truncated(file: Path) -> bool:
+    """Returns whether a file of torch.save or safetensors ends early. Reads only its header or its end."""
+    with file.open("rb") as stream:
+        start, size = stream.read(8), file.stat().st_size
+        if len(start) < 8:
+            return True
+        if file.suffix != ".safetensors":
+            return start.startswith(b"PK") and not zipfile.is_zipfile(stream)
+        length = int.from_bytes(start, "little")
+        try:
+            entries = json.loads(stream.read(min(length, size))).values()
+        except ValueError:
+            return True
+        return bool(size < 8 + length + max((e["data_offsets"][1] for e in entries if "data_offsets" in e), default=0))
+
+
+def trainer_step(path: str | Path) -> int | None:
+    """Returns the training step of a Trainer checkpoint, or None if it is missing or torn."""
+    try:
+        step = int(json.loads(Path(path, TRAINER_STATE).read_bytes())["global_step"])
+    except (FileNotFoundError, NotADirectoryError, ValueError):
+        return None
+    files = (file for file in Path(path).iterdir() if file.suffix in (".pt", ".pth", ".bin", ".safetensors"))
+    return None if any(file.is_file() and is_truncated(file) for file in files) else step
+
+
+def trainer_checkpoints(output_dir: str) -> list[Path]:
+    """Returns the checkpoint directories, newest first."""
+    folders = [f for f in Path(output_dir).glob("checkpoint-*") if re.fullmatch(r"checkpoint-\d+", f.name) and f.is_dir()]
+    return sorted(folders, key=lambda folder: int(folder.name.rpartition("-")[2]), reverse=True)
+
+
+def is_lightning_checkpoint(path: str | Path) -> bool:
+    """Returns whether a Lightning checkpoint exists and is complete. One in remote storage is taken on trust."""
+    if "://" in str(path):
+        return True
+    if Path(path).is_dir():  # FSDP and DeepSpeed write these files last
+        return any(Path(path, name).exists() for name in ("meta.pt", "latest"))
+    return Path(path).exists() and not is_truncated(Path(path))
+
+
+def set_torn_aside(path: Path) -> None:
+    warn(f"torn:{path.name}", f"the checkpoint {path} is incomplete, and was moved to {set_aside(path)}")

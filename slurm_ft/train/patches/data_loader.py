@@ -1,0 +1,56 @@
+"""Accessors for the internals of torch's DataLoader and of Accelerate's wrappers around it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+
+def unwrap(loader: Any) -> Any:
+    return getattr(loader, "base_dataloader", loader)
+
+
+def accelerate_epoch(loader: Any) -> int | None:
+    """Returns the epoch of an Accelerate loader, which counts its own passes and seeds its sampler with that."""
+    return None if unwrap(loader) is loader else getattr(loader, "iteration", None)
+
+
+def is_indexed(loader: Any) -> bool:
+    """Returns whether each batch of the loader is one item of its batch sampler."""
+    inner = unwrap(loader)
+    if type(loader).__name__ == "DataLoaderDispatcher" or getattr(type(inner), "__iter__", None) is not DataLoader.__iter__:
+        return False
+    return inner.batch_sampler is not None and not isinstance(inner.dataset, IterableDataset)
+
+
+def set_batch_sampler(loader: Any, sampler: Any) -> None:
+    vars(loader)["batch_sampler"] = sampler  # DataLoader refuses the assignment
+    loader._iterator = None  # persistent workers' iterator holds the previous sampler
+
+
+def has_workers(loader: Any) -> bool:
+    """Returns whether the loader's persistent workers are running."""
+    loader = unwrap(loader)
+    return bool(getattr(loader, "persistent_workers", False)) and getattr(loader, "_iterator", None) is not None
+
+
+def set_workers(loader: Any, running: bool) -> None:
+    if running and not has_workers(loader):
+        iter(unwrap(loader))
+    elif has_workers(loader) and not running:
+        unwrap(loader)._iterator = None
+
+
+def generators(owners: Sequence[Any]) -> list[torch.Generator]:
+    """Returns the generators of loaders and of their nested samplers."""
+    found = []
+    for owner in owners:
+        # Accelerate's seedable sampler creates its generator lazily, and seeds it from the epoch.
+        if isinstance(getattr(owner, "generator", None), torch.Generator) and not hasattr(owner, "initial_seed"):
+            found.append(owner.generator)
+        nested = (getattr(owner, name, None) for name in ("sampler", "batch_sampler"))
+        found += generators([inner for inner in nested if inner is not None and inner is not owner])
+    return found

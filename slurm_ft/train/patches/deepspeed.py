@@ -1,0 +1,72 @@
+"""Presents the training state of a DeepSpeed engine as plain tensors, an optimizer and counters."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import torch
+
+COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
+LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
+
+
+def is_engine(model: Any) -> bool:
+    return isinstance(model, getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", ()))
+
+
+def partition(parameter: torch.Tensor) -> torch.Tensor:
+    """Returns this rank's partition of a ZeRO-3 parameter, and any other parameter unchanged."""
+    return getattr(parameter, "ds_tensor", parameter)
+
+
+def unsupported(engine: Any) -> str:
+    """Returns why the engine's state is not accessible, or ""."""
+    if getattr(engine.optimizer, "swap_optimizer", False) or hasattr(engine.optimizer, "backup_optimizer"):
+        return "DeepSpeed offloads its optimizer to NVMe or in part"
+    return ""
+
+
+class EngineOptimizer:
+    """The optimizer inside a ZeRO optimizer. Its parameters are the float32 partitions."""
+
+    def __init__(self, engine: Any) -> None:
+        self._zero, self._inner = engine.optimizer, getattr(engine.optimizer, "optimizer", engine.optimizer)
+
+    @property
+    def state(self) -> Any:
+        return self._inner.state
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        groups = list(self._inner.param_groups)
+        partitions = getattr(self._zero, "fp32_partitioned_groups_flat", None)  # ZeRO-3 empties the groups
+        return [*groups, {**groups[0], "params": partitions}] if partitions else groups
+
+
+class EngineState:
+    """An engine's counters, loss scale and scheduler."""
+
+    def __init__(self, engine: Any) -> None:
+        self._engine = engine
+        scalers = (getattr(engine.optimizer, name, None) for name in ("loss_scaler", "loss_scale_config"))
+        self._scaler = next((scaler for scaler in scalers if scaler is not None), engine.optimizer)
+
+    def _parts(self) -> list[Any]:
+        engine = self._engine
+        scalers = engine.torch_autocast_z0_gradscaler, getattr(engine.optimizer, "torch_autocast_gradscaler", None)
+        return [part for part in (engine.lr_scheduler, *scalers) if part is not None]
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "counters": {name: getattr(self._engine, name) for name in COUNTERS},
+            "scale": {name: getattr(self._scaler, name) for name in LOSS_SCALE if name in vars(self._scaler)},
+            "parts": [part.state_dict() for part in self._parts()],
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self._engine).update(state["counters"])
+        vars(self._scaler).update(state["scale"])
+        for part, saved in zip(self._parts(), state["parts"], strict=True):
+            part.load_state_dict(saved)
+        self._engine.empty_partition_cache()  # ZeRO-3 holds gathered copies of small parameters

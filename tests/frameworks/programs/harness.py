@@ -1,0 +1,134 @@
+"""Runs each recipe twice: as plain PyTorch, and then with slurm-ft's protection and planned faults.
+
+The first argument is a JSON object of recipes by name. A recipe's `faults` are `rank:step:place[:how]`, each injected
+once. One process runs several recipes, because importing a framework takes longer than training.
+"""
+
+import hashlib
+import json
+import os
+import random
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+STEPS_PER_EPOCH, MICRO_BATCHES = 6, 2
+VOCABULARY, LENGTH = 32, 8
+
+
+class Training:
+    """The training in progress. `done()` returns its number of completed steps."""
+
+    folder, faults, done = Path(), (), int
+
+
+def log(kind, **fields):
+    record = {"kind": kind, "rank": RANK, "attempt": int(os.environ["SLURM_FT_ATTEMPT"]), **fields}
+    with (Training.folder / "log.jsonl").open("a") as file:
+        file.write(json.dumps(record) + "\n")
+
+
+def fault(place, step, parameter=None):
+    for number, text in enumerate(Training.faults):
+        rank, at, where, how = f"{text}:kill".split(":")[:4]
+        marker = Training.folder / f"fault-{number}"
+        if (int(rank), int(at), where) != (RANK, step, place) or marker.exists():
+            continue
+        marker.touch()
+        if parameter is not None:
+            parameter.data.add_(1)
+        if how == "raise":
+            raise RuntimeError("planned")
+        if how == "wait":
+            while not (Training.folder / f"continue-{number}").exists():
+                time.sleep(0.02)
+        else:
+            os.kill(os.getpid(), signal.SIGTERM if how == "term" else signal.SIGKILL)
+
+
+def after_update(optimizer, *_):
+    step = Training.done() + 1
+    fault("update", step, next(p for group in optimizer.param_groups for p in group["params"]))
+    log("update", step=step)
+    fault("after", step)
+
+
+def after_forward(module, inputs, output):
+    step = Training.done()
+    fault(*(("forward", step + 1) if module.training else ("eval", step)))
+    if output.requires_grad:
+        output.register_hook(lambda _: fault("backward", step + 1))
+
+
+def save(*args, original=torch.save, **kwargs):
+    fault("save", Training.done())
+    return original(*args, **kwargs)
+
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embed, self.head = torch.nn.Embedding(VOCABULARY, 16), torch.nn.Linear(16, VOCABULARY)
+        self.norm, self.drop = torch.nn.BatchNorm1d(LENGTH), torch.nn.Dropout(0.1)
+        self.drop.register_forward_hook(after_forward)
+
+    def forward(self, input_ids, labels):
+        logits = self.head(self.drop(self.norm(self.embed(input_ids))))
+        return {"loss": torch.nn.functional.cross_entropy(logits.flatten(0, 1).float(), labels.flatten())}
+
+
+class Data(torch.utils.data.Dataset):
+    """With `augment`, ranks draw different amounts of random numbers, so that their RNG states differ."""
+
+    def __init__(self, steps=STEPS_PER_EPOCH, augment=True):
+        shape = steps * 2 * MICRO_BATCHES * WORLD, LENGTH
+        self.rows, self.augment = torch.randint(VOCABULARY, shape, generator=torch.Generator().manual_seed(1)), augment
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        row = self.rows[index].clone()
+        if self.augment:
+            row[torch.randint(LENGTH, (1 + index % 3,))] = random.randrange(VOCABULARY)
+        return {"input_ids": row, "labels": row}
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        data = Data()
+        return (data[index] for index in range(len(data)))
+
+
+def digest(tensors):
+    shards = (getattr(t, "ds_tensor", t.to_local() if hasattr(t, "to_local") else t) for t in tensors)
+    return hashlib.sha256(b"".join(t.detach().cpu().double().numpy().tobytes() for t in shards)).hexdigest()[:12]
+
+
+def main(train):
+    """`train(folder, **recipe)` returns the model and any other result to compare."""
+    register_optimizer_step_post_hook(after_update)
+    torch.save = save
+    for name, recipe in json.loads(sys.argv[1]).items():
+        faults = recipe.pop("faults").split()
+        for variant in ("plain", "protected"):
+            folder = Path(name, variant)
+            if (folder / "finished").exists():
+                continue
+            folder.mkdir(parents=True, exist_ok=True)
+            Training.folder, Training.faults, Training.done = folder, faults if variant == "protected" else (), int
+            os.environ["SLURM_FT_ADAPTERS"] = str(int(variant == "protected"))
+            torch.manual_seed(0)
+            random.seed(0)
+            model, other = train(folder, **recipe)
+            fault("end", 0)
+            log("result", weights=digest([*model.parameters(), *model.buffers()]), other=other)
+            if dist.is_initialized():
+                dist.barrier()
+            (folder / "finished").touch()

@@ -1,0 +1,86 @@
+import os
+
+import harness
+import lightning
+import torch
+from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
+from lightning.pytorch.strategies import ModelParallelStrategy
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = harness.Net()
+
+    def training_step(self, batch, index):
+        harness.log("batch", at=[self.current_epoch, index], data=harness.digest([batch["input_ids"]]))
+        return self.net(**batch)["loss"]
+
+    def validation_step(self, batch, index):
+        self.log("val_loss", self.net(**batch)["loss"], sync_dist=True)
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.net.parameters(), lr=1e-2)
+        decay = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.98)
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, threshold=0.9)
+        return [optimizer], [{"scheduler": decay, "interval": "step"}, {"scheduler": plateau, "monitor": "val_loss"}]
+
+
+class WithHooks(Model):
+    """Has a frozen parameter that a hook updates, and state that only its checkpoint hooks know."""
+
+    def __init__(self):
+        super().__init__()
+        self.average, self.updates = torch.nn.Parameter(torch.zeros(harness.VOCABULARY), requires_grad=False), 0
+
+    def on_train_batch_end(self, outputs, batch, index):
+        if index % 2:
+            self.updates += 1
+            self.average.data.lerp_(self.net.head.bias.data, 1 / self.updates)
+
+    def on_save_checkpoint(self, checkpoint):
+        checkpoint["updates"] = self.updates
+
+    def on_load_checkpoint(self, checkpoint):
+        self.updates = checkpoint["updates"]
+
+
+class Manual(Model):
+    automatic_optimization = False
+
+    def training_step(self, batch, index):
+        self.zero_grad()
+        self.manual_backward(super().training_step(batch, index))
+        for optimizer in self.optimizers():
+            optimizer.step()
+
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.net.embed.parameters()), torch.optim.SGD(self.net.head.parameters(), 0.1, 0.9)
+
+
+class Sharded(Model):
+    def configure_model(self):
+        fully_shard(self.net, mesh=self.device_mesh["data_parallel"])
+
+
+def train(folder, kind="Model", ema=False, stateful=False, stream=False, augment=True, workers=0, **options):
+    model = globals()[kind]()
+    defaults = dict(
+        strategy=ModelParallelStrategy(harness.WORLD, 1) if kind == "Sharded" else "ddp",
+        devices=int(os.environ["LOCAL_WORLD_SIZE"]), num_nodes=int(os.environ["GROUP_WORLD_SIZE"]), max_steps=14,
+        accumulate_grad_batches=harness.MICRO_BATCHES, logger=False, enable_progress_bar=False,
+        callbacks=[ModelCheckpoint(folder, every_n_train_steps=5), *[EMAWeightAveraging(decay=0.9)] * ema],
+        enable_model_summary=False,
+    )  # fmt: skip
+    trainer = lightning.Trainer(**defaults | options)
+    harness.Training.done = lambda: trainer.global_step
+    data = harness.Stream() if stream else harness.Data(augment=augment)
+    loader = (StatefulDataLoader if stateful else DataLoader)(data, 2, shuffle=not stream, num_workers=workers)
+    trainer.fit(model, loader, DataLoader(harness.Data(1), 2))
+    return model, [trainer.global_step, trainer.current_epoch, sorted(file.name for file in folder.glob("epoch*"))]
+
+
+harness.main(train)

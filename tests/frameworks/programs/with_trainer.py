@@ -1,0 +1,27 @@
+import harness
+import torch
+from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
+from transformers.trainer_utils import get_last_checkpoint
+
+
+def train(folder, resumes=False, stream=False, augment=True, patience=0, **options):
+    defaults = dict(
+        use_cpu=not torch.cuda.is_available(), max_steps=14, learning_rate=1e-2, per_device_train_batch_size=2,
+        gradient_accumulation_steps=harness.MICRO_BATCHES, save_steps=5, eval_strategy="steps", eval_steps=4,
+        logging_steps=2, report_to="none", disable_tqdm=True, ddp_find_unused_parameters=False,
+    )  # fmt: skip
+    model = harness.Net()
+    trainer = Trainer(
+        model,
+        TrainingArguments(str(folder), **defaults | options),
+        train_dataset=harness.Stream() if stream else harness.Data(augment=augment),
+        eval_dataset=harness.Data(1),
+        callbacks=[EarlyStoppingCallback(patience, 100.0)] if patience else [],
+    )
+    harness.Training.done = lambda: trainer.state.global_step
+    trainer.train(get_last_checkpoint(folder) if resumes else None)
+    keys = ("step", "loss", "eval_loss", "grad_norm", "learning_rate")
+    return model, [[entry.get(key) for key in keys] for entry in trainer.state.log_history]
+
+
+harness.main(train)

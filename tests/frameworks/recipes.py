@@ -1,0 +1,44 @@
+"""Starts the programs in programs/, and judges their results."""
+
+import json
+import sys
+from pathlib import Path
+
+NINE_FAULTS = (
+    "1:2:forward 0:3:update 2:4:after 0:5:save 0:7:update 0:9:backward 2:10:forward:raise 0:11:backward:term 1:12:eval"
+)
+OPTIONS = ("--replicas=1", "--restarts-in-place=100")
+
+
+def command(program, **recipes):
+    return [sys.executable, str(Path(__file__).with_name("programs") / f"with_{program}.py"), json.dumps(recipes)]
+
+
+def records(folder, kind):
+    rows = map(json.loads, (folder / "log.jsonl").read_text().splitlines())
+    return [row for row in rows if row["kind"] == kind]
+
+
+def results(folder):
+    return {row["rank"]: (row["weights"], row["other"]) for row in records(folder, "result")}
+
+
+def repeated_updates(folder):
+    """Returns the steps whose update was made in more than one attempt."""
+    attempts = {}
+    for row in records(folder / "protected", "update"):
+        attempts.setdefault(row["step"], set()).add(row["attempt"])
+    return sorted(step for step in attempts if len(attempts[step]) > 1)
+
+
+def assert_identical(folder, faults):
+    """Checks that every fault happened, and that each rank ended exactly as without faults and without slurm-ft."""
+    assert len(list(folder.glob("protected/fault-*"))) == len(faults.split()), folder.name
+    assert results(folder / "protected") == results(folder / "plain") != {}, folder.name
+
+
+def assert_no_loss(folder, faults):
+    assert_identical(folder, faults)
+    # A rank that dies just after its update may be the only one that has made it.
+    alone = {int(fault.split(":")[1]) for fault in faults.split() if fault.endswith(":after")}
+    assert set(repeated_updates(folder)) <= alone, folder.name

@@ -1,0 +1,137 @@
+"""Trainer, Lightning and keep() under real faults, judged against the same script without slurm-ft's protection."""
+
+import importlib.util
+import os
+
+import pytest
+
+from slurm_ft.core.events import Kind
+from tests.frameworks.recipes import (
+    NINE_FAULTS,
+    OPTIONS,
+    assert_identical,
+    assert_no_loss,
+    command,
+    records,
+    repeated_updates,
+)
+from tests.gpu.environment import VIOLATION, emulated_gpu
+from tests.local.running import a_run
+
+pytestmark = pytest.mark.skipif(not importlib.util.find_spec("lightning"), reason="needs the dev extra")
+slow = pytest.mark.slow
+
+
+@pytest.fixture
+def run(tmp_path):
+    with a_run(tmp_path) as run:
+        run.environment["OMP_NUM_THREADS"] = "1"
+        yield run
+
+
+def start(run, program, recipes, *options, ranks=3):
+    run.start(*OPTIONS, f"--ranks-per-node={ranks}", *options, command=command(program, **recipes))
+
+
+def finish(run):
+    """Returns the run's output and the ranks' logs."""
+    _, output = run.head.communicate(timeout=550)
+    assert run.head.returncode == 0, output
+    return output + "".join(log.read_text() for log in run.paths.root.rglob("*.log"))
+
+
+def train(run, program, recipes, ranks=3):
+    start(run, program, recipes, ranks=ranks)
+    return finish(run)
+
+
+STOPS_EARLY = {"patience": 2, "save_steps": 4, "load_best_model_at_end": True}
+VARIANTS = {
+    "trainer": {
+        "workers": {"dataloader_num_workers": 1, "max_steps": 9, "faults": "1:9:forward"},
+        "stream": {"stream": True, "faults": "0:7:forward 1:10:forward"},
+        "early": {**STOPS_EARLY, "faults": "1:9:forward 0:0:end"},
+        "single": {"gradient_accumulation_steps": 1, "save_strategy": "no", "faults": "1:4:forward 2:4:forward"},
+    },
+    "lightning": {
+        "hooks": {"kind": "WithHooks", "faults": "1:3:forward 0:5:save 1:7:forward 0:0:end"},
+        "stateful": {"stateful": True, "faults": "1:9:forward"},
+        "stream": {"stream": True, "faults": "1:4:forward"},
+        "manual": {"kind": "Manual", "accumulate_grad_batches": 1, "faults": "1:7:backward"},
+    },
+    "trl": {"lora": {"faults": "0:4:forward"}},
+    "keep": {
+        "ddp": {"wrapper": "ddp", "faults": "1:2:forward 0:4:update 2:7:forward:raise 0:10:backward"},
+        "accelerate": {"wrapper": "accelerate", "faults": "1:4:forward 0:9:backward"},
+    },
+}
+
+
+@pytest.mark.parametrize("program", ["keep", *(pytest.param(p, marks=slow) for p in ("trainer", "lightning", "trl"))])
+def test_failures_lose_no_update(run, program):
+    output = train(run, program, VARIANTS[program])
+    for name, recipe in VARIANTS[program].items():
+        assert_no_loss(run.folder / name, recipe["faults"])
+    assert "did not resume exactly" not in output
+
+
+@pytest.mark.parametrize(("program", "recipe"), [("trainer", {"resumes": True}), ("lightning", {"ema": True})])
+def test_nine(run, program, recipe):
+    train(run, program, {"nine": {**recipe, "faults": NINE_FAULTS}})
+    assert_no_loss(run.folder / "nine", NINE_FAULTS)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("program", "personality", "options"), [("trainer", "rocm", {"fp16": True}), ("lightning", "cuda", {"ema": True})]
+)
+def test_kill_on_the_emulated_gpu(run, program, personality, options):
+    run.environment |= emulated_gpu(personality)
+    output = train(run, program, {"gpu": {"max_steps": 5, "faults": "0:3:backward", **options}}, ranks=2)
+    assert_no_loss(run.folder / "gpu", "0:3:backward")
+    assert VIOLATION not in output
+
+
+@slow
+@pytest.mark.parametrize(
+    ("program", "recipes"),
+    [
+        ("keep", {wrapper: {"wrapper": wrapper, "every": 2} for wrapper in ("fsdp", "zero")}),
+        ("lightning", {"fsdp": {"kind": "Sharded"}}),
+        ("trainer", {"fsdp": {"fsdp": True, "fsdp_config": {"version": 2}, "max_steps": 5, "save_strategy": "no"}}),
+        ("keep", {f"deepspeed{n}": {"wrapper": "deepspeed", "stage": n, "every": 2} for n in (1, 2, 3)}),
+    ],
+    ids=["keep", "lightning", "trainer", "deepspeed"],
+)
+def test_sharded_state_resumes_from_a_snapshot(run, program, recipes):
+    if "deepspeed1" in recipes and not importlib.util.find_spec("deepspeed"):
+        pytest.skip("needs DeepSpeed")
+    if program == "trainer":  # Accelerate shards only on an accelerator
+        run.environment |= emulated_gpu("rocm")
+    train(run, program, {name: {**recipe, "faults": "1:4:forward"} for name, recipe in recipes.items()}, ranks=2)
+    for name in recipes:
+        assert_identical(run.folder / name, "1:4:forward")
+        assert 1 not in repeated_updates(run.folder / name)
+
+
+@pytest.mark.parametrize("program", ["trainer", pytest.param("lightning", marks=slow)])
+def test_stop_and_fallback_use_the_frameworks_checkpoint(run, program):
+    """The first recipe fails three times at one step, so it goes back to the checkpoint of step 5."""
+    recipes = {"again": {"augment": False, "faults": "1:9:forward:raise " * 3}, "stop": {"faults": "0:1:forward:wait"}}
+    start(run, program, recipes, ranks=2)
+    folder = run.folder / "stop" / "protected"
+    run.wait_until((folder / "fault-0").exists, 400)
+    assert repeated_updates(run.folder / "again") == [6, 7, 8]
+    assert list(run.paths.root.rglob("set-aside/step-8*"))
+    plain, resumed = (
+        {(row["rank"], *row["at"], row["data"]) for row in records(run.folder / "again" / variant, "batch")}
+        for variant in ("plain", "protected")
+    )
+    assert resumed == plain
+
+    run.head.terminate()
+    run.until(Kind.SAVE_ASKED)
+    (folder / "continue-0").touch()
+    saved = run.until(Kind.SAVE_ENDED).data
+    run.ended()
+    assert os.path.basename(saved["path"]) in ("checkpoint-3", "slurm-ft-step=3.ckpt") and os.path.exists(saved["path"])

@@ -42,7 +42,9 @@ def trainer_step(path: str | Path) -> int | None:
 
 def trainer_checkpoints(output_dir: str) -> list[Path]:
     """Returns the checkpoint directories, newest first."""
-    folders = [f for f in Path(output_dir).glob("checkpoint-*") if re.fullmatch(r"checkpoint-\d+", f.name) and f.is_dir()]
+    folders = [
+        f for f in Path(output_dir).glob("checkpoint-*") if re.fullmatch(r"checkpoint-\d+", f.name) and f.is_dir()
+    ]
     return sorted(folders, key=lambda folder: int(folder.name.rpartition("-")[2]), reverse=True)
 
 

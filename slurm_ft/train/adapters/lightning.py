@@ -38,9 +38,11 @@ def _create(pl: Any, trainer: Any) -> LightningAdapter | None:
     if trainer.fast_dev_run or any(isinstance(callback, tuners) for callback in trainer.callbacks):
         return None
     # The default directory has a version number, which changes with each attempt.
-    directories = [str(getattr(callback, "dirpath", "")).split("version_")[0] for callback in trainer.checkpoint_callbacks]
+    directories = [
+        str(getattr(callback, "dirpath", "")).split("version_")[0] for callback in trainer.checkpoint_callbacks
+    ]
     session = sessions.open_session("lightning", repr((trainer.default_root_dir, directories)), trainer.world_size)
-    return session and LightningAdapter(pl, trainer, session)
+    return LightningAdapter(pl, trainer, session) if session else None
 
 
 class LightningAdapter:

@@ -81,12 +81,14 @@ def open_session(adapter: str, name: str, world_size: int) -> Session | None:
     if saver is None or not automatic.enabled():
         return None
     if not automatic.applies(world_size) or collectives.world_size() != world_size:
-        turn_off(adapter, f"the replica has {automatic.replica_size} ranks but the training uses {world_size} processes")
+        turn_off(
+            adapter, f"the replica has {automatic.replica_size} ranks but the training uses {world_size} processes"
+        )
         return None
     if any(collectives.gather(saver.used_by_script or automatic.script_keeps_state)):
         return None
     catalog = open_catalog(name)
-    return catalog and Session(catalog, saver)
+    return Session(catalog, saver) if catalog else None
 
 
 class Session:

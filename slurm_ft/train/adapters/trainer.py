@@ -83,7 +83,7 @@ def _find_checkpoint(session: Session, output_dir: str, requested: Any) -> Check
     return max(filter(None, (asked, own)), key=lambda checkpoint: checkpoint.step, default=None)
 
 
-class TrainerAdapter(TrainerCallback):
+class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
     """Receives Trainer's public callbacks, and the calls of patches/trainer.py where those do not suffice."""
 
     def __init__(self, trainer: Any, session: Session) -> None:
@@ -123,7 +123,8 @@ class TrainerAdapter(TrainerCallback):
         return {
             "state": {name: getattr(trainer.state, name) for name in PROGRESS},
             "flags": {name: value for name, value in vars(trainer.control).items() if name != "should_training_stop"},
-            "stopped_early": trainer.control.should_training_stop and trainer.state.global_step < trainer.state.max_steps,
+            "stopped_early": trainer.control.should_training_stop
+            and trainer.state.global_step < trainer.state.max_steps,
             "step": (self._epoch_step, self.logged_values),
         }
 

@@ -16,20 +16,20 @@ from slurm_ft import env, native
 from slurm_ft.errors import UsageError
 from slurm_ft.keeper.client import REPLY_TIMEOUT, KeeperClient
 from slurm_ft.keeper.protocol import KeeperRefused
-from slurm_ft.train.kept import collectives, data_position, parallelism, selection
 from slurm_ft.train import automatic
 from slurm_ft.train.keeper_request import request_keeper
+from slurm_ft.train.kept import collectives, data_position, parallelism, selection
 from slurm_ft.train.kept.jit.catalog import open_catalog
 from slurm_ft.train.kept.jit.store import JitStore
-from slurm_ft.train.kept.rng import load_random_states, random_states
-from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.kept.layout import digest
 from slurm_ft.train.kept.live_store import LiveStore
 from slurm_ft.train.kept.memory import InvalidState
 from slurm_ft.train.kept.records import UnsupportedValue
+from slurm_ft.train.kept.rng import load_random_states, random_states
 from slurm_ft.train.kept.selection import JIT, LIVE, NEIGHBOR, NONE, SNAPSHOT, Candidate
 from slurm_ft.train.kept.snapshot_store import AgreedSchedule, SnapshotSchedule, SnapshotStore
 from slurm_ft.train.kept.sources import ManagerPart, Sources, SyncPart, in_flight, sync_tensors
+from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.patches.torchft import before_heal
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.progress import report_phase
@@ -125,7 +125,7 @@ def keep(
             schedule = schedule if every else AgreedSchedule()
         elif LIVE not in modes and (wrappers := parallelism.replicating_wrappers(sources)):
             catalog = open_catalog(name)
-            jit = catalog and JitStore(sources, catalog, wrappers, strict=True)
+            jit = JitStore(sources, catalog, wrappers, strict=True) if catalog else None
     if modes and parallelism.uses_deepspeed(sources) and (why := parallelism.unsupported(sources)):
         warn("no_snapshots", f"snapshots are off: {why}")
         modes = frozenset()

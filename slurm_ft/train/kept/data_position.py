@@ -102,7 +102,9 @@ class DataPosition:
             return start()
 
         if "loaders" in marks[0] and len(marks) > ahead:
-            for loader, saved in zip(loaders, tensor_bytes.unpack(marks[0]["loaders"], torch.device("cpu")), strict=True):
+            for loader, saved in zip(
+                loaders, tensor_bytes.unpack(marks[0]["loaders"], torch.device("cpu")), strict=True
+            ):
                 loader.load_state_dict(saved)
             iterator, repeated = start_as_before(), marks[ahead:-1]
         else:

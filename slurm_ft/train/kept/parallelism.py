@@ -27,7 +27,8 @@ def find_sources(
     engines = [module for module in modules if deepspeed.is_engine(module) and module.optimizer is not None]
     for index, engine in enumerate(engines):
         parts[f"deepspeed.{index}"] = deepspeed.EngineState(engine)
-    for index, optimizer in enumerate(map(deepspeed.EngineOptimizer, engines) if engines else optimizers):
+    outer: Sequence[Any] = [deepspeed.EngineOptimizer(engine) for engine in engines] or optimizers
+    for index, optimizer in enumerate(outer):
         inner.append(optimizer)
         if _is_zero(optimizer):
             inner.append(getattr(optimizer, "optimizer", optimizer).optim)

@@ -14,10 +14,10 @@ from torch.distributed.tensor import DTensor
 
 from slurm_ft.train.kept import tensor_bytes
 from slurm_ft.train.kept.data_position import DataPosition
-from slurm_ft.train.kept.records import UnsupportedValue
-from slurm_ft.train.patches.deepspeed import partition
 from slurm_ft.train.kept.layout import Entry
+from slurm_ft.train.kept.records import UnsupportedValue
 from slurm_ft.train.kept.rng import load_random_states, random_states
+from slurm_ft.train.patches.deepspeed import partition
 from slurm_ft.train.patches.torch_internals import refresh_fsdp_shards
 from slurm_ft.train.patches.torchft_internals import SyncView, fragments
 from slurm_ft.train.shards import State, Stateful, local, module_buffers, parameters_of

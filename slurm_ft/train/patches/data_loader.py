@@ -21,7 +21,10 @@ def accelerate_epoch(loader: Any) -> int | None:
 def is_indexed(loader: Any) -> bool:
     """Returns whether each batch of the loader is one item of its batch sampler."""
     inner = unwrap(loader)
-    if type(loader).__name__ == "DataLoaderDispatcher" or getattr(type(inner), "__iter__", None) is not DataLoader.__iter__:
+    if (
+        type(loader).__name__ == "DataLoaderDispatcher"
+        or getattr(type(inner), "__iter__", None) is not DataLoader.__iter__
+    ):
         return False
     return inner.batch_sampler is not None and not isinstance(inner.dataset, IterableDataset)
 

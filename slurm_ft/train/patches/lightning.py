@@ -125,7 +125,9 @@ class _Hooks:
     def attach(self, stack: contextlib.ExitStack) -> None:
         stack.enter_context(self._patch(self._trainer, "_run_stage", self._run_stage))
 
-    def _patch(self, target: Any, name: str, wrapper: Any, owner: Any = None) -> contextlib.AbstractContextManager[None]:
+    def _patch(
+        self, target: Any, name: str, wrapper: Any, owner: Any = None
+    ) -> contextlib.AbstractContextManager[None]:
         """Routes the calls of `name` whose first argument is `target` through `wrapper(bound_original, ...)`."""
 
         def route(original: Any, first: Any, *args: Any, **kwargs: Any) -> Any:
@@ -203,7 +205,6 @@ class _Hooks:
         if not self._session.replaying:
             original(*args, **kwargs)
 
-
     def _advance(self, original: Any, fetcher: Any) -> None:
         self._adapter.begin_batch()
         if not self._session.replaying:
@@ -217,7 +218,9 @@ class _Hooks:
         with self._session.phase("eval"):
             return original()
 
-    def _save_checkpoint(self, original: Any, filepath: Any, weights_only: Any = None, *args: Any, **kwargs: Any) -> None:
+    def _save_checkpoint(
+        self, original: Any, filepath: Any, weights_only: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
         with self._session.phase("checkpoint"):
             original(filepath, weights_only, *args, **kwargs)
         if not weights_only:

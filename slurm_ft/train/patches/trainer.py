@@ -126,7 +126,9 @@ class _Hooks:
         def run(loader: Any, skipped: int) -> None:
             if self._session.replaying:
                 self._begin_replay()
-                arguments.update(epochs_trained=epoch, resume_from_checkpoint="", steps_trained_in_current_epoch=skipped)
+                arguments.update(
+                    epochs_trained=epoch, resume_from_checkpoint="", steps_trained_in_current_epoch=skipped
+                )
             original(**arguments | {"train_dataloader": loader})
 
         skipped = arguments["steps_trained_in_current_epoch"] if epoch == arguments["epochs_trained"] else 0

@@ -58,7 +58,7 @@ def copy_share(layout: MemoryLayout, tensors: Mapping[str, torch.Tensor], share:
         values = buffer[target].copy_(as_bytes(tensors[entry.name])[source]).view(dtype_of(entry.dtype))
         if entry.name.startswith(("model.", "optimizer.")) and not all_finite(values, allow_inf=True):
             raise InvalidState(f"{entry.name} contains NaN")
-    return buffer.numpy().data
+    return memoryview(buffer.numpy())
 
 
 def write_all(folder: Path, names: list[str], content: Callable[[str], memoryview], tick: Callable[[], None]) -> None:

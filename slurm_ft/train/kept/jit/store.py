@@ -270,7 +270,9 @@ class JitStore:
                 sources.add_optimizer_tensor(entry, tensors[entry.name])
             elif entry.name in own and own[entry.name] is not tensors[entry.name]:
                 own[entry.name].detach().copy_(tensors[entry.name])
-        deferred, large = tensor_bytes.join(record["deferred"], [t for n, t in tensors.items() if n.startswith(DEFERRED)])
+        deferred, large = tensor_bytes.join(
+            record["deferred"], [t for n, t in tensors.items() if n.startswith(DEFERRED)]
+        )
         sources.load_deferred_state(deferred)
         for name in large.keys() & sources.extra.keys():
             sources.extra[name].load_state_dict(large[name])
@@ -285,8 +287,8 @@ def _check_plain(tensors: dict[str, torch.Tensor]) -> None:
             raise InvalidState(f"{name} is a sparse or quantized tensor, which is not supported")
 
 
-def _own_stream(device: torch.device) -> contextlib.AbstractContextManager[Any]:
-    """The training stream may be blocked behind a collective with a dead rank."""
+def _own_stream(device: torch.device) -> Any:
+    """Returns a context with a new stream. The training stream may be blocked behind a collective with a dead rank."""
     if device.type != "cuda":
         return contextlib.nullcontext()
     torch.cuda.set_device(device)

@@ -70,11 +70,15 @@ def train(folder, kind="Model", ema=False, stateful=False, stream=False, augment
     model = globals()[kind]()
     defaults = {
         "strategy": ModelParallelStrategy(harness.WORLD, 1) if kind == "Sharded" else "ddp",
-        "devices": int(os.environ["LOCAL_WORLD_SIZE"]), "num_nodes": int(os.environ["GROUP_WORLD_SIZE"]), "max_steps": 14,
-        "accumulate_grad_batches": harness.MICRO_BATCHES, "logger": False, "enable_progress_bar": False,
+        "devices": int(os.environ["LOCAL_WORLD_SIZE"]),
+        "num_nodes": int(os.environ["GROUP_WORLD_SIZE"]),
+        "max_steps": 14,
+        "accumulate_grad_batches": harness.MICRO_BATCHES,
+        "logger": False,
+        "enable_progress_bar": False,
         "callbacks": [ModelCheckpoint(folder, every_n_train_steps=5), *[EMAWeightAveraging(decay=0.9)] * ema],
         "enable_model_summary": False,
-    }  # fmt: skip
+    }
     trainer = lightning.Trainer(**defaults | options)
     harness.Training.done = lambda: trainer.global_step
     data = harness.Stream() if stream else harness.Data(augment=augment)

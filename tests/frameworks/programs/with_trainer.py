@@ -6,10 +6,19 @@ from transformers.trainer_utils import get_last_checkpoint
 
 def train(folder, resumes=False, stream=False, augment=True, patience=0, **options):
     defaults = {
-        "use_cpu": not torch.cuda.is_available(), "max_steps": 14, "learning_rate": 1e-2, "per_device_train_batch_size": 2,
-        "gradient_accumulation_steps": harness.MICRO_BATCHES, "save_steps": 5, "eval_strategy": "steps", "eval_steps": 4,
-        "logging_steps": 2, "report_to": "none", "disable_tqdm": True, "ddp_find_unused_parameters": False,
-    }  # fmt: skip
+        "use_cpu": not torch.cuda.is_available(),
+        "max_steps": 14,
+        "learning_rate": 1e-2,
+        "per_device_train_batch_size": 2,
+        "gradient_accumulation_steps": harness.MICRO_BATCHES,
+        "save_steps": 5,
+        "eval_strategy": "steps",
+        "eval_steps": 4,
+        "logging_steps": 2,
+        "report_to": "none",
+        "disable_tqdm": True,
+        "ddp_find_unused_parameters": False,
+    }
     model = harness.Net()
     trainer = Trainer(
         model,

@@ -13,7 +13,8 @@ script_keeps_state = False
 
 
 def enabled() -> bool:
-    return os.environ.get("SLURM_FT_ADAPTERS") != "0" and progress.channel() is not None
+    supported = "SLURM_FT_JIT_DIR" in os.environ  # agents of earlier releases do not set it
+    return supported and os.environ.get("SLURM_FT_ADAPTERS") != "0" and progress.channel() is not None
 
 
 def applies(world_size: int) -> bool:

@@ -36,6 +36,8 @@ REMEMBERED_CHECKPOINTS = 20
 
 _failed: list[Session] = []
 """The session that raised. It stays ready to write its state, unless the script recovers and trains again."""
+_old_snapshots: list[str] = []
+"""The names of finished trainings whose snapshots the keeper holds until the next training needs the memory."""
 
 
 class Checkpoint(NamedTuple):
@@ -153,6 +155,8 @@ class Session:
         environ = os.environ if self.jit or os.environ.get(env.KEEPER) else with_keeper(os.environ)
         if not environ.get(env.KEEPER):
             return False
+        while _old_snapshots:
+            Kept(Sources([], []), frozenset({SNAPSHOT}), AgreedSchedule(), environ, _old_snapshots.pop()).close()
         self._kept = Kept(sources, frozenset({SNAPSHOT}), AgreedSchedule(), environ, self.catalog.folder.name)
         resumes = self.catalog.notes.get("snapshot_resumes", 0)
         if resumes >= MAX_RESUMES:
@@ -273,6 +277,7 @@ class Session:
             self.jit.close()
         if self._kept:
             self._kept.close(drop=False)
+            _old_snapshots.append(self.catalog.folder.name)
         self.jit = self._kept = None
 
 

@@ -42,7 +42,7 @@ class JitCheckpoint(NamedTuple):
 
 
 class Catalog:
-    """Only rank 0 reads and changes the catalog. Any rank may add a checkpoint."""
+    """Only rank 0 reads and changes the catalog. Any rank may add a checkpoint, and delete older ones."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -119,7 +119,7 @@ def open_catalog(name: str) -> Catalog | None:
 
 
 def _open(key: str) -> Catalog | None:
-    root = Path(os.environ.get(env.JIT_DIR) or Path(os.environ[env.RUN], "jit"), os.environ.get(env.REPLICA, "0"))
+    root = Path(os.environ[env.JIT_DIR], os.environ.get(env.REPLICA, "0"))
     known = [Catalog(notes.parent) for notes in root.glob(f"*/{NOTES}")]
     catalog = next((catalog for catalog in known if catalog.notes.get("key") == key), None)
     if catalog is None and not _opened and len(known) == 1 and "finished" not in known[0].notes:

@@ -25,7 +25,7 @@ from slurm_ft.train.kept.layout import MemoryLayout, digest, plan
 from slurm_ft.train.kept.memory import InvalidState
 from slurm_ft.train.kept.records import dtype_of
 from slurm_ft.train.kept.sources import Sources
-from slurm_ft.train.patches.ddp import GradientOrder, allows_uneven_inputs
+from slurm_ft.train.patches.ddp import GradientOrder, abort_nccl, allows_uneven_inputs, collective_timeout
 from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.progress import report_phase
 from slurm_ft.train.shards import wait_for_gpu
@@ -33,6 +33,8 @@ from slurm_ft.train.shards import wait_for_gpu
 UPDATE_TIMEOUT, HOOK_TIMEOUT, EXCHANGE_TIMEOUT = 30.0, 2.0, 0.25
 """Seconds that the writer waits for the training thread to finish an update, the hooks that follow it, or an exchange.
 After that, the thread counts as stuck in a collective."""
+STALL_FRACTION = 0.35
+"""Training is checked for progress at this fraction of the collective timeout. Twice that leaves time to write."""
 DEFERRED = "deferred."
 
 
@@ -59,7 +61,8 @@ class JitStore:
         self._sampled = {id(m): tensor_bytes.spread(list(sources.parameters(m).values())) for m in sources.modules}
         self._changed = threading.Condition()
         self._busy = 0.0  # how long the writer should wait for the training thread
-        self._writing = False
+        self._writing = 0
+        self._closed = threading.Event()
         self._ranks: torch.Tensor | None = None
         self._commit: Commit | None = None
         self._pinned: dict[str, torch.Tensor] | None = None
@@ -88,6 +91,8 @@ class JitStore:
             self._invalidate()
         if self._ranks is None:
             trigger.arm(self.write)
+            if self._wrappers:
+                threading.Thread(target=self._write_if_stalled, name="slurm-ft checkpoint", daemon=True).start()
             for order in self._orders:
                 order.stop()
         self._ranks = ranks
@@ -145,6 +150,7 @@ class JitStore:
 
     def close(self) -> None:
         self._enter(0.0)
+        self._closed.set()
         self._confirm_resume()
         trigger.disarm(self.write)
         for order in self._orders:
@@ -182,18 +188,32 @@ class JitStore:
                 self._changed.wait(EXCHANGE_TIMEOUT)
                 waited += EXCHANGE_TIMEOUT
                 tick()
-            self._writing, commit = True, self._commit
+            self._writing, commit = self._writing + 1, self._commit
         try:
             if self._ranks is None:
                 return None
             if commit is None:
                 raise InvalidState("training was interrupted during an optimizer step")
+            for wrapper in self._wrappers if stop else ():
+                abort_nccl(wrapper)
             with torch.no_grad(), _own_stream(self._device):
                 return commit.step, self._write(commit, tick)
         finally:
             with self._changed:
-                self._writing = stop
+                self._writing -= not stop
                 self._changed.notify_all()
+
+    def _write_if_stalled(self) -> None:
+        """Writes before a hung peer makes a collective time out, because that kills the survivors on a GPU."""
+        seen = written = None
+        while not self._closed.wait(STALL_FRACTION * min(map(collective_timeout, self._wrappers))):
+            commit = self._commit
+            if commit is not None and commit is seen and commit is not written:
+                written = commit
+                with contextlib.suppress(Exception):  # it may only be a long evaluation
+                    self.write(lambda: None, stop=False)
+                    self.catalog.delete_before(commit.step)
+            seen = commit
 
     def _write(self, commit: Commit, tick: Callable[[], None]) -> int:
         sources = self._sources

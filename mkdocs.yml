@@ -77,6 +77,7 @@ nav:
       - environment.md
       - settings.md
       - restart-policy.md
+      - moving.md
       - timeouts.md
       - report.md
       - run-folder.md

@@ -79,6 +79,9 @@ class RunPaths:
     def step_log(self, replica: int, step: int) -> Path:
         return self.root / "replicas" / str(replica) / f"step_{step}.log"
 
+    def replace_request(self, id: str) -> Path:
+        return self.control / f"{id}.replace"
+
     def spare_log(self, number: str) -> Path:
         return self.root / "spares" / f"{number}.log"
 

@@ -335,6 +335,14 @@ class SaverDefaults(TypedDict):
     keep: int
 
 
+class PauseStatus(TypedDict):
+    """The `Pause` that an agent has received last. `step` and `error` are present once its ranks have paused."""
+
+    id: str
+    step: NotRequired[int | None]
+    error: NotRequired[str]
+
+
 class RankActivity(_Message):
     """The part of a heartbeat that summarizes the node's ranks."""
 
@@ -345,6 +353,8 @@ class RankActivity(_Message):
     saver: NotRequired[SaverDefaults]  # present if a rank accepts save requests
     keeper: NotRequired[bool]  # a rank has asked for keepers
     jit: NotRequired[JitState]
+    methods: NotRequired[list[str]]  # how the ranks can move; see `core.move_state.Method`
+    pause: NotRequired[PauseStatus]
 
 
 class Heartbeat(RankActivity):
@@ -488,6 +498,16 @@ class Save(_Message):
     type: Literal["save"]
     id: str
     attempt: int
+    pause: NotRequired[bool]  # implies a `Pause` with the same `id`
+
+
+class Pause(_Message):
+    """Makes the ranks pause for a planned move. An empty `id` lets them continue."""
+
+    type: Literal["pause"]
+    id: str
+    attempt: int
+    method: str
 
 
 class PeriodicSave(_Message):
@@ -534,6 +554,7 @@ Command = (
     | Confirmed
     | Assign
     | WriteJit
+    | Pause
 )
 
 
@@ -544,6 +565,13 @@ class RankSave(TypedDict):
     type: Literal["save"]
     id: str
     periodic: NotRequired[bool]
+
+
+class RankPause(TypedDict):
+    type: Literal["pause"]
+    id: str
+    method: str
+    number: int  # orders the commands of an attempt
 
 
 class RankConfirmed(TypedDict):
@@ -569,7 +597,7 @@ class RankFault(TypedDict):
     code: NotRequired[int]  # for `exit`
 
 
-RankCommand = Abort | RankSave | RankConfirmed | RankFault | RankKeeper | WriteJit
+RankCommand = Abort | RankSave | RankConfirmed | RankFault | RankKeeper | WriteJit | RankPause
 
 
 # --- Between an agent and the user's launcher -------------------------------------------------------------------------

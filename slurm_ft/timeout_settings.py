@@ -58,6 +58,7 @@ SETTINGS = {
         AUTOMATIC,
     ),
     "slow": Setting("slow_after", "how long a node must be slower than its peers to be reported", zero=OFF),
+    "drain": Setting("drain_interval", "time between two checks for nodes that Slurm drains", zero=OFF),
     "save-within": Setting(
         "save_within",
         "time for ranks to save a checkpoint before the run stops",

@@ -37,6 +37,7 @@ SLOW = (
     "cluster/test_api.py",
     "cluster/test_containers.py",
     "cluster/test_devcluster.py",
+    "cluster/test_drain.py",
     "cluster/test_failover.py",
     "cluster/test_faults.py",
     "cluster/test_health.py",

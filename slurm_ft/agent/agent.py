@@ -30,12 +30,14 @@ from slurm_ft.agent.leftovers import Cleaner
 from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
 from slurm_ft.agent.network import free_port
 from slurm_ft.agent.outbox import Outbox
+from slurm_ft.agent.pauses import Pauses
 from slurm_ft.agent.planner import Planner, RankPlan
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.save_requests import SaveRequests
 from slurm_ft.agent.stacks import dump_stacks
 from slurm_ft.channel import AgentClient
+from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import until_heartbeat
 from slurm_ft.errors import EXIT_LAUNCH
@@ -121,6 +123,7 @@ class Agent:
         self._aggregator = ReportAggregator(0, self._report)
         save_signal = self._spec.replica.save_signal
         self._saves = SaveRequests(self._index, save_signal, self._socket.send, self._signal_rank, self._report)
+        self._pauses = Pauses(self._local_ranks, self._socket.broadcast)
         self._writes = HostWrites(0, (), (), self._report)
         self._files = IOThread("files")  # the run folder's file system may hang
         self._cleaner = Cleaner(
@@ -353,19 +356,22 @@ class Agent:
         return report
 
     def _on_packet(self, rank: int, packet: Packet) -> None:
+        self._pauses.observe(rank, packet)
         if packet.get("type") == "checkpoint":
             self._writes.handle_packet(rank, packet)
         elif packet.get("type") == "jit":
             self._jit.handle_packet(rank, packet)
         elif packet.get("type") == "keeper":
             self._spawn(self._provide_keeper(rank, self._attempt))
+        elif packet.get("type") == "paused":  # a move must not interrupt a checkpoint in the background
+            self._writes.announce(after=0.0)
         elif packet.get("type") == "crashed":
             self._ranks.crashed(rank, packet["code"], packet["m"])
         elif packet.get("type") == "confirm":
             self._client.send({"type": "confirm", "id": packet["id"], "received": packet["received"]})
         elif not self._saves.handle_packet(rank, packet, self._attempt):
             self._aggregator.handle_packet(rank, packet)
-        if packet.get("type") in ("waits", "can_save"):
+        if packet.get("type") in ("waits", "can_save", "paused"):
             self._heartbeat_due.set()
 
     async def _provide_keeper(self, rank: int, attempt: int) -> None:
@@ -435,6 +441,7 @@ class Agent:
                 heartbeat["jit"] = jit
             if self._keeper.wanted:
                 heartbeat["keeper"] = True
+            self._pauses.add_status(heartbeat)
             self._client.send(heartbeat)
             silence = self._silence()
             if silence > RECONNECT_AFTER:
@@ -501,7 +508,12 @@ class Agent:
                 self._socket.send(rank, {"type": "abort", "member": message["member"]})
         elif message["type"] == "save":
             if message["attempt"] == self._attempt:
+                if message.get("pause"):
+                    self._pauses.request(message["id"], Method.CHECKPOINT)
                 self._saves.request(message["id"], self._attempt, self._ranks.numbers)
+        elif message["type"] == "pause":
+            if message["attempt"] == self._attempt:
+                self._pauses.request(message["id"], message["method"])
         elif message["type"] == "periodic_save":
             self._saves.request_periodic(message["id"], self._ranks.numbers, message["signal"])
         elif message["type"] == "ping":
@@ -526,6 +538,7 @@ class Agent:
         self._attempt = attempt
         self._injected.clear()
         self._saves.begin_attempt()
+        self._pauses = Pauses(self._local_ranks, self._socket.broadcast)
         # Controllers of earlier releases support neither longer heartbeat intervals nor batching.
         self._heartbeat_interval = float(message.get("every", 1.0))
         self._client.batching = "every" in message

@@ -48,10 +48,10 @@ class HostWrites:
             if not oldest.ended:
                 self._end(oldest)
 
-    def announce(self) -> None:
-        """Reports the writes that are taking a while."""
+    def announce(self, after: float = ANNOUNCE_AFTER) -> None:
+        """Reports the writes that have taken more than `after` seconds."""
         for write in self._writes.values():
-            if not write.sent and not write.first["ended"] and time.monotonic() - write.first["m"] > ANNOUNCE_AFTER:
+            if not write.sent and not write.first["ended"] and time.monotonic() - write.first["m"] > after:
                 self._report(write)
 
     def close(self) -> None:

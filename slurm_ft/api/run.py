@@ -23,6 +23,7 @@ from slurm_ft.observe.report import Report
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths
+from slurm_ft.replacement import Replacement
 from slurm_ft.slurm.client import SlurmClient, cluster_of
 
 POLL_SECONDS = 0.2
@@ -187,6 +188,27 @@ class Run:
             RunFolderError: The run folder is not writable.
         """
         control.stop(self.paths)
+
+    def replace(self, node: str, *, force: bool = False, wait: bool = True) -> dict[str, str]:
+        """Moves a node's ranks to a spare node at a step boundary, without losing an update.
+
+        Args:
+            node: A node name, or a hostlist such as `"gpu[17,20]"`.
+            force: If the program cannot save on request, restart it from its last checkpoint.
+            wait: Wait until the ranks train again. With False, return once the run has accepted the request.
+
+        Returns:
+            The spare node that has replaced each node. Empty without `wait`.
+
+        Raises:
+            UsageError: The run has no ranks on such a node.
+            RunFailed: The run is not running, has no spare node, or could not save its state. It is not interrupted.
+        """
+        replacement = Replacement.of(self.paths, node)
+        for _ in replacement.request(force):
+            if not wait:
+                break
+        return replacement.spares
 
     def cancel(self) -> str:
         """Ends the run immediately, with scancel or, for a local run, by sending SIGTERM to its head process.

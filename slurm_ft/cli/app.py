@@ -33,6 +33,7 @@ COMMANDS = {
     "report": "Report incidents, recovery times and goodput.",
     "metrics": "Export a run's metrics to Prometheus.",
     "save": "Save a checkpoint now.",
+    "replace": "Move a node's ranks to a spare node.",
     "check": "Run node health checks.",
     "stop": "Stop a run gracefully, saving a checkpoint first.",
     "cancel": "Cancel a run without waiting for a checkpoint.",

@@ -21,6 +21,7 @@ from slurm_ft.controller.checkpoint_manager import CheckpointManager
 from slurm_ft.controller.confirmations import Confirmations
 from slurm_ft.controller.deliveries import Deliveries
 from slurm_ft.controller.dispatch import Dispatcher
+from slurm_ft.controller.drains import watch_drains
 from slurm_ft.controller.effects import ClusterEffects
 from slurm_ft.controller.event_writer import EventWriter
 from slurm_ft.controller.exits import EXIT_DEPOSED
@@ -33,6 +34,7 @@ from slurm_ft.controller.join_timeout import trains_between
 from slurm_ft.controller.keepers import Keepers
 from slurm_ft.controller.liveness import LivenessMonitor
 from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.controller.notify import Notifier
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.requests import poll_requests
@@ -110,6 +112,7 @@ class Controller:
         self.stopper = stopper = Stopper(policy, supervisor, effects, SaveRequests(peers))
         save_time = SaveTime(policy, checkpoints.catalog.index, trains_between(spec.replica.command))
         self.save_deadline = SaveDeadline(spec, save_time, stopper, training, clock)
+        self.moves = moves = MoveCoordinator(policy, supervisor, peers, checkpoints.catalog)
         self.survivors = SurvivorNotifier(supervisor, peers, training, tasks.spawn)
 
         # Input
@@ -117,6 +120,7 @@ class Controller:
         self.dispatcher = dispatcher = Dispatcher(
             policy, supervisor, lease, recorder, peers, Deliveries(spec.replica.ranks_per_host), prober, steps,
             standbys, Confirmations(peers, lease, majority), training, failures, checkpoints, stopper, jit, keepers,
+            moves,
         )  # fmt: skip
         self.startup = Startup(
             paths, spec, session, clock, files, lease, supervisor, recorder, peers, dispatcher, steps, keepers,
@@ -141,6 +145,8 @@ class Controller:
             partial(dispatcher.run, server),
             self._run_ticks,
             partial(poll_requests, paths, files, peers, stopper, injector.inject, supervisor.note),
+            partial(moves.poll_requests, paths, files, recorder.writer),
+            partial(watch_drains, spec, state, record),
             partial(self.state_writer.run, lease, peers.heartbeat_interval),
             self.startup.refresh_history_cache,
             SpareWatch(spec, launcher, state, record).run,
@@ -203,6 +209,7 @@ class Controller:
         self.stopper.save_requests.remind(self.supervisor.state, now)
         self.dispatcher.confirmations.advance(now)
         self.training.flush_commits_if_due()
+        self.moves.check()
 
     def scan_replicas(self, now: float) -> None:
         """Runs the checks whose cost grows with the number of replicas."""

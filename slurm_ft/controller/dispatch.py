@@ -19,6 +19,7 @@ from slurm_ft.controller.host_probe import HostProber
 from slurm_ft.controller.jit import JitTracker
 from slurm_ft.controller.keepers import Keepers
 from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.standbys import Standbys
 from slurm_ft.controller.steps import Steps
@@ -52,6 +53,7 @@ class Dispatcher:
     stopper: Stopper
     jit: JitTracker
     keepers: Keepers
+    moves: MoveCoordinator
 
     def __post_init__(self) -> None:
         self._on_disk: dict[AgentKey, int] = {}  # sequence number of the last report written
@@ -163,6 +165,7 @@ class Dispatcher:
             self.peers.request_hello(name)
         else:
             self.failures.missing_ranks.on_heartbeat(replica, peer.index, message, now)
+            self.moves.on_heartbeat(peer, message)
             self._acks[name] = {"type": "alive", "got": self._on_disk.get(peer.key, 0)}
 
     def _on_hello(self, name: bytes, message: protocol.Hello) -> None:

@@ -7,13 +7,15 @@ never reuses the number of a job step that may be running unrecorded.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from slurm_ft.controller.save_requests import save_request
-from slurm_ft.core import decide, phases
+from slurm_ft.core import decide, move_decisions, phases
 from slurm_ft.core.commits import OpenCommits, to_record
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.move_state import Method
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import IN_PLACE, Replica, RunState, State
@@ -177,6 +179,24 @@ class Supervisor:
                 self.record(Kind.SAVE_ENDED, id=id, **outcome.data)
             case decide.EndRun(code, why):
                 self.record(Kind.RUN_ENDED, code=code, why=why)
+            case _:
+                self._perform_move(action)
+
+    def _perform_move(self, action: move_decisions.Action) -> None:
+        match action:
+            case move_decisions.StartMove(replica, hosts, method):
+                id, attempt = secrets.token_hex(6), self.state.replicas[replica].attempt
+                self.record(Kind.MOVE_STARTED, replica, id=id, attempt=attempt, hosts=hosts, method=method)
+                if method is Method.CHECKPOINT:  # of all replicas, because a stop would rely on this request
+                    within = max(self._policy.save_timeout, self._policy.save_within)
+                    request = save_request(self.state, "; ".join(hosts.values()), within)
+                    self.record(Kind.SAVE_REQUESTED, **request | {"id": id})
+            case move_decisions.StopRanks(replica, why):
+                self._perform(decide.EndStep(replica, State.PENDING, why, self._policy.kill_grace, Reason.MOVE))
+            case move_decisions.SwapNode(replica, host, spare, planned):
+                self.record(Kind.HOST_REPLACED, replica, bad=host, spare=spare, **_nonempty(planned=planned))
+            case move_decisions.EndMove():
+                self.record(Kind.MOVE_ENDED, action.move.replica if action.move else None, **action.data)
 
     def _drop_agent(self, replica: Replica, host: str) -> None:
         silence = self._clock() - replica.unreachable[host]

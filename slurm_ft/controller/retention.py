@@ -58,6 +58,12 @@ class Catalog:
             self._used = True
             self._stale.set()
 
+    @property
+    def is_published(self) -> bool:
+        """Whether `saved.json` lists the newest checkpoint of each owner."""
+        newest = {owner: self.index.newest(owner) for owner in self.index.owners}
+        return all(item is None or item in self._listed.get(owner, ()) for owner, item in newest.items())
+
     async def publish(self) -> None:
         while True:
             await self._stale.wait()

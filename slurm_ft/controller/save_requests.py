@@ -46,4 +46,6 @@ class SaveRequests:
         for replica in {replica for replica, _ in save.hosts | save.ranks}:
             if save.asked(replica, state.running.get(replica, -1)):
                 message: Save = {"type": "save", "id": save.id, "attempt": save.attempts[replica]}
+                if (move := state.moves.current) and (move.id, move.replica) == (save.id, replica):
+                    message["pause"] = True
                 self._peers.send_to_replica(state.replicas[replica], message)

@@ -11,6 +11,7 @@ from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.tasks import Spawn
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
+from slurm_ft.core.move_state import Method
 from slurm_ft.core.state import RANKS_RUN, RunState, State
 
 BATCH_SIZE = 50
@@ -42,6 +43,10 @@ class SurvivorNotifier:
         state, members = self._supervisor.state, self._training.progress.members
         for replica in failed_members(state, members):
             self._training.progress.of(replica).member = None
+            move = state.moves.current
+            paused = move and move.replica == replica and move.stopped and move.method is Method.PEERS
+            if paused and state.replicas[replica].failure is None:
+                continue  # it is in no collective, and an abort could hit a peer that is still finishing the last one
             self._spawn(self._send_aborts(replica, members[replica], list(state.running)))
         unreachable = {r.id for r in state.replicas if r.unreachable and r.state in RANKS_RUN and r.id in members}
         for replica in unreachable - self._unreachable:

@@ -7,6 +7,7 @@ each action and records it as an event, which `transitions.observe` applies like
 
 blame.py and restart_policy.py choose the remedy for a failure. A replica that lacks a node and has no spare is parked.
 Below `min_replicas` the run pauses for `outage_timeout`; then the survivors save a checkpoint, and the run ends.
+move_decisions.py takes healthy replicas off drained, slow or unwanted nodes.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from slurm_ft.core import blame, jit, saves
+from slurm_ft.core import blame, jit, move_decisions, saves
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.restart_policy import GIVE_UP
 from slurm_ft.core.spec import Policy
@@ -143,6 +144,7 @@ Action = (
     | DropAgent
     | SaveAndStop
     | LowerQuorum
+    | move_decisions.Action
 )
 Choice = tuple[Action | None, str]
 
@@ -156,11 +158,20 @@ def due(replica: Replica, policy: Policy) -> float:
 
 def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], dict[int, str]]:
     """Returns the actions to perform now, and a status message for each replica that is not simply training."""
-    reasons: dict[int, str] = {}
     if state.ended is not None or not state.replicas:
-        return [], reasons
+        return [], {}
     state = replace(state, spares=tuple(host for host in state.spares if host not in state.unhealthy))
-    why_end = _why_run_must_end(now, state, policy)
+    recovering = state if state.spares else replace(state, spares=move_decisions.last_resort_spares(state))
+    why_end = _why_run_must_end(now, recovering, policy)
+    actions, reasons = _supervise(now, recovering, policy, why_end)
+    move, move_reasons = move_decisions.decide(now, state, policy, bool(why_end))
+    # The other actions assume the state before that of a move, so they are left to the next call.
+    return [move] if move else actions, reasons | move_reasons
+
+
+def _supervise(now: float, state: RunState, policy: Policy, why_end: str) -> tuple[list[Action], dict[int, str]]:
+    """Returns the actions that start, recover and stop the replicas, and their status messages."""
+    reasons: dict[int, str] = {}
     if why_end and not state.stop and state.running and not (state.collective and state.first_done is not None):
         end, within = _failure_verdict(now, state, policy), max(policy.save_within, LAST_SAVE_TIMEOUT)
         return [SaveAndStop(end.code, why_end, within)], {r.id: r.why or why_end for r in state.replicas}
@@ -170,9 +181,7 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
     launch_slots = policy.launches_at_once - sum(r.state is State.LAUNCHING for r in state.replicas)
     ending = why_end or state.first_done is not None
     for replica in state.replicas:
-        if replica.state is State.TRAINING and not (
-            ending or replica.unreachable or replica.jit.writing or _straggler(replica, state, policy)
-        ):
+        if replica.state is State.TRAINING and not (ending or replica.unreachable or replica.jit.writing):
             continue
         action, reasons[replica.id] = _choose(now, replica, state, policy, why_end)
         if replica.jit.writing:
@@ -272,8 +281,6 @@ def _choose(now: float, r: Replica, state: RunState, policy: Policy, why_end: st
     if why:
         grace = policy.stop_grace if r.state in RANKS_RUN else policy.kill_grace
         return EndStep(r.id, State.STOPPED, why, grace, reason), why
-    if slow := _straggler(r, state, policy):
-        return _replace_straggler(r, slow, state, policy)
     if r.state is State.PARKED:
         return _parked(now, r, state, policy)
     return _next(now, r, state, policy)
@@ -303,23 +310,6 @@ def _reconnect_deadline(r: Replica, state: RunState, policy: Policy) -> float:
         return min(r.unreachable.values()) + min(policy.reconnect_timeout, jit.MAX_RECONNECT_WAIT)
     last_copy = policy.reconnect_timeout and not _has_donor(state)
     return min(r.unreachable.values()) + max(policy.reconnect_timeout, policy.outage_timeout if last_copy else 0.0)
-
-
-def _straggler(r: Replica, state: RunState, policy: Policy) -> str:
-    """Returns the replica's straggler if a spare should replace it now, or ''. All replicas must be training, because
-    this one will have to heal from a peer."""
-    if not (policy.replace_slow and state.good_spare and state.collective):
-        return ""
-    healthy = all(x.state is State.TRAINING and not x.unreachable for x in state.replicas)
-    trained = healthy and len(state.replicas) > 1 and not _writes(r, state)
-    slow = (host for host, straggler in state.slow.items() if straggler.until is None and host in r.hosts)
-    return next(slow, "") if trained or r.state is State.PENDING else ""
-
-
-def _replace_straggler(r: Replica, slow: str, state: RunState, policy: Policy) -> Choice:
-    if r.state is State.PENDING:
-        return TakeSpare(r.id, slow, state.good_spare), f"spare node {state.good_spare} replaces {slow}"
-    return EndStep(r.id, State.PENDING, state.slow[slow].what, policy.kill_grace), state.slow[slow].what
 
 
 def _is_awaited(now: float, r: Replica, state: RunState, policy: Policy) -> bool:

@@ -54,6 +54,13 @@ class Kind(StrEnum):
     HOST_FIT = "host_fit"  # a node passes its health check again
     HOST_SLOW = "host_slow"  # a node is a straggler
     HOST_STEADY = "host_steady"  # a straggler has caught up
+    HOST_DRAINED = "host_drained"
+    HOST_RESUMED = "host_resumed"  # Slurm no longer drains a node
+    MOVE_REQUESTED = "move_requested"
+    MOVE_PROBED = "move_probed"
+    MOVE_STARTED = "move_started"
+    MOVE_PAUSED = "move_paused"
+    MOVE_ENDED = "move_ended"
 
     HEAD_STARTED = "head_started"
     RUN_STARTED = "run_started"

@@ -219,6 +219,7 @@ class Policy:
         keeper_timeout: How long a rank waits for its keeper, and for the other ranks to restore their state.
         on_event_timeout: How long one call of the `on_event` command may take.
         jit_timeout: How long a just-in-time checkpoint may stall before its ranks are stopped.
+        drain_interval: The time between two checks for nodes that Slurm drains. 0 ignores drains.
     """
 
     min_replicas: int = 1
@@ -260,6 +261,7 @@ class Policy:
     keeper_timeout: float = 1800.0
     on_event_timeout: float = 30.0
     jit_timeout: float = 60.0
+    drain_interval: float = 60.0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int
@@ -309,6 +311,8 @@ class Policy:
             (not self.hang_after >= 0, f"--hang-after is {self.hang_after}", "a time in seconds, or 0 to turn it off"),
             *((not 0 <= seconds < math.inf, f"--{name}-timeout is {seconds}", "a time in seconds, or 0 to turn it off")
               for name, seconds in (("outage", self.outage_timeout), ("reconnect", self.reconnect_timeout))),
+            (not 0 <= self.drain_interval < math.inf, f"drain_interval is {self.drain_interval}",
+             "a time in seconds, or 0 to turn it off"),
             (not self.slow_after >= 0, f"--slow-after is {self.slow_after}", "a time in seconds, or 0 to turn it off"),
             (self.replace_slow and not self.slow_after, "--replace-slow is given, and --slow-after is 0",
              "remove --slow-after 0, which disables straggler detection"),

@@ -13,6 +13,7 @@ from slurm_ft.core import repeated_failures, saves
 from slurm_ft.core.checkpoints import Writes
 from slurm_ft.core.events import fast_replace
 from slurm_ft.core.jit import JitStatus
+from slurm_ft.core.move_state import Moves
 from slurm_ft.core.reasons import Reason
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT
 
@@ -306,6 +307,7 @@ class RunState:
         late_writers: Replicas that were writing a checkpoint when the first replica finished.
         nonfinite: The non-finite gradients of each node that has had one.
         nodes: On Kubernetes, maps each logical node (`pod0`) to the node of its latest pod.
+        moves: Planned moves to spare nodes, and the nodes that Slurm drains.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -336,6 +338,7 @@ class RunState:
     nonfinite: Mapping[str, NonFinite] = field(default_factory=dict)
     longest_startup: float = 0.0
     nodes: Mapping[str, str] = field(default_factory=dict)
+    moves: Moves = field(default_factory=Moves)
 
     @property
     def bad_hosts(self) -> frozenset[str]:

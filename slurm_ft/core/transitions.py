@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import reduce
 
-from slurm_ft.core import jit, known_errors, nonfinite, phases, repeated_failures, saves
+from slurm_ft.core import jit, known_errors, move_transitions, nonfinite, phases, repeated_failures, saves
 from slurm_ft.core.commits import from_record
 from slurm_ft.core.events import Event, Kind, fast_replace, get_int, get_reason, occurred_at
 from slurm_ft.core.reasons import Reason
@@ -216,7 +216,9 @@ def _agent_cleared(r: Replica, e: Event) -> Replica:
 
 def _step_ending(r: Replica, e: Event) -> Replica:
     then, why = State(e.data["then"]), str(e.data.get("why", ""))
-    if r.state in RANKS_RUN and then is State.PENDING:  # a straggler is being replaced
+    if get_reason(e.data) is Reason.MOVE:  # without a failure, the next launch is no restart
+        r = replace(r, failure=None, outage=None, phases={})
+    elif r.state in RANKS_RUN and then is State.PENDING:  # earlier releases replaced a straggler this way
         r = _with_failure(r, Failure(t=e.t, what=why, attempt=r.attempt))
     if r.state is State.LAUNCHING and then is State.PENDING:  # the launch timed out
         r = _with_failure(r, Failure(t=e.t, what=why, launch=True))
@@ -241,7 +243,7 @@ def _host_replaced(r: Replica, e: Event) -> Replica:
         hosts=hosts,
         suspects=missing,
         streak=0,
-        restarts=(*r.restarts, (e.t, SPARE)),
+        restarts=r.restarts if e.data.get("planned") else (*r.restarts, (e.t, SPARE)),
         unreachable={host: t for host, t in r.unreachable.items() if host != e.data["bad"]},
         untested=(*(host for host in r.untested if host != e.data["bad"]), spare),
         trials={**r.trials, spare: e.t} if e.data.get("trial") else r.trials,
@@ -424,7 +426,7 @@ def _host_returned(state: RunState, event: Event) -> RunState:
     if host not in state.lost:
         return state
     lost = {name: entry for name, entry in state.lost.items() if name != host}
-    return replace(state, lost=lost, spares=(*state.spares, host))
+    return move_transitions.withhold_drained(replace(state, lost=lost, spares=(*state.spares, host)))
 
 
 def _host_removed(state: RunState, event: Event) -> RunState:
@@ -499,17 +501,18 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.SAVE_ASKED: _save_response,
     Kind.SAVED: _save_response,
     Kind.SAVE_EXTENDED: _save_response,
-    Kind.SAVE_ENDED: lambda state, _: replace(state, save=None),
+    Kind.SAVE_ENDED: lambda state, event: replace(move_transitions.save_ended(state, event), save=None),
     Kind.CHECKPOINT_STARTED: _checkpoint,
     Kind.CHECKPOINT_ENDED: _checkpoint,
     Kind.JIT_STARTED: _jit,
-    Kind.JIT_ENDED: _jit,
+    Kind.JIT_ENDED: lambda state, event: move_transitions.jit_ended(_jit(state, event), event),
     Kind.HOST_RETURNED: _host_returned,
     Kind.HOST_PLACED: _host_placed,
     Kind.HOST_REMOVED: _host_removed,
     Kind.QUORUM_LOWERED: lambda state, _: replace(state, quorum_lowered=True),
     Kind.HOST_SLOW: _host_slow,
     Kind.HOST_STEADY: lambda state, event: _end_straggler(state, str(event.data.get("host", "")), event.t),
+    **move_transitions.HANDLERS,
 }
 
 
@@ -599,6 +602,8 @@ def _set_phases(state: RunState, updates: Iterable[tuple[int, int, str]]) -> Run
 
 def _after_failure(state: RunState, before: Replica, after: Replica, event: Event) -> RunState:
     """Adds a new failure to the run's history, and records a checkpoint that a failure or a stop interrupted."""
+    if event.kind is Kind.STEP_ENDING and after.reason_code is Reason.MOVE:
+        return state
     failed = after.failure is not before.failure
     stopped = event.kind is Kind.STEP_ENDING and before.state in RANKS_RUN
     if (failed or stopped) and before.writing and before.committed is not None:
@@ -671,6 +676,8 @@ def _propagate_to_run(state: RunState, before: Replica, after: Replica, event: E
     match event.kind:
         case Kind.RANK_DONE if state.stop and state.save and state.save.asked(after.id, after.attempt):
             return replace(state, left=state.left | {after.id})
+        case Kind.STEP_ENDING if after.reason_code is Reason.MOVE:
+            return move_transitions.update_current(state, stopped=True)
         case Kind.HOST_REPLACED:
             return _spare_taken(state, before, event)
         case Kind.PARKED:
@@ -685,6 +692,9 @@ def _propagate_to_run(state: RunState, before: Replica, after: Replica, event: E
 def _spare_taken(state: RunState, before: Replica, event: Event) -> RunState:
     bad, spare = str(event.data["bad"]), event.data["spare"]
     state = replace(state, spares=tuple(host for host in state.spares if host != spare))
+    state = move_transitions.reclaim(state, spare)
+    if event.data.get("planned"):
+        return _end_straggler(move_transitions.spare_taken(state, event), bad, event.t)
     if bad == spare or before.state is State.PARKED:  # in `lost` since parking, unless it has returned
         return state
     state = _end_straggler(state, bad, event.t)

@@ -188,9 +188,8 @@ class Replicator:
             with contextlib.suppress(ValueError, OSError):
                 snapshots[name] = self._snapshots(name, SnapshotFile(entry.descriptors[0]))
         started = time.monotonic()
-        new = {
-            name: item for name, item in latest_common_snapshots(snapshots).items() if self._copied.get(name) != item
-        }
+        latest = latest_common_snapshots(snapshots)
+        new = {name: item for name, item in latest.items() if self._copied.get(name) != item}
         for name, snapshot in new.items():
             self._copy(name, entries[name], snapshot)
         # The replica's other nodes hold two snapshots, so a copy that is two behind is useless. Have the ranks leave
@@ -199,6 +198,10 @@ class Replicator:
             SnapshotFile(entries[name].descriptors[0]).set_copy_seconds(
                 2 * (time.monotonic() - started + POLL_INTERVAL)
             )
+        for name, snapshot in latest.items():
+            source = SnapshotFile(entries[name].descriptors[0])
+            if source.copy_wanted and source.commit_word == snapshot.number:
+                source.report_copy(self._copied.get(name) == snapshot)
 
     def _snapshots(self, name: str, source: SnapshotFile) -> list[SnapshotInfo]:
         """Returns the complete snapshots in `source`, cached until its commit word changes."""
@@ -255,7 +258,7 @@ class Replicator:
             memory, number = str(reply["memory"]), int(reply["number"])
             last = self._remote_copies.pop(name, None)
             digests = last.digests if last is not None and (last.memory, last.number) == (memory, number) else {}
-            duty_cycle = 1.0 if name in self._unthrottled else DUTY_CYCLE
+            duty_cycle = 1.0 if name in self._unthrottled or source.copy_wanted else DUTY_CYCLE
             send_snapshot(connection, source, snapshot, number + 1, digests, duty_cycle, self._store.stopped)
             self._remote_copies[name] = RemoteCopy(memory, number + 1, digests)
         if self._registered_holders.get(name) != host:

@@ -4,6 +4,7 @@ offset  content
 0       header: the kind of buffer and the offsets of its sections; written once
 64      commit word: the number of the valid state, updated by one aligned 8-byte store
 72      duration in seconds of the last copy to a neighbor; written by the keeper
+80      copy status: a rank sets COPY_WANTED for its newest snapshot, and the keeper answers
 4096    ring of records, each with a state's number, checksum and non-tensor values
         tensor layout, as JSON
         tensor data; a snapshot buffer has one slot per snapshot
@@ -22,7 +23,8 @@ FORMAT = 2
 TENSORS, COPIES, MORE, ON_DEVICE = 1, 2, 3, 4
 """Kinds of buffer: live tensors, snapshots, live tensors that were added later, and the layout of GPU memory."""
 HEADER = struct.Struct("<8sII6Q")
-COMMIT_AT, COPY_SECONDS_AT = 64, 72
+COMMIT_AT, COPY_SECONDS_AT, COPY_STATUS_AT = 64, 72, 80
+COPY_WANTED, COPY_DONE, COPY_FAILED = 1, 2, 3
 WORD, COPY_SECONDS = struct.Struct("<Q"), struct.Struct("<d")
 RECORD = struct.Struct("<QQII")
 """A record's header: state number, payload size, payload checksum, padding."""
@@ -116,6 +118,14 @@ class SnapshotFile:
                     continue
                 snapshots.append(SnapshotInfo(number, step, checksum))
         return snapshots
+
+    @property
+    def copy_wanted(self) -> bool:
+        """Whether the rank is waiting until its newest snapshot is on another node."""
+        return os.pread(self.descriptor, WORD.size, COPY_STATUS_AT) == WORD.pack(COPY_WANTED)
+
+    def report_copy(self, done: bool) -> None:
+        os.pwrite(self.descriptor, WORD.pack(COPY_DONE if done else COPY_FAILED), COPY_STATUS_AT)
 
     def set_copy_seconds(self, seconds: float) -> None:
         """Records how long a copy to a neighbor takes, so that the rank can space out its snapshots."""

@@ -19,6 +19,7 @@ from slurm_ft.errors import (
     EXIT_LAUNCH,
 )
 from slurm_ft.faults.kinds import FAULTS, Target
+from slurm_ft.observe import moves
 from slurm_ft.observe.text import clean, exit_meaning, format_bytes, hostlist, pad, plural, short
 
 REPEAT_INTERVAL = 10.0
@@ -333,4 +334,5 @@ _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.WEIGHTS: lambda data: str(data.get("what", "")),
     Kind.NOTE: lambda data: str(data.get("text", "")),
     Kind.RUN_ENDED: _run_ended,
+    **moves.FORMATTERS,
 }

@@ -16,6 +16,7 @@ from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
 from slurm_ft.core.jit import JitIndex
 from slurm_ft.core.loss_curve import LossCurve
 from slurm_ft.core.progress import RunProgress
+from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.core.transitions import observe
 from slurm_ft.event_log import Follower, fold_cached
@@ -94,6 +95,8 @@ class Ledger:
         self.last_save: Event | None = None
         """The end of the latest session's last checkpoint request."""
         self.transfers = Transfers()
+        self.moves: list[Event] = []
+        """The end of each completed move."""
         self.take(events)
 
     def catch_up(self, log: Follower) -> None:
@@ -131,6 +134,8 @@ class Ledger:
             self.last_save = event
         elif event.kind is Kind.TRANSFER:
             self.transfers.add(event)
+        elif event.kind is Kind.MOVE_ENDED and event.data.get("spares") and not event.data.get("error"):
+            self.moves.append(event)
         if self.sessions:
             self._record(before, event)
 
@@ -229,6 +234,8 @@ class Ledger:
             if attempt is not None and attempt.end is None:
                 attempt.end = occurred_at(event)
                 attempt.succeeded = new.state is State.FINISHED
+                if event.kind is Kind.STEP_ENDING and new.reason_code is Reason.MOVE and attempt.newest is not None:
+                    attempt.end = attempt.newest if attempt.votes or attempt.samples else attempt.end  # no lost work
 
 
 def read(paths: RunPaths) -> tuple[Ledger, Follower]:

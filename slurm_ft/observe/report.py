@@ -16,7 +16,7 @@ from slurm_ft.core.events import Event
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, NonFinite, State
-from slurm_ft.observe import jit, ledger, results, runs, text, transfers
+from slurm_ft.observe import jit, ledger, moves, results, runs, text, transfers
 from slurm_ft.observe.advice import advise
 from slurm_ft.observe.explain import failure_json, failure_lines, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
@@ -74,6 +74,7 @@ class Report:
         nonfinite: The nodes that had non-finite gradients in the latest job.
         skipped: The batches that failures kept from being trained, or None without torchft.
         jit_checkpoints: The `jit_ended` event of each just-in-time checkpoint.
+        moves: The `move_ended` event of each completed move to a spare node. Planned moves are not incidents.
     """
 
     snapshot: Snapshot
@@ -95,6 +96,7 @@ class Report:
     nonfinite: tuple[NonFinite, ...] = ()
     skipped: Skipped | None = None
     jit_checkpoints: tuple[Event, ...] = ()
+    moves: tuple[Event, ...] = ()
 
     @property
     def unhealthy(self) -> Mapping[str, str]:
@@ -147,6 +149,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
         resumes=tuple(
             (session.job_id, tuple(session.resume_notes)) for session in ledger.sessions if session.resume_notes
         ),
+        moves=tuple(ledger.moves),
         transfers=tuple(ledger.transfers.all),
         jit_checkpoints=tuple(ledger.jit.all),
         slow_before=tuple(host.description for host in ledger.state.slow.values() if host.until is not None),
@@ -194,6 +197,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     for incident in report.incidents:
         synchronized = len(snapshot.replicas) > 1 and report.goodput.basis == "commits"
         output += incident_lines(incident, synchronized and incident.replica >= 0)
+    output += moves.lines(report.moves)
     output += transfers.lines(report.transfers)
     output += jit.lines(report.jit_checkpoints)
     output += [_goodput_line(report), *_time_lines(report.goodput, report.sessions)]
@@ -287,6 +291,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
             for row in map(row_json, snapshot.replicas)
         ],
         "incidents": [incident_json(incident) for incident in report.incidents],
+        "moves": [moves.to_json(move) for move in report.moves],
         "transfers": [transfers.to_json(transfer) for transfer in report.transfers],
         **({"jit_checkpoints": list(map(jit.to_json, report.jit_checkpoints))} if report.jit_checkpoints else {}),
         "goodput": {

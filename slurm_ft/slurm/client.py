@@ -179,6 +179,17 @@ class SlurmClient:
         result = self._commands.execute("scontrol", "--details", "--oneliner", "show", "job", _validate_id(job_id))
         return {} if isinstance(result, Unreachable) or result.code else rows.gpus_by_host(result.out)
 
+    def drained(self, hosts: Collection[str]) -> dict[str, str] | Unreachable:
+        """Returns those of the nodes that have the flag DRAIN or FAIL, each with the administrator's reason."""
+        nodes = f"--nodes={compress(sorted(hosts))}"
+        result = self._commands.execute("sinfo", "--noheader", "--all", "--Node", nodes, "--format=%N|%T|%E")
+        if isinstance(result, Unreachable):
+            return result
+        listed = re.findall(r"^([^|\s]+)\|([^|\n]+)\|(.*)$", result.out, re.MULTILINE)
+        if result.code or not listed:
+            return Unreachable(result.error_line)
+        return {host: why.strip() for host, state, why in listed if state.lower().startswith(("drain", "fail"))}
+
     def cancel(self, job_id: int | str) -> Done | Unknown | Unreachable:
         """Cancels a job. Returns Done if it is already ending."""
         name = _validate_id(job_id)

@@ -25,7 +25,7 @@ from torch.distributed.tensor import DTensor
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.train import fencing, lighthouse, survivors, utilization
+from slurm_ft.train import fencing, lighthouse, pause, survivors, utilization
 from slurm_ft.train.address import own_address, state_address, url_host
 from slurm_ft.train.catch_up.directory import Directory
 from slurm_ft.train.catch_up.interval import Interval
@@ -192,6 +192,7 @@ class Manager(ManagerBase):
             self._watchdog = Watchdog(self, watched)
         torchft_patches.log_first_error_only(self)
         if directory is not None:
+            pause.announce(pause.PEERS)
             self.catching_up = self.joining
             self._provider = Provider(self, directory)
             self._joiner = Joiner(self, directory) if self.joining else None
@@ -309,6 +310,8 @@ class Manager(ManagerBase):
     def local_step(self) -> Iterator[None]:
         """Encloses the optimizer hook of DiLoCo or LocalSGD, which ends a training step and may synchronize."""
         self.allow_state_dict_read()
+        if self.interval is not None and self.interval.sync.local_step == 0:
+            self._pause_for_move()
         if self._provider is not None:
             self._provider.count_step()
         if self._joiner and self.interval and self.joining:
@@ -318,6 +321,18 @@ class Manager(ManagerBase):
         if self._directory is not None:
             self._directory.transport.has_local_state = False  # a later heal needs a newer one
         self.offer_state()
+
+    def _pause_for_move(self) -> None:
+        """Pauses between a committed sync step and the next quorum, if this replica is to move.
+
+        The vote itself would be too early: the script may still have a checkpoint or the final model to write. It is
+        enough that rank 0 pauses, because a replica joins a quorum only with all its ranks.
+        """
+        if pause.requested(pause.CHECKPOINT) and (saver := local_saver()):
+            saver.answer_if_written()
+        if (move := pause.requested(pause.PEERS)) and self._directory and self.committed and self._view.rank == 0:
+            with self._timer.waiting():
+                pause.hold(move, self.current_step() - 1)
 
     def _join(self) -> None:
         """Contacts the Lighthouse, or first starts a warm-up step in which all-reduces do nothing."""
@@ -376,6 +391,8 @@ class Manager(ManagerBase):
     def start_quorum(self, allow_heal: bool = True, *args: Any, **kwargs: Any) -> None:
         """Requests the quorum for the next sync step. Takes the arguments of `torchft.Manager.start_quorum`."""
         self._aborted_groups.clear()
+        if self.interval is None:
+            self._pause_for_move()
         if self._guard is not None:
             self._guard.check()
         self._may_heal, self.warming_up, self._weight = allow_heal, False, None

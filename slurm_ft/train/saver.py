@@ -22,7 +22,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.core import interval
-from slurm_ft.train import progress, survivors
+from slurm_ft.train import pause, progress, survivors
 from slurm_ft.train.pending_checkpoint import PendingCheckpoint, absolute, describe
 
 STEPS_AHEAD = 2
@@ -39,7 +39,7 @@ class Saver:
     """The checkpoints of this process. Each request is answered at most once. `ranks` is the size of the replica."""
 
     def __init__(self, rank: int, ranks: int, store: Callable[[], Any] | None = None) -> None:
-        self._rank, self._ranks, self._connect_store = rank, ranks, store or _store
+        self._rank, self._ranks, self._connect_store = rank, ranks, store or replica_store
         self._requested = self._periodic = ""  # the ids of the newest requests, set by the listening thread
         self._done: set[str] = set()
         self._current: PendingCheckpoint | None = None  # the request that the script is answering
@@ -62,6 +62,7 @@ class Saver:
         if channel is not None and (not self._registered or every or keep):
             self._registered, self.every_steps = True, interval_steps(every)
             progress.COMMANDS["save"] = self.receive_request
+            pause.announce(pause.CHECKPOINT)
             channel.send("can_save", every=every, keep=keep)
 
     def receive_request(self, command: Mapping[str, Any]) -> None:
@@ -73,8 +74,7 @@ class Saver:
     def due(self, step: int | None = None) -> bool:
         """Returns whether this rank is to save now. Call it once per step, with the step if all ranks know it."""
         self._polls += 1
-        if self._current is not None and self._current.writes:  # optimizer.save() without saved()
-            self.answer(self._current.step, "", True, "")
+        self.answer_if_written()
         if self._current is not None:
             return True
         if survivors.catching_up():  # its untrained weights must not become the newest checkpoint
@@ -101,6 +101,11 @@ class Saver:
         self._current = pending
         pending.announce()
         return True
+
+    def answer_if_written(self) -> None:
+        """Ends the request being answered if the script has called `optimizer.save` without `saved`."""
+        if self._current is not None and self._current.writes:
+            self.answer(self._current.step, "", True, "")
 
     def _by_step(self, step: int) -> str:
         """Returns a request id if a multiple of the step interval has been reached since the last call."""
@@ -217,6 +222,8 @@ class Saver:
         if not error and not pending.writes and self._diverged():
             error, pending.overwritten = NOT_FINITE, True
         pending.finish(path, wrote, error)
+        if not error:
+            pause.hold(pending.id, pending.step)
 
     def at_step(self, step: int) -> None:
         """Runs the `on_save` callback if a checkpoint is due. Called by `report(step)`."""
@@ -253,7 +260,7 @@ def keep_saves() -> int | None:
     return None if keep is None or keep < 0 else int(keep) or sys.maxsize
 
 
-def _store() -> Any:
+def replica_store() -> Any:
     """Returns a client of the replica's store, or None if the program does not use torch."""
     torch = sys.modules.get("torch.distributed")
     if torch is None or not os.environ.get("MASTER_PORT"):

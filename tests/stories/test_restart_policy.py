@@ -231,6 +231,8 @@ def test_a_replica_that_has_just_finished_is_not_expected_to_save():
 def test_a_slow_node_is_not_replaced_by_one_that_an_earlier_job_found_bad(spares, expected):
     world = training(2, spares=spares, policy=Policy(replace_slow=True), bad_hosts=("spare0",))
     world.take(Kind.HOST_SLOW, host="node0", what="node0 is slow")
+    world.take(Kind.MOVE_PROBED, 0, attempt=1, methods=[])
+    world.wait(10)
     if expected != "node0":
         recover(world)
     assert not world.asked

@@ -18,14 +18,18 @@ import torch
 
 from slurm_ft.keeper.memory_format import (
     COMMIT_AT,
+    COPY_DONE,
     COPY_SECONDS,
     COPY_SECONDS_AT,
+    COPY_STATUS_AT,
+    COPY_WANTED,
     FORMAT,
     HEADER,
     MAGIC,
     ON_DEVICE,
     PAGE,
     RECORD,
+    WORD,
     Parts,
 )
 from slurm_ft.train.kept.layout import Entry, MemoryLayout
@@ -115,6 +119,16 @@ class KeptMemory:
     def replication_seconds(self) -> float:
         """Seconds that the last copy to a neighbor node took, or 0 if there was none."""
         return float(COPY_SECONDS.unpack_from(self._map, COPY_SECONDS_AT)[0])
+
+    def request_copy(self) -> None:
+        """Asks the keeper to copy the newest snapshot to a neighbor at full speed. `copied` has the result."""
+        WORD.pack_into(self._map, COPY_STATUS_AT, COPY_WANTED)
+
+    @property
+    def copied(self) -> bool | None:
+        """Whether the requested copy has succeeded, or None while it is in progress."""
+        status = WORD.unpack_from(self._map, COPY_STATUS_AT)[0]
+        return None if status == COPY_WANTED else bool(status == COPY_DONE)
 
     def fits(self, size: int) -> bool:
         """Returns whether a record of `size` bytes fits."""

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft.errors import RunFailed, UsageError
-from slurm_ft.train import lighthouse, survivors
+from slurm_ft.train import lighthouse, pause, survivors
 from slurm_ft.train.finite import all_finite
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.pending_checkpoint import describe
@@ -186,6 +186,7 @@ class Storage:
             self._writer = threading.Thread(target=_complete, args=(writes, finish), name="checkpoint-writer")
             self._writer.start()
         report_phase("train")
+        pause.hold(request, trainer.step)
 
     @property
     def _enabled(self) -> bool:

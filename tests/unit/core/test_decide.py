@@ -53,6 +53,8 @@ DATA: dict[Kind, dict[str, Any]] = {
     K.HOST_REPLACED: {"bad": "a", "spare": "s"},
     K.COMMIT: {"attempt": 3, "committed": True},
     K.PHASE: {"attempt": 3, "rank": 0, "phase": "checkpoint"},
+    K.MOVE_PROBED: {"attempt": 3, "methods": ["peers"]},
+    K.MOVE_STARTED: {"id": "m", "attempt": 3, "hosts": {"a": "Slurm drains a"}, "method": "peers"},
     K.RUN_ENDED: {"code": 0},
     K.STOP_REQUESTED: {"why": "stop", "code": 143},
     K.RUN_STARTED: {"replicas": [["a"]], "ranks_per_host": 1},

@@ -14,8 +14,10 @@ from typing import Any
 import pytest
 
 from slurm_ft.agent.aggregator import ReportAggregator
-from slurm_ft.core.decide import EndStep, LaunchStep, TakeSpare, decide
+from slurm_ft.core.decide import decide
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.move_decisions import StartMove
+from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.stragglers import NETWORK, WORK, Links, SampleWindow, Slowdown, StragglerDetector, Utilization
@@ -179,26 +181,13 @@ def history() -> History:
     return log.at(90, Kind.HOST_SLOW, 1, **SLOW)
 
 
-def test_replace_slow_swaps_in_a_spare() -> None:
-    state, policy = fold(history().sorted()), Policy(replace_slow=True)
-    now = T0 + 100
+def test_replace_slow_moves_a_straggler_while_its_peers_train() -> None:
+    log = history().at(91, Kind.MOVE_PROBED, 1, attempt=1, methods=["peers"])
+    state, policy, now = fold(log.sorted()), Policy(replace_slow=True), T0 + 100
     assert decide(now, state, Policy())[0] == []
     assert decide(now, replace(state, spares=()), policy)[0] == []
-    (end,), _ = decide(now, state, policy)
-    assert end == EndStep(1, State.PENDING, SLOW["what"], policy.kill_grace)
-    state = observe(state, Event(now, Kind.STEP_ENDING, 1, {"step": 1, "then": "PENDING", "why": end.why}))
-    state = observe(state, Event(now, Kind.STEP_EXITED, 1, {"step": 1, "code": 0}))
-    (take,), _ = decide(now, state, policy)
-    assert take == TakeSpare(1, "node2", "node9")
-    state = observe(state, Event(now, Kind.HOST_REPLACED, 1, {"bad": "node2", "spare": "node9"}))
-    assert decide(now, state, policy)[0] == [LaunchStep(1)]
-    assert state.lost["node2"].why == SLOW["what"] and not state.lost["node2"].away
-
-
-def test_straggler_is_not_replaced_while_a_peer_restarts() -> None:
-    state = fold(history().killed(91, 0).sorted())
-    actions, _ = decide(T0 + 100, state, Policy(replace_slow=True))
-    assert [action.replica for action in actions if not isinstance(action, TakeSpare)] == [0]  # type: ignore[union-attr]
+    assert decide(now, state, policy)[0] == [StartMove(1, {"node2": SLOW["what"]}, Method.PEERS)]
+    assert not any(isinstance(item, StartMove) for item in decide(now, fold(log.killed(92, 0).sorted()), policy)[0])
 
 
 def test_status_and_report_show_stragglers() -> None:

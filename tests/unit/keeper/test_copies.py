@@ -19,8 +19,12 @@ from slurm_ft.keeper.copies import Replicator, latest_common_snapshots
 from slurm_ft.keeper.memory_format import (  # fmt: skip
     COMMIT_AT,
     COPIES,
+    COPY_DONE,
+    COPY_FAILED,
     COPY_SECONDS,
     COPY_SECONDS_AT,
+    COPY_STATUS_AT,
+    COPY_WANTED,
     FORMAT,
     HEADER,
     MAGIC,
@@ -115,6 +119,27 @@ def test_spare_fetches_the_last_snapshot_of_a_failed_node(hosts: dict[str, Host]
     spare.write_snapshot(32, 4)
     assert spare.copies.fetch_if_newer(NAME, os.getpid(), both=True) == ""
     assert spare.contents() == {32: 4, 24: 3}
+
+
+def test_a_waiting_rank_learns_whether_its_newest_snapshot_was_copied(hosts: dict[str, Host]) -> None:
+    host, other = hosts.pop("h0"), "0-1.snapshot"
+
+    def status() -> int:
+        os.pwrite(host.file().descriptor, WORD.pack(COPY_WANTED), COPY_STATUS_AT)
+        host.copies.send_new()
+        return WORD.unpack(os.pread(host.file().descriptor, WORD.size, COPY_STATUS_AT))[0]
+
+    for step, name in ((8, NAME), (8, other), (9, NAME)):
+        host.write_snapshot(step, 1, name)
+    assert status() == COPY_WANTED  # the node's other rank is not there yet
+    host.write_snapshot(9, 1, other)
+    assert status() == COPY_DONE and 9 in hosts["h2"].contents(f"copy.{NAME}")
+    for neighbor in hosts.values():
+        neighbor.die()
+    for name in (NAME, other):
+        host.write_snapshot(10, 1, name)
+    assert status() == COPY_FAILED
+    host.die()
 
 
 def test_remote_copy_is_fetched_only_if_newer(hosts: dict[str, Host]) -> None:

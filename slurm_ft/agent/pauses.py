@@ -1,0 +1,45 @@
+"""Makes a node's ranks pause for a planned move, and reports on that in the heartbeats. See train/pause.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from slurm_ft.core.move_state import Method
+from slurm_ft.protocol import Heartbeat, Packet, RankCommand
+
+
+class Pauses:
+    """The pauses of one attempt. `ranks` are the node's ranks, and `broadcast` sends a command to all of them."""
+
+    def __init__(self, ranks: Collection[int], broadcast: Callable[[RankCommand], None]) -> None:
+        self._ranks, self._broadcast = ranks, broadcast
+        self._methods: set[str] = set()
+        self._id = self._method = ""
+        self._commands = 0
+        self._paused: dict[int, Packet] = {}
+
+    def request(self, id: str, method: str) -> None:
+        """Asks the ranks to pause. An empty `id` lets them continue."""
+        if id != self._id:
+            self._id, self._method, self._paused = id, method, {}
+            self._commands += 1
+            self._broadcast({"type": "pause", "id": id, "method": method, "number": self._commands})
+
+    def observe(self, rank: int, packet: Packet) -> None:
+        kind = packet.get("type")
+        if kind == "can_pause":
+            self._methods.add(str(packet.get("method")))
+        elif kind == "paused" and packet.get("id") == self._id:
+            self._paused[rank] = packet
+
+    def add_status(self, heartbeat: Heartbeat) -> None:
+        if methods := self._methods | ({Method.JIT} if heartbeat.get("jit") == "armed" else set()):
+            heartbeat["methods"] = sorted(methods)
+        if not self._id:
+            return
+        heartbeat["pause"] = {"id": self._id}
+        errors = [f"rank {rank}: {packet['error']}" for rank, packet in self._paused.items() if packet.get("error")]
+        needed = len(self._ranks) if self._method == Method.SNAPSHOT else 1
+        if errors or len(self._paused) >= needed:
+            step = next(iter(self._paused.values())).get("step")
+            heartbeat["pause"] = {"id": self._id, "step": step, "error": errors[0] if errors else ""}

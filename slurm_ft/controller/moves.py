@@ -1,0 +1,97 @@
+"""Connects planned moves (core/move_state.py) to the agents and to the user's requests.
+
+Each heartbeat says which pause the agent knows of and how far its ranks are. So a lost command or a restart of the
+controller is made up for by the next heartbeat.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from slurm_ft import protocol
+from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.requests import POLL_INTERVAL, consume_flag
+from slurm_ft.controller.retention import Catalog
+from slurm_ft.core.events import Kind
+from slurm_ft.core.move_decisions import unwanted
+from slurm_ft.core.move_state import Method
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import RANKS_RUN, Replica
+from slurm_ft.errors import RunFolderError
+from slurm_ft.files import read_json
+from slurm_ft.io_thread import IOThread
+from slurm_ft.paths import RunPaths
+from slurm_ft.storage import is_transient
+
+
+class MoveCoordinator:
+    def __init__(self, policy: Policy, supervisor: Supervisor, peers: Peers, catalog: Catalog) -> None:
+        self._policy, self._supervisor, self._peers, self._catalog = policy, supervisor, peers, catalog
+        self._paused: dict[int, str] = {}  # the move for which each node has paused last, by index
+
+    def on_heartbeat(self, peer: Peer, message: protocol.Heartbeat) -> None:
+        state, status = self._supervisor.state, message.get("pause")
+        replica, move = state.replicas[peer.replica], state.moves.current
+        if replica.state not in RANKS_RUN or message.get("attempt") != replica.attempt:
+            return
+        if peer.index == 0:
+            self._record_methods(replica, message.get("methods", []))
+        if move is None or (move.replica, move.attempt) != (replica.id, replica.attempt):
+            if status:
+                self._send(peer, replica, "", "")
+        elif status is None or status["id"] != move.id:
+            self._send(peer, replica, move.id, move.method)
+        elif "step" in status and move.paused_at is None and move.method is not Method.CHECKPOINT:
+            self._paused[peer.index], error = move.id, status.get("error", "")
+            everywhere = all(self._paused.get(index) == move.id for index in range(len(replica.hosts)))
+            if error or everywhere or move.method is Method.PEERS:
+                self._supervisor.record(Kind.MOVE_PAUSED, replica.id, id=move.id, step=status["step"], error=error)
+
+    def _send(self, peer: Peer, replica: Replica, id: str, method: str) -> None:
+        command: protocol.Pause = {"type": "pause", "attempt": replica.attempt, "id": id, "method": method}
+        self._peers.send_to_host(replica.id, peer.index, command)
+
+    def _record_methods(self, replica: Replica, methods: list[str]) -> None:
+        state = self._supervisor.state
+        known = state.moves.methods.get(replica.id)
+        changed = known != (replica.attempt, tuple(methods))
+        if changed and (known or not unwanted(state, self._policy).keys().isdisjoint(replica.hosts)):
+            self._supervisor.record(Kind.MOVE_PROBED, replica.id, attempt=replica.attempt, methods=methods)
+
+    def check(self) -> None:
+        """Lets a move proceed once the new ranks can find its checkpoint in `saved.json`."""
+        move = self._supervisor.state.moves.current
+        if move and move.saved_at is not None and move.paused_at is None and self._catalog.is_published:
+            self._supervisor.record(Kind.MOVE_PAUSED, move.replica, id=move.id, step=move.step, error="")
+
+    async def poll_requests(self, paths: RunPaths, files: IOThread, events: EventWriter) -> None:
+        """Records the requests of `slurm-ft replace` until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            for path, request in await files.do(partial(_read_requests, paths)):
+                hosts = request.get("hosts")
+                if isinstance(hosts, list) and hosts:
+                    force = bool(request.get("force"))
+                    self._supervisor.record(Kind.MOVE_REQUESTED, id=path.stem, hosts=[*map(str, hosts)], force=force)
+                    events.flush(FLUSH_TIMEOUT)  # until then, only the file outlasts a crash
+                else:
+                    self._supervisor.note(f"the request {path.name} is invalid: it names no nodes")
+                await files.do(partial(consume_flag, path))
+
+
+def _read_requests(paths: RunPaths) -> list[tuple[Path, dict[str, Any]]]:
+    requests = []
+    with contextlib.suppress(OSError):
+        for path in sorted(paths.control.glob(paths.replace_request("*").name)):
+            try:
+                requests.append((path, read_json(path)))
+            except RunFolderError as error:
+                if not is_transient(error):
+                    requests.append((path, {}))
+    return requests

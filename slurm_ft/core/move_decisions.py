@@ -1,0 +1,292 @@
+"""Decides the next action of a planned move (move_state.py), as a pure function.
+
+One replica moves at a time, off all its unwanted nodes at once. Until its ranks are stopped, a move can be called off
+without loss. Recoveries have the first claim on spare nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from slurm_ft.core.move_state import Method, Move
+from slurm_ft.core.spec import Policy
+from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, FINAL, RANKS_RUN, Replica, RunState, State
+from slurm_ft.core.timeouts import heartbeat_interval
+
+REGISTER_HEARTBEATS = 5
+"""Heartbeats after its first progress within which a program is expected to announce that it can save."""
+COMMIT_HEARTBEATS = 15
+"""Heartbeats for which a paused replica waits until its peers have reported the same commit."""
+PUBLISH_TIMEOUT = 120.0
+"""Seconds for which paused ranks wait until their checkpoint is listed in `saved.json`."""
+
+
+class Obstacle(NamedTuple):
+    """Why a replica cannot move, and what the user can do about it."""
+
+    error: str
+    hint: str = "see `slurm-ft status`"
+
+
+ENDING = Obstacle("the training is ending")
+CANNOT_SAVE = Obstacle(
+    "the program cannot save its state on request",
+    "use slurm_ft.train.on_save (see docs/moving.md), or add --force to restart from the last checkpoint",
+)
+TRY_AGAIN = "training continues on the same nodes; see `slurm-ft logs`, then try again"
+
+
+@dataclass(frozen=True)
+class StartMove:
+    """Ask the replica's ranks to secure their state and pause. `hosts` maps the nodes to vacate to the reasons."""
+
+    replica: int
+    hosts: Mapping[str, str]
+    method: Method
+
+
+@dataclass(frozen=True)
+class StopRanks:
+    """End the job step of the moving replica."""
+
+    replica: int
+    why: str
+
+
+@dataclass(frozen=True)
+class SwapNode:
+    """Replace a node of the moving replica. It is not `planned` if the node has failed during the move."""
+
+    replica: int
+    host: str
+    spare: str
+    planned: bool = True
+
+
+@dataclass(frozen=True)
+class EndMove:
+    """End `move`, or answer a request that needs none or cannot have one. With `retry`, the request stays open.
+    `failed` delays the next automatic move off these nodes."""
+
+    hosts: tuple[str, ...]
+    move: Move | None = None
+    obstacle: Obstacle | None = None
+    retry: bool = False
+    failed: bool = False
+
+    @property
+    def data(self) -> dict[str, Any]:
+        """The data of the MOVE_ENDED event."""
+        data: dict[str, Any] = {"hosts": list(self.hosts)}
+        if move := self.move:
+            data |= {"id": move.id, "method": move.method, "step": move.step, "spares": list(move.spares.values())}
+            data["why"] = "; ".join(move.hosts.values())
+        if self.obstacle:
+            data |= {**self.obstacle._asdict(), "retry": self.retry, "failed": self.failed}
+        return data
+
+
+Action = StartMove | StopRanks | SwapNode | EndMove
+
+
+def unwanted(state: RunState, policy: Policy) -> dict[str, str]:
+    """Maps each node that should run no ranks to the reason, the user's requests first."""
+    hosts = {host: f"{host} is replaced at the user's request" for host in state.moves.requested}
+    for host, why in state.moves.drained.items():
+        hosts.setdefault(host, f"Slurm drains {host}" + (f" ({why})" if why else ""))
+    for host, straggler in state.slow.items():
+        if policy.replace_slow and straggler.until is None:
+            hosts.setdefault(host, straggler.what)
+    return hosts
+
+
+def _free_spares(state: RunState) -> list[str]:
+    """Returns the good spare nodes that no recovery is about to take."""
+    needed = sum(len({*r.suspects, *r.unreachable}) for r in state.replicas if r.state not in FINAL)
+    return [host for host in state.spares if host not in state.unhealthy and host not in state.faulty][needed:]
+
+
+def lack_of_spares(state: RunState, hosts: Collection[str]) -> Obstacle | None:
+    free = len(_free_spares(state))
+    if free >= len(hosts):
+        return None
+    if free:
+        return Obstacle(f"{len(hosts)} spare nodes are needed, and the run has {free}", "name fewer nodes")
+    return Obstacle(
+        "the run has no usable spare node",
+        "`slurm-ft stop` it, and submit it again with the same --run-dir, with --spares or without that node",
+    )
+
+
+def last_resort_spares(state: RunState) -> tuple[str, ...]:
+    """Returns the nodes that a recovery may take if no spare is left.
+
+    A replica that does not start on its new nodes may return to the old ones. And a drain of the whole job, as before
+    maintenance, says nothing against its spare nodes.
+    """
+    moves, hosts = state.moves, list[str]()
+    if (move := moves.current) and (r := state.replicas[move.replica]).failure and r.state not in RANKS_RUN:
+        hosts = [host for host in move.spares if host in state.lost or host in moves.withheld]
+        hosts = [host for host in hosts if move.spares[host] in r.hosts]
+    if moves.withheld and all(host in moves.drained for r in state.replicas for host in r.hosts):
+        hosts = list(moves.withheld)
+    return tuple(host for host in hosts if host not in state.removed and host not in state.unhealthy)
+
+
+def decide(now: float, state: RunState, policy: Policy, stopping: bool) -> tuple[Action | None, dict[int, str]]:
+    """Returns the next action, if any, and status messages for the running replicas that should move."""
+    hosts, move, requested = unwanted(state, policy), state.moves.current, state.moves.requested
+    if not hosts and move is None:
+        return None, {}
+    ending = stopping or (state.collective and state.first_done is not None)
+    if move and (action := _advance(now, move, state, policy, ending)):
+        return action, {}
+    owners = {host: r for r in state.replicas for host in r.hosts}
+    waiting = [host for host in hosts if move is None or host not in move.hosts]
+    if gone := tuple(host for host in waiting if host in requested and host not in owners):
+        return EndMove(gone), {}  # a recovery has replaced them
+    reasons = {}
+    for r in {owners[host].id: owners[host] for host in waiting if host in owners}.values():
+        own = {host: hosts[host] for host in waiting if host in r.hosts}
+        choice = ENDING if ending or r.state in FINAL or _is_exiting(r) else _plan(now, r, own, state)
+        if isinstance(choice, StartMove):
+            return choice, {}
+        if isinstance(choice, Obstacle):
+            if refused := tuple(host for host in own if host in requested):
+                return EndMove(refused, obstacle=choice), {}
+            choice = f"training continues there: {choice.error}"
+        reasons[r.id] = f"{'; '.join(own.values())}; {choice}"
+    if move and not move.stopped:
+        reasons[move.replica] = f"{'; '.join(move.hosts.values())}; waiting for its ranks to pause"
+    return None, {} if ending else {number: why for number, why in reasons.items() if number in state.running}
+
+
+def _plan(now: float, r: Replica, hosts: Mapping[str, str], state: RunState) -> StartMove | Obstacle | str:
+    """Returns a move off these nodes, the reason why there can be none, or what it waits for."""
+    moves = state.moves
+    due = [host for host in hosts if host not in moves.failed or now >= moves.failed[host].retry_at]
+    if not due:
+        return Obstacle(moves.failed[next(iter(hosts))].error)
+    if moves.current:
+        return f"its move waits for that of replica {moves.current.replica}"
+    if r.state not in RANKS_RUN | {State.PARKED} or r.unreachable:
+        return "its move waits until it has recovered"
+    if obstacle := lack_of_spares(state, [host for host in due if host in moves.requested] or due[:1]):
+        return obstacle
+    attempt, supported = moves.methods.get(r.id, (-1, ()))
+    forced = any(moves.requested.get(host) for host in due)
+    if attempt != r.attempt or not (_trains(now, r, state) or (forced and r.state is State.RUNNING)):
+        return "its move waits until it is training"
+    if state.save or state.is_writing(r):
+        return "its move waits for a checkpoint"
+    if Method.PEERS in supported and _peer_is_recovering(r, state):
+        return "its move waits until the other replicas are training"
+    usable = [method for method in Method if method in supported and (method is not Method.PEERS or _donors(r, state))]
+    if not usable or not _trains(now, r, state) or (forced and due[0] in moves.failed):
+        if r.state is State.TRAINING and now - r.since < REGISTER_HEARTBEATS * _heartbeat(state):
+            return "its move waits until it can save"
+        # Ranks with an older slurm-ft cannot pause, but a straggler costs its peers more than one sync step.
+        heals = state.collective and _donors(r, state) and not _peer_is_recovering(r, state)
+        if not forced and not (heals and due[0] not in {*moves.requested, *moves.drained}):
+            return CANNOT_SAVE
+        usable = [Method.RESTART]
+    return StartMove(r.id, {host: hosts[host] for host in due[: len(_free_spares(state))]}, usable[0])
+
+
+def _heartbeat(state: RunState) -> float:
+    return heartbeat_interval(len(state.replicas) * len(state.replicas[0].hosts))
+
+
+def _trains(now: float, r: Replica, state: RunState) -> bool:
+    unreported = r.state is State.RUNNING and not state.collective and now - r.since > ASSUME_PROGRESS_AFTER
+    return r.state is State.TRAINING or unreported
+
+
+def _is_exiting(r: Replica) -> bool:
+    return bool(r.done_ranks) and r.state in RANKS_RUN | {State.FINISHED}
+
+
+def _donors(r: Replica, state: RunState) -> list[Replica]:
+    return [x for x in state.replicas if x.id != r.id and x.state is State.TRAINING and not x.unreachable]
+
+
+def _peer_is_recovering(r: Replica, state: RunState) -> bool:
+    """Such a peer may be fetching its state from this replica."""
+    active = sum(x.id != r.id and x.state not in FINAL | {State.PARKED} for x in state.replicas)
+    return active > len(_donors(r, state))
+
+
+def _advance(now: float, move: Move, state: RunState, policy: Policy, ending: bool) -> Action | None:
+    r, end = state.replicas[move.replica], EndMove(tuple(move.hosts), move)
+    if move.stopped:
+        return _relaunch(now, move, state, ending)
+    if ending or _is_exiting(r):
+        return replace(end, obstacle=ENDING)
+    if r.attempt != move.attempt or r.state not in RANKS_RUN or r.unreachable:
+        return _retry_once(end, state, f"replica {r.id} failed during the move")
+    if move.error:
+        forced = any(map(state.moves.requested.get, move.hosts))
+        return replace(end, obstacle=Obstacle(move.error, TRY_AGAIN), retry=forced, failed=True)
+    if obstacle := lack_of_spares(state, move.hosts):
+        return replace(end, obstacle=obstacle, retry=True)
+    if unwanted(state, policy).keys().isdisjoint(move.hosts):
+        return replace(end, obstacle=Obstacle("it is no longer necessary"))
+    stop = StopRanks(r.id, "; ".join(move.hosts.values()))
+    if move.method is Method.PEERS:
+        return _leave_peers(now, move, state, stop, end)
+    if move.paused_at is not None or move.method in (Method.JIT, Method.RESTART):
+        return stop
+    if move.saved_at is not None and now - move.saved_at > PUBLISH_TIMEOUT:
+        return replace(end, obstacle=Obstacle("saved.json cannot be written", TRY_AGAIN), failed=True)
+    if move.method is Method.SNAPSHOT and now - move.began > policy.save_timeout:
+        return replace(end, obstacle=Obstacle("the ranks took no snapshot in time", TRY_AGAIN), failed=True)
+    if move.method is Method.CHECKPOINT and move.saved_at is None and state.save is None:
+        return replace(end, obstacle=Obstacle("the controller restarted before it requested a checkpoint"), retry=True)
+    return None
+
+
+def _retry_once(end: EndMove, state: RunState, error: str) -> EndMove:
+    """The move itself may be the cause, as with a checkpoint that runs out of memory."""
+    first = state.moves.failed.keys().isdisjoint(end.hosts)
+    return replace(end, obstacle=Obstacle(error, TRY_AGAIN), retry=first, failed=True)
+
+
+def _leave_peers(now: float, move: Move, state: RunState, stop: StopRanks, end: EndMove) -> Action | None:
+    """Stops a paused replica once its peers have its last sync step too."""
+    r = state.replicas[move.replica]
+    donors = _donors(r, state)
+    if not donors or _peer_is_recovering(r, state):
+        return replace(end, obstacle=Obstacle("another replica has failed"), retry=True)
+    if move.paused_at is None or state.is_writing(r):
+        return None
+    committed = [x.committed is not None and x.committed >= (move.step or 0) for x in donors]
+    if all(committed):
+        return stop
+    if now - move.paused_at < COMMIT_HEARTBEATS * _heartbeat(state):
+        return None
+    return stop if any(committed) else _retry_once(end, state, f"no other replica committed sync step {move.step}")
+
+
+def _relaunch(now: float, move: Move, state: RunState, ending: bool) -> Action | None:
+    """Swaps the nodes once the old job step has exited, and ends the move when the replica trains again."""
+    r, end = state.replicas[move.replica], EndMove(tuple(move.hosts), move)
+    remaining = [host for host in move.hosts if host in r.hosts]
+    if r.state is State.PENDING and r.failure is None and not ending:
+        if r.suspects and state.spares:
+            return SwapNode(r.id, r.suspects[0], state.good_spare or state.spares[0], planned=False)
+        free = [host for host in _free_spares(state) if host not in move.hosts]
+        return SwapNode(r.id, remaining[0], free[0]) if remaining and free else None
+    if r.state in (State.FAILED, State.PARKED, State.STOPPED):
+        return replace(end, obstacle=ENDING if r.state is State.STOPPED else Obstacle(r.why))
+    started = r.state is State.RUNNING and move.method is Method.RESTART
+    if not (started or _trains(now, r, state) or r.state is State.DONE):
+        return None
+    if remaining:
+        error = f"a spare node failed or was needed for a recovery, so the ranks restarted on {', '.join(remaining)}"
+        return replace(end, obstacle=Obstacle(error), failed=True)
+    if move.error:
+        error = f"the ranks have moved, but their just-in-time checkpoint failed: {move.error}"
+        return replace(end, obstacle=Obstacle(error, "`slurm-ft logs` shows the step from which they resumed"))
+    return end

@@ -1,0 +1,130 @@
+"""Applies the events of planned moves (move_state.py) to the state of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from slurm_ft.core import saves
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.move_state import FailedMoves, Method, Move
+from slurm_ft.core.state import LostHost, RunState
+
+RETRY_DELAY, MAX_RETRY_DELAY = 600.0, 6 * 3600.0
+"""Seconds until a failed move off a drained or slow node is tried again. The delay doubles with each failure."""
+
+
+def _update(state: RunState, **changes: Any) -> RunState:
+    return replace(state, moves=replace(state.moves, **changes))
+
+
+def update_current(state: RunState, **changes: Any) -> RunState:
+    move = state.moves.current
+    return _update(state, current=replace(move, **changes)) if move else state
+
+
+def _requested(state: RunState, event: Event) -> RunState:
+    hosts = dict.fromkeys(event.data.get("hosts", ()), bool(event.data.get("force")))
+    failed = {host: entry for host, entry in state.moves.failed.items() if host not in hosts}
+    return _update(state, requested={**state.moves.requested, **hosts}, failed=failed)
+
+
+def _probed(state: RunState, event: Event) -> RunState:
+    entry = int(event.data["attempt"]), tuple(event.data["methods"])
+    return _update(state, methods={**state.moves.methods, event.replica: entry})
+
+
+def _started(state: RunState, event: Event) -> RunState:
+    data = event.data
+    if event.replica is None or event.replica not in range(len(state.replicas)):
+        return state
+    move = Move(
+        str(data["id"]), event.replica, int(data["attempt"]), dict(data["hosts"]), Method(data["method"]), event.t
+    )
+    return _update(state, current=move)
+
+
+def _paused(state: RunState, event: Event) -> RunState:
+    return update_current(state, paused_at=event.t, step=event.data.get("step"), error=event.data.get("error", ""))
+
+
+def save_ended(state: RunState, event: Event) -> RunState:
+    """Notes the result of the move's checkpoint. Only that of the moving replica matters."""
+    move, save = state.moves.current, state.save
+    if move is None or save is None or save.id != move.id:
+        return state
+    own = replace(save, replicas=frozenset({move.replica}), attempts={move.replica: move.attempt})
+    outcome = saves.outcome(own, collective=False)
+    if outcome.complete:
+        return update_current(state, saved_at=event.t, step=outcome.step)
+    return update_current(state, error=f"the checkpoint failed: {outcome.why}")
+
+
+def jit_ended(state: RunState, event: Event) -> RunState:
+    move, data = state.moves.current, event.data
+    if move and (move.method, move.replica, move.attempt) == (Method.JIT, event.replica, data.get("attempt")):
+        return update_current(state, step=data.get("step"), error=str(data.get("error") or ""))
+    return state
+
+
+def spare_taken(state: RunState, event: Event) -> RunState:
+    """Sets aside the node that a move has vacated. One that was only drained becomes a spare when Slurm resumes it."""
+    moves, host = state.moves, str(event.data["bad"])
+    if moves.current is None:
+        return state
+    state = update_current(state, spares={**moves.current.spares, host: str(event.data["spare"])})
+    if host in moves.requested or (host in state.slow and state.slow[host].until is None):
+        return replace(state, lost={**state.lost, host: LostHost(event.t, moves.current.hosts[host], away=False)})
+    return withhold_drained(replace(state, spares=(*state.spares, host)))
+
+
+def reclaim(state: RunState, host: str) -> RunState:
+    """Puts a node back into use that was set aside."""
+    state = replace(state, lost={name: entry for name, entry in state.lost.items() if name != host})
+    return _update(state, withheld=tuple(name for name in state.moves.withheld if name != host))
+
+
+def _ended(state: RunState, event: Event) -> RunState:
+    data, moves = event.data, state.moves
+    hosts, error, retry = data.get("hosts", ()), str(data.get("error", "")), data.get("retry")
+    failed, lost = dict(moves.failed), dict(state.lost)
+    for host in hosts:
+        if data.get("failed"):
+            count = failed[host].count if host in failed else 0
+            delay = 0.0 if retry else min(RETRY_DELAY * 2.0 ** min(count, 10), MAX_RETRY_DELAY)
+            failed[host] = FailedMoves(count + 1, error, event.t + delay)
+        elif not error and host in moves.requested and host in lost:  # it may have been lost before it could move
+            lost[host] = LostHost(lost[host].t, lost[host].why, away=False)
+    return _update(
+        replace(state, lost=lost),
+        current=None if data.get("id") else moves.current,
+        requested={host: force for host, force in moves.requested.items() if retry or host not in hosts},
+        failed=failed,
+    )
+
+
+def _drain_changed(state: RunState, event: Event) -> RunState:
+    host = str(event.data.get("host", ""))
+    drained = {name: why for name, why in state.moves.drained.items() if name != host}
+    if event.kind is Kind.HOST_DRAINED:
+        drained[host] = str(event.data.get("why", ""))
+    return withhold_drained(_update(state, drained=drained))
+
+
+def withhold_drained(state: RunState) -> RunState:
+    """Takes drained nodes out of the spares, and puts resumed ones back."""
+    idle = [*state.spares, *(host for host in state.moves.withheld if host not in state.removed)]
+    spares = tuple(host for host in idle if host not in state.moves.drained)
+    return _update(replace(state, spares=spares), withheld=tuple(host for host in idle if host not in spares))
+
+
+HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
+    Kind.MOVE_REQUESTED: _requested,
+    Kind.MOVE_PROBED: _probed,
+    Kind.MOVE_STARTED: _started,
+    Kind.MOVE_PAUSED: _paused,
+    Kind.MOVE_ENDED: _ended,
+    Kind.HOST_DRAINED: _drain_changed,
+    Kind.HOST_RESUMED: _drain_changed,
+}

@@ -117,6 +117,7 @@ class Agent:
         self._gpus: list[str] = []  # bus IDs of the job step's GPUs; device indexes differ between nodes
         self._attempt = 0
         self._rendezvous: tuple[str, int] = "", 0  # MASTER_ADDR and MASTER_PORT of this attempt
+        self._port_reservation = contextlib.ExitStack()
         self._cleared = self._to_clear = 0
         self._injected: set[int] = set()  # ranks of this attempt that received an injected fault
         self._outbox = Outbox(self._client.send)
@@ -200,6 +201,7 @@ class Agent:
         self._socket.close()
         self._aggregator.flush()
         self._outbox.flush()  # the commits since the last heartbeat
+        self._port_reservation.close()
         self._client.send({"type": "leaving", "code": code})
         self._client.close()
         return code
@@ -235,6 +237,11 @@ class Agent:
                 self._last_address = address_towards(retry(self._paths.endpoint.read_text))
         return self._last_address
 
+    def _offer_port(self) -> int:
+        """Reserves the rendezvous port of the next attempt, and releases the previous one."""
+        with self._port_reservation.pop_all():
+            return free_port(self._port_reservation)
+
     def _silence(self) -> float:
         """Returns the seconds since the controller's last message, discounting any heartbeat interval beyond 1 s."""
         return max(0.0, time.monotonic() - self._last_received - (self._heartbeat_interval - 1.0))
@@ -268,7 +275,7 @@ class Agent:
                 "type": "hello",
                 **self._identity,
                 "address": self._address(),
-                "port": free_port(),
+                "port": self._offer_port(),
                 "step_id": os.environ.get("SLURM_STEP_ID", ""),
                 "agent_pid": os.getpid(),
                 "attempt": self._attempt,
@@ -597,7 +604,7 @@ class Agent:
         if not await self._check_health():
             return
         self._cleared = attempt
-        message: Cleared = {"type": "cleared", "attempt": attempt, "index": self._index, "port": free_port()}
+        message: Cleared = {"type": "cleared", "attempt": attempt, "index": self._index, "port": self._offer_port()}
         if summary:
             message["leftovers"] = summary
         self._report(message)

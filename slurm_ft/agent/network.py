@@ -14,14 +14,20 @@ PORTS = range(20_000, 32_000)
 """Ports for rendezvous. They are below the kernel's ephemeral range, so outgoing connections cannot take them."""
 
 
-def free_port(host: str = "") -> int:
-    """Returns a currently free port from PORTS. It is not reserved: if another process takes it first, the attempt
-    fails and the next one gets a new port."""
+def free_port(reservations: contextlib.ExitStack | None = None) -> int:
+    """Returns a port from PORTS that is neither in use nor reserved, and reserves it until `reservations` is closed.
+
+    Rank 0 may bind the port only minutes later, after its imports. The reservation keeps the other agents of this node
+    from choosing it meanwhile. If another program takes it, the attempt fails and the next one gets a new port.
+    """
     start = int.from_bytes(os.urandom(4), "big")
     for offset in range(len(PORTS)):
         port = PORTS[(start + offset * 7) % len(PORTS)]
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind((host, port))
+        with socket.socket() as probe, socket.socket(socket.AF_UNIX) as lock, contextlib.suppress(OSError):
+            lock.bind(f"\0slurm-ft-port-{port}")  # holding the port itself would lock out the rank too
+            probe.bind(("", port))
+            if reservations is not None:
+                reservations.enter_context(lock.dup())
             return port
     raise OSError("no port between 20000 and 32000 is free")
 

@@ -113,6 +113,7 @@ class Run:
         self.agent = Agent()
         self.processes: list[Any] = []
         self._starts = 0
+        self._ports = contextlib.ExitStack()
         self._attempts: Counter[int] = Counter()
 
     def start(
@@ -122,7 +123,7 @@ class Run:
         Returns their processes."""
         self._starts += 1
         self._attempts[replica] += 1
-        port, started = free_port(), []
+        port, started = free_port(self._ports), []
         for rank in range(ranks):
             environment = {
                 "RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(ranks),
@@ -163,6 +164,7 @@ class Run:
                 process.kill()
             process.join()
         self.agent.close()
+        self._ports.close()
         self.lighthouse.shutdown()
 
 

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import contextlib
 import socket
 from pathlib import Path
 
@@ -15,6 +16,17 @@ def test_free_port_skips_ports_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("slurm_ft.agent.network.PORTS", range(port, port + 1))
         with pytest.raises(OSError, match="no port"):
             free_port()
+
+
+def test_reserved_port_can_be_bound_but_is_not_offered_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    with contextlib.ExitStack() as reservations:
+        port = free_port(reservations)
+        monkeypatch.setattr("slurm_ft.agent.network.PORTS", range(port, port + 1))
+        with pytest.raises(OSError, match="no port"):
+            free_port()
+        with socket.socket() as rank:
+            rank.bind(("", port))
+    assert free_port() == port
 
 
 def test_ports_are_below_the_ephemeral_range() -> None:

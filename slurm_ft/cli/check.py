@@ -141,7 +141,8 @@ def _print_software(report: software.SoftwareReport) -> None:
         click.echo(f"{name:<12}{version or 'not installed'}")
     common.warn(*report.warnings)
     if not report.faults and not report.warnings:
-        click.echo("the installed versions work with slurm-ft")
+        without_torch = "this Python works with slurm-ft, but has no torch"
+        click.echo("the installed versions work with slurm-ft" if report.versions["torch"] else without_torch)
 
 
 def _requirements(

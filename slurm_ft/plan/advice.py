@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import NamedTuple
 
+from slurm_ft.affinity import CPUS_PER_RANK
 from slurm_ft.core.memory import COPY_BYTES, STATE_COPIES, Workload
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import UsageError
@@ -118,6 +119,7 @@ class Plan:
             "spares": s.spares,
             "min-replicas": s.min_replicas,
             "gpus-per-node": self.inputs.gpus,
+            "cpus-per-node": CPUS_PER_RANK * self.inputs.gpus,
             "time": elapsed(s.seconds),
         }
         if self.inputs.keeper != "off":
@@ -198,9 +200,11 @@ def _nodes(inputs: PlanInputs) -> tuple[int, str]:
             "increase --hosts, or check --gpu-memory",
         )
     if inputs.nodes is not None:
-        if not needed <= inputs.nodes <= inputs.hosts:
-            limit = f"--hosts is {inputs.hosts}" if inputs.nodes > inputs.hosts else f"the state needs {needed}"
-            raise UsageError(f"a replica cannot have {plural(inputs.nodes, 'node')}: {limit}")
+        if inputs.nodes > inputs.hosts:
+            text = f"a replica cannot have {plural(inputs.nodes, 'node')}: --hosts is {inputs.hosts}"
+            raise UsageError(text, "lower --nodes-per-replica")
+        if inputs.nodes < needed:
+            return inputs.nodes, f"as given; {needed} would leave half of the GPU memory for activations"
         return inputs.nodes, "as given"
     fewest = math.ceil(inputs.hosts / MAX_REPLICAS)
     on_one_node = inputs.workload(1, inputs.sync_steps)

@@ -12,6 +12,7 @@ from slurm_ft.errors import EXIT_USAGE, UsageError
 from slurm_ft.rank_command import expand_titan
 from slurm_ft.train import titan
 from slurm_ft.train.patches.versions import titan_conflict
+from slurm_ft.train.titan.options import UnavailableHere
 
 TIMEOUT = 120.0
 """The check's timeout in seconds. Importing torch from a shared file system can be slow."""
@@ -24,7 +25,12 @@ def check_titan(replica: ReplicaSpec, replicas: int) -> None:
     """
     if replica.command[:1] != ("titan",):
         return
-    needs_check = titan.needs_check(replica.command[1:])
+    try:
+        needs_check = titan.needs_check(replica.command[1:])
+    except UnavailableHere as failure:
+        needs_check = False
+        if not replica.image:
+            _warn_unchecked(failure.message)
     if replica.image:
         return
     if conflict := titan_conflict():  # not an error, because the job may load another torch
@@ -49,5 +55,9 @@ def check_titan(replica: ReplicaSpec, replicas: int) -> None:
     if result.returncode == EXIT_USAGE:
         raise UsageError(message if has_error else f"torchtitan rejects the options:\n{message}", hint)
     if result.returncode:
-        cause = message.rpartition("\n")[2] or f"exit code {result.returncode}"
-        print(f"warning: the titan config is unchecked, because it fails on this node: {cause}", file=sys.stderr)
+        _warn_unchecked(message.rpartition("\n")[2] or f"exit code {result.returncode}", hint)
+
+
+def _warn_unchecked(cause: str, hint: str = "") -> None:
+    advice = f"; {hint}" if hint else ""
+    print(f"warning: the titan config is unchecked, because it fails on this node: {cause}{advice}", file=sys.stderr)

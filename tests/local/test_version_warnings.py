@@ -53,6 +53,11 @@ def test_titan_names_the_torchtitan_that_fits(run):
     assert "torchtitan 0.4.0 needs torch 2.15" in result.stderr and "torchtitan==0.3.*" in result.stderr
 
 
+def test_submit_warns_about_a_path_that_titan_may_not_find(run):
+    result = run.call("submit", "--cluster=local", "--dry-run", "--", "titan", "--tokenizer-path=no-such-model")
+    assert result.returncode == 0 and "'no-such-model' does not exist" in result.stderr
+
+
 @pytest.mark.slow
 def test_check_passes_with_the_installed_versions(run):
     result = run.call("check", "--versions")

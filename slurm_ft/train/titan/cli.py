@@ -81,12 +81,12 @@ def _check_options(options: dict[str, Any]) -> None:
 
 def needs_check(arguments: Sequence[str]) -> bool:
     """Returns whether only `--check`, which imports torch, can judge these arguments. Raises UsageError for the
-    mistakes that need no config."""
+    mistakes that need no config, and UnavailableHere for a path that may exist on the compute nodes only."""
     try:
         options = command.make_context("titan", list(arguments)).params
     except click.UsageError as failure:
         if isinstance(failure, click.BadParameter) and failure.param and isinstance(failure.param.type, click.Path):
-            return False  # the path may exist on the compute nodes only
+            raise UnavailableHere(failure.format_message()) from None
         raise UsageError(f"titan: {failure.format_message()}", HELP_HINT) from None
     _check_options(options)
     if options["constant_batch"] and not options["mode"]:
@@ -120,11 +120,11 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
     report_phase("imported")
     info = RankInfo.from_environ(os.environ)
     config = build(options, rest, info)
-    if options["check"]:
-        return
     if isinstance(config.tokenizer, HuggingFaceTokenizer.Config) and not os.path.isdir(config.hf_assets_path):
         hint = "download the model's tokenizer files, and pass their directory as --tokenizer-path"
-        raise UsageError(f"the config's hf_assets_path {config.hf_assets_path} does not exist", hint)
+        raise UnavailableHere(f"the config's hf_assets_path {config.hf_assets_path} does not exist", hint)
+    if options["check"]:
+        return
     # Several ranks must agree on this, so they check it in Trainer.train, after the rendezvous.
     if info.ranks == 1 and is_finished(info, config.training.steps):
         logger.info("another replica has finished the run; nothing is left to do")

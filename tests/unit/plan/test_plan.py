@@ -111,6 +111,7 @@ def test_the_plan_uses_each_host_and_submit_takes_its_options() -> None:
     result = CliRunner().invoke(cli, [*argv[1:-1], "--dry-run", "--", "python", "-c", "pass"], prog_name="slurm-ft")
     assert result.exit_code == 0, result.output
     assert "--nodes=61" in result.output and "--time=7-00:00:00" in result.output
+    assert "--cpus-per-task=56" in result.output
 
 
 def test_plan_uses_the_given_budgets() -> None:
@@ -231,6 +232,7 @@ def test_memory_of_8b_follows_the_options(options, per_gpu, per_node):
     ("options", "warning"),
     [
         (["--parameters=60B"], "needs 210 GB of memory per GPU"),
+        (["--parameters=70B"], "needs 245 GB of memory per GPU"),
         (["--parameters=8B", "--keeper=snapshot", "--host-memory=480GB"], "needs 512 GB of memory per node"),
     ],
 )

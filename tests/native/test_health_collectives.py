@@ -12,6 +12,14 @@ from tests.native import toolchain
 
 GPUS = [f"0000:c{number}:00.0" for number in range(4)]
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
+# Fake GPUs reduce on the CPU. On a busy machine, 16 MiB take a healthy one as long as the slow one sleeps.
+WITH_SMALL_BUFFERS = """
+from functools import partial
+from slurm_ft.cli import main
+from slurm_ft.health import collectives
+collectives.run_all_reduces = partial(collectives.run_all_reduces, size=4096)
+main()
+"""
 
 
 @pytest.mark.parametrize(
@@ -29,7 +37,8 @@ def test_faulty_gpu_is_named(settings: dict[str, object], fault: str) -> None:
     environ = toolchain.fake_environ(
         "rocm", **{"GPU_PLATFORM": "rocm", "FAKE_GPUS": 4, "FAKE_NCCL_ROOT": 1, **settings}
     )
-    command = [SLURM_FT, "check", "--collectives", "--gpus", "4"]
+    program = [sys.executable, "-c", WITH_SMALL_BUFFERS] if "FAKE_NCCL_SLOW" in settings else [SLURM_FT]
+    command = [*program, "check", "--collectives", "--gpus", "4"]
     completed = subprocess.run(command, env={**os.environ, **environ}, capture_output=True, text=True, timeout=60)
     lines = [line for line in completed.stdout.splitlines() if line]
     assert len(lines) == bool(fault) == completed.returncode, completed.stdout + completed.stderr

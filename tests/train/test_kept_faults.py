@@ -61,7 +61,7 @@ class Keeper:
 @pytest.fixture
 def keeper(monkeypatch: pytest.MonkeyPatch) -> Iterator[Keeper]:
     keeper = Keeper()
-    monkeypatch.setattr(keeping.KeeperClient, "connect", lambda path: keeper)
+    monkeypatch.setattr(keeping.KeeperClient, "connect", lambda path, reply_timeout: keeper)
     yield keeper
     for name in list(keeper.held):
         keeper.drop(name)

@@ -152,10 +152,13 @@ def plain(config, *options):
     torchtitan.train.main()
 
 
-def assert_same_weights(first, second, tolerance=0.0):
+def assert_same_weights(first, second, tolerance=0.0, mean_tolerance=None):
     import torch
 
-    torch.testing.assert_close(torch.load(first), torch.load(second), rtol=0, atol=tolerance)
+    first, second = torch.load(first), torch.load(second)
+    torch.testing.assert_close(first, second, rtol=0, atol=tolerance)
+    for name in first if mean_tolerance else ():
+        assert (error := (first[name] - second[name]).abs().double().mean()) <= mean_tolerance, (name, error)
 
 
 def assert_final_model(folder, weights):

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.observe.goodput import Goodput
 from slurm_ft.observe.incidents import VOTES, Incident
 from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.transfers import Transfer
 
 TARGET_GOODPUT = 95.0
 
 
-def advise(incidents: tuple[Incident, ...], goodput: Goodput, snapshot: Snapshot) -> list[str]:
+def advise(
+    incidents: tuple[Incident, ...], goodput: Goodput, snapshot: Snapshot, transfers: Sequence[Transfer]
+) -> list[str]:
     """Returns suggestions for the report, the most useful first."""
     resume = "the run can be resumed: requeue it, or submit it again with the same --run-dir"
     suggestions = [_same_host(incidents, snapshot), _given_up(incidents), _slow_imports(incidents)]
@@ -20,7 +24,9 @@ def advise(incidents: tuple[Incident, ...], goodput: Goodput, snapshot: Snapshot
     # Injected faults need no advice, a replica that was given up is covered above, and failed votes name their remedy.
     explained = _given_up(incidents) or any(incident.replica == VOTES for incident in incidents)
     if any(not incident.injected for incident in incidents) and not explained:
-        suggestions.append(_low_goodput(goodput, max((len(row.hosts) for row in snapshot.replicas), default=1)))
+        hosts = max((len(row.hosts) for row in snapshot.replicas), default=1)
+        paused = sum(transfer.paused for transfer in transfers) * (len(snapshot.replicas) - 1)
+        suggestions.append(_low_goodput(goodput, hosts, paused))
     return [suggestion for suggestion in suggestions if suggestion]
 
 
@@ -66,8 +72,9 @@ def _slow_imports(incidents: tuple[Incident, ...]) -> str:
     )
 
 
-def _low_goodput(goodput: Goodput, hosts: int) -> str:
-    """Returns a suggestion about the largest loss of goodput. `hosts` is the number of nodes per replica."""
+def _low_goodput(goodput: Goodput, hosts: int, paused: float) -> str:
+    """Returns a suggestion about the largest loss of goodput. `hosts` is the number of nodes per replica, and
+    `paused` the replica-seconds spent waiting for state transfers."""
     percent = goodput.percent
     if percent is None or percent >= TARGET_GOODPUT:
         return ""
@@ -76,6 +83,11 @@ def _low_goodput(goodput: Goodput, hosts: int) -> str:
     if largest == goodput.away:
         smaller = "with a lower --nodes-per-replica, each failure idles fewer nodes"
         return f"replicas were down {share}: {smaller}" if hosts > 1 else ""
+    if largest == goodput.waiting and paused > largest / 2:
+        return (
+            f"healthy replicas waited {share}, mostly for state transfers: select a faster network with "
+            "--state-interface, or synchronize less often"
+        )
     if largest == goodput.waiting:
         return f"healthy replicas waited {share}: see `slurm-ft explain` for the timeouts"
     commits = "commit more often (with DiLoCo, a smaller sync_steps)"

@@ -2,6 +2,8 @@
 
 import time
 
+import pytest
+
 from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.core.events import Kind
 from slurm_ft.observe import report
@@ -21,3 +23,16 @@ def test_report_adds_up_the_ranks_of_each_heal():
     assert (first["bytes"], first["bytes_per_second"], first["transport"], first["ranks"]) == (160e9, 8e9, "tcp", 2)
     assert second["bytes_per_second"] is None
     assert any("(8.0 GB/s) over tcp to 10.1.0.2 from 3 donors" in line for line in report.lines(result))
+
+
+@pytest.mark.parametrize(("paused", "remedy"), [(100.0, "--state-interface"), (1.0, "timeouts")])
+def test_advice_names_a_transfer_that_held_up_the_peers(paused, remedy):
+    history = History(4)
+    for replica in range(4):
+        history.launch(0.1, replica).ranks(0.5, replica).joins(2, replica).progressed(5, replica)
+        for step in range(1, 21):
+            history.commit(5 + step + 100 * (step > 10), replica, step, attempt=1 + (replica == 3 and step > 10))
+    history.killed(15.3, 3).cleared(15.4, 3).ranks(15.6, 3, 2, "in place").progressed(115, 3, 2)
+    history.at(115, Kind.TRANSFER, 3, attempt=2, rank=0, bytes=10**9, seconds=100.0, paused=paused)
+    [advice] = report.compute(Ledger(history.ended(126).sorted())).advice
+    assert remedy in advice

@@ -22,6 +22,7 @@ from slurm_ft.train.connections import open_connections, shut_down
 from slurm_ft.train.progress import channel
 from slurm_ft.train.titan import completion
 from slurm_ft.train.titan.rank_info import RankInfo
+from slurm_ft.train.titan.save_agreement import Agreement
 
 
 def send(kind: str, **fields: Any) -> None:
@@ -517,7 +518,7 @@ def steps_are_counted() -> None:
     from slurm_ft.train.titan.trainer import Trainer
 
     def trainer(step: int, synchronised: int, first: int) -> Any:
-        manager = SimpleNamespace(current_step=lambda: synchronised, num_participants=lambda: 2)
+        manager = SimpleNamespace(current_step=lambda: synchronised, num_participants=lambda: 2, agreement=Agreement())
         known = {"sync": object(), "interval": 6, "step_offset": first, "heal_count": int, "_heals_before_sync": 0}
         return SimpleNamespace(manager=manager, step=step, _boundary=step - step % 6, **known)
 
@@ -556,6 +557,7 @@ def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "
             self.reducing = False
             self.manager = SimpleNamespace(syncs=0, committed=False, heals=0, step=0, num_participants=lambda: 2)
             self.manager.current_step = lambda: self.manager.step
+            self.manager.agreement = Agreement()
             fragment = SimpleNamespace(save_parameters=lambda: self.trained.append("saved"))
             sync = SimpleNamespace(
                 _sync_every=interval, _fragment_sync_delay=delay, _local_step=0, _fragments=[fragment]

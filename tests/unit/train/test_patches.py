@@ -13,7 +13,12 @@ from slurm_ft.train.patches import registry, status_page, torch, torchft, versio
 
 TRAIN = Path(slurm_ft.train.__file__).parent
 PATCH_SOURCE = "\n".join(file.read_text() for file in TRAIN.glob("patches/**/*.py"))
-PRIVATE_IN_PATCHES = set(re.findall(r'[."](_[a-z]\w*)', PATCH_SOURCE))
+PLAIN_CLASS = re.compile(r"^class (\w+):\n(?: .*\n|\n)*", re.MULTILINE)
+"""A class without a base, which inherits no names from another package."""
+PLAIN_CLASSES = {name for file in TRAIN.rglob("*.py") for name in PLAIN_CLASS.findall(file.read_text())}
+PRIVATE_IN_PATCHES = set(
+    re.findall(r'[."](_[a-z]\w*)', PLAIN_CLASS.sub(lambda match: match[0].replace("self.", ""), PATCH_SOURCE))
+)
 
 
 @pytest.fixture(autouse=True)
@@ -87,7 +92,7 @@ def test_torchtitan_0_4_provides_every_name_in_use():
 
 
 def is_private(name):
-    return re.match(r"_[A-Za-z]", name) is not None
+    return re.match(r"_[A-Za-z]", name) is not None and name not in ("_replace", "_asdict")  # NamedTuple's API
 
 
 def root_name(node):
@@ -109,8 +114,13 @@ def violations(source):
     stdlib = {name for name, package in imported.items() if package in sys.stdlib_module_names}
     functions = [node for node in nodes if isinstance(node, ast.FunctionDef)]
     nested = {item.name for function in functions for item in function.body if isinstance(item, ast.FunctionDef)}
+    plain = {name for name in PLAIN_CLASSES if imported.get(name, "slurm_ft") == "slurm_ft"}
+    ours = [node for node in nodes if isinstance(node, ast.ClassDef) and set(map(ast.unparse, node.bases)) <= plain]
+    in_our_classes = {node for owner in ours for node in ast.walk(owner)}
     for node in nodes:
         match node:
+            case ast.Attribute(ast.Call(ast.Name("super"))) if node in in_our_classes:
+                pass
             case ast.Attribute(ctx=ast.Store()) if root_name(node) in upstream:
                 yield node
             case ast.Attribute(attr="wraps"):
@@ -124,7 +134,7 @@ def violations(source):
             case ast.Assign([ast.Attribute(owner)], value) if ast.unparse(owner) != "self":
                 if isinstance(value, ast.Lambda) or ast.unparse(value) in nested:
                     yield node
-            case ast.ClassDef(bases=[_, *_]):
+            case ast.ClassDef() if node not in ours:
                 yield from inherited_private_names(node)
 
 
@@ -159,6 +169,10 @@ def test_only_patches_touch_upstream_internals():
         "import torch\nsetattr(torch, name, load)",
         "optimizer.step = lambda: None",
         "def patch(optimizer):\n def step(): ...\n optimizer.step = step",
+        "class A(Base):\n def f(self): super()._inherited()",
+        "class A(PerStep, Base):\n def f(self): return self._inherited",
+        "class A(PerStep):\n def f(self): return self._manager._pg",
+        "from torch import PerStep\nclass A(PerStep):\n def f(self): return self._inherited",
         "class A(Base):\n def _override(self): ...",
         "class A(Base):\n def f(self): return self._inherited",
         "class A(Base):\n def f(self): self._commit_failures = self._commit_failures + 1",

@@ -170,7 +170,7 @@ class Manager(ManagerBase):
         if seed:
             # torchft defaults to the hostname, which peers may be unable to resolve.
             kwargs.setdefault("hostname", url_host(own_address(os.environ)))
-        given = inspect.signature(super(ManagerBase, self).__init__).bind(*args, **kwargs).arguments
+        given = inspect.signature(super(ManagerBase, self).__init__).bind_partial(*args, **kwargs).arguments
         self._default_transport = given.get("checkpoint_transport") is None
         directory = self._directory = _open_directory(given.get("checkpoint_transport"))
         self._server = DeferredServer()

@@ -96,14 +96,14 @@ def test_configured_signal_warns_the_run_and_kills_no_rank(
 
 @pytest.mark.parametrize(
     ("header", "launch", "options"),
-    [("--signal=B:USR2@170", "trap 'echo heard' USR2\nslurm-ft run", ()), ("", "slurm-ft run", ("--save-within=110",))],
+    [("--signal=B:USR2@160", "trap 'echo heard' USR2\nslurm-ft run", ()), ("", "slurm-ft run", ("--save-within=100",))],
     ids=["a trap", "no signal"],
 )
 def test_head_uses_a_timer_when_slurms_warning_cannot_reach_it(
     submit, tmp_path: Path, header: str, launch: str, options: tuple[str, ...]
 ) -> None:
     """Without `exec`, the shell defers its trap until slurm-ft exits and forwards no signal. The time limit is 3
-    minutes, so the warning is due after a few seconds."""
+    minutes, so the warning is due after 20 s, which leaves the ranks time to start."""
     job = start(submit, tmp_path, f"-N 1 --requeue {header}", launch, "--time", "3", *options)
     job.wait_until(lambda: job.events(Kind.RUN_ENDED), 60)
     assert job.events(Kind.RUN_ENDED)[0].data["code"] == 75 and job.events(Kind.SAVE_ENDED)[0].data["complete"]

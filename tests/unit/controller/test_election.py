@@ -82,10 +82,10 @@ def test_election_yields_exactly_one_head(tmp_path_factory, heads: int, works: l
         if head is not None:
             beat += 1
             newest = lease.newest_epoch(folder)
-            (folder / str(newest)).write_bytes(Claim(newest, f"node{head + 2}", beat=beat).to_bytes())
-        seen = {index: lease.newest(folder) for index in range(heads)}  # all read before any acts
+            with open(folder / str(newest), "r+b") as file:  # truncating would make ext4 flush each write
+                file.write(Claim(newest, f"node{head + 2}", beat=beat).to_bytes())
+        current = lease.newest(folder)  # all read before any acts
         for index, election in enumerate(elections):
-            current = seen[index]
             silence = 0.0 if head is not None else now - starts[index]
             if current is not None and election.should_claim(now, silence, current):
                 epoch = current.epoch + 1

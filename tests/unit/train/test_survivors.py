@@ -228,7 +228,7 @@ def test_unsupported_manager_warns_once_and_works(make, monkeypatch, capsys) -> 
     for _ in range(2):
         assert make(None)._timeout == timedelta(seconds=90)
     assert make.reports == []
-    assert capsys.readouterr().err.count("has no attribute 'configure'") == 1
+    assert capsys.readouterr().err.count("has no attribute 'reconfigure'") == 1
 
 
 def test_install_is_idempotent(make, peer) -> None:

@@ -54,7 +54,7 @@ class Handover:
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._environ = environ
-        self._copied_for = ""
+        self.copied_for = ""
 
     def open(self) -> None:
         """Announces that this state takes snapshots."""
@@ -78,8 +78,8 @@ class Handover:
         except (OSError, InvalidState, UnsupportedValue) as failure:
             error = f"the snapshot failed: {failure}"
         report_phase("train")
-        self._copied_for = request
-        if error or all(other._copied_for == request for other in _open):
+        self.copied_for = request
+        if error or all(other.copied_for == request for other in _open):
             pause.hold(request, step, error)
 
     def _await_copy(self, request: str, store: SnapshotStore | None) -> str:

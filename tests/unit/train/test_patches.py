@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import slurm_ft.train
+from slurm_ft.train.adapters import ADAPTERS
 from slurm_ft.train.patches import registry, status_page, torch, torchft, versions
 
 TRAIN = Path(slurm_ft.train.__file__).parent
@@ -28,7 +29,7 @@ def forget_warnings(monkeypatch):
 
 
 def test_registry_lists_exactly_the_applied_patches():
-    assert set(re.findall(r'applying\("(\w+)"\)', PATCH_SOURCE)) == set(registry.PATCHES)
+    assert set(re.findall(r'applying\("(\w+)"\)', PATCH_SOURCE)) | set(ADAPTERS.values()) == set(registry.PATCHES)
     assert {patch.package for patch in registry.PATCHES.values()} == set(versions.SUPPORTED_VERSIONS)
 
 

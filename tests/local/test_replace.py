@@ -70,11 +70,45 @@ def test_paused_ranks_continue_when_the_move_is_called_off(run):
     assert run.finished() == 0 and len(run.attempts(0)) == 1
 
 
-def move_a_torchft_replica(run, mode, *options):
-    command = (PYTHON, str(Path(__file__).with_name("programs") / "catch_up.py"), mode)
+KEEPS = """
+import time
+from pathlib import Path
+import torch
+from slurm_ft.train import keep
+
+torch.distributed.init_process_group("gloo")
+rank, model = torch.distributed.get_rank(), torch.nn.ParameterList([torch.zeros(1)])
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+kept = keep(model, optimizer, every=100000)
+kept.restore()
+finish = torch.zeros(1)
+while not finish:
+    torch.distributed.all_reduce(finish.fill_(Path("finish").exists()))
+    model[0].grad = torch.tensor([-1.0 - rank])
+    with kept.step(), open(f"updates-{rank}", "a") as log:
+        optimizer.step()
+        print(int(model[0].item()), file=log)
+    time.sleep(0.02)
+torch.distributed.destroy_process_group()
+"""
+
+
+def test_a_kept_state_moves_through_a_snapshot_of_one_step(run):
+    run.program.write_text(KEEPS)
+    run.start("--replicas=1", "--ranks-per-node=2", "--spares=1", "--standby=off", "--keeper=snapshot", "--copies=2")
+    run.wait_until(lambda: any(run.paths.copies.glob("*.json")), 180)
+    assert slurm_ft.Run(run.paths.root).replace("local0") == {"local0": "local1"}
+    assert run.finished() == 0 and run.until(Kind.MOVE_ENDED).data["method"] == "snapshot"
+    for rank in range(2):
+        weights = [*map(int, (run.folder / f"updates-{rank}").read_text().split())]
+        assert weights == [(rank + 1) * step for step in range(1, len(weights) + 1)]
+
+
+def test_a_replica_that_the_quorum_needs_leaves_right_after_a_commit(run):
+    command = (PYTHON, str(Path(__file__).with_name("programs") / "catch_up.py"), "diloco")
     for name in ("compile", "transfer"):
         (run.folder / name).touch()
-    run.start("--replicas=2", "--spares=1", "--standby=off", *options, command=command)
+    run.start("--replicas=2", "--spares=1", "--standby=off", "--min-replicas=2", command=command)
     run.until(Kind.COMMIT, 0), run.until(Kind.COMMIT, 1)
     handle = slurm_ft.Run(run.paths.root)
     assert handle.replace("local0") == {"local0": "local2"}
@@ -88,7 +122,3 @@ def move_a_torchft_replica(run, mode, *options):
     weights = {t["sync_step"]: t["weights"] for t in peer if t["kind"] == "commit"}
     for entry in (old[-1], next(t for t in new if t["kind"] == "commit")):
         assert (entry["kind"], entry["weights"]) == ("commit", weights[entry["sync_step"]])
-
-
-def test_a_replica_that_the_quorum_needs_leaves_right_after_a_commit(run):
-    move_a_torchft_replica(run, "diloco", "--min-replicas=2")

@@ -19,6 +19,7 @@ from slurm_ft.keeper.protocol import KeeperRefused
 from slurm_ft.train import automatic
 from slurm_ft.train.keeper_request import request_keeper
 from slurm_ft.train.kept import collectives, data_position, parallelism, selection
+from slurm_ft.train.kept.handover import Handover
 from slurm_ft.train.kept.jit.catalog import open_catalog
 from slurm_ft.train.kept.jit.store import JitStore
 from slurm_ft.train.kept.layout import digest
@@ -173,6 +174,7 @@ class Kept:
         self._client: KeeperClient | None = None
         self._live: LiveStore | None = None
         self._snapshots: SnapshotStore | None = None
+        self._handover = Handover(environ)
         self._reasons: list[str] = []
         self._watched: ManagerView | None = None
         self.count = 0
@@ -193,6 +195,7 @@ class Kept:
             self._live = LiveStore(self._client, f"{self._key}.{LIVE}", *common)
         if SNAPSHOT in modes:
             self._snapshots = SnapshotStore(self._client, f"{self._key}.{SNAPSHOT}", *common, schedule)
+            self._handover.open()
 
     @property
     def active(self) -> bool:
@@ -352,10 +355,14 @@ class Kept:
         """
         self.count = step
         torn = self._watched is not None and getattr(self._watched.transport, "torn", False)
-        if self.active and not torn and not self.in_flight():
-            self._commit(step, pending, snapshot)
+        consistent = not torn and not self.in_flight()
+        move = self._handover.due(step) if consistent and not pending else ""
+        if self.active and consistent:
+            self._commit(step, pending, snapshot or bool(move))
         if isinstance(self._schedule, AgreedSchedule):
             self._schedule.agree(step)
+        if move:
+            self._handover.complete(move, step, self._snapshots)
 
     def _commit(self, step: int, pending: bool, snapshot: bool) -> None:
         due = self._snapshots is not None and not pending and (self._snapshots.due(step) or snapshot)
@@ -383,6 +390,7 @@ class Kept:
             self._jit = None
         stores = [store for store in (self._live, self._snapshots) if store is not None]
         self._live = self._snapshots = None
+        self._handover.close()
         for store in stores:
             try:
                 store.close()

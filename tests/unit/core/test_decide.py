@@ -131,6 +131,9 @@ def test_transitions_match_the_table(state: State, kind: Kind) -> None:
     if kind in TABLE[state]:
         assert now.state is TABLE[state][kind]
     else:
+        if kind in (K.JIT_STARTED, K.JIT_ENDED):  # a write outlasts the states of its attempt
+            assert now.jit.writing is (kind is K.JIT_STARTED)
+            now = replace(now, jit=before.jit)
         assert replace(now, committed=before.committed, phases=before.phases) == before
 
 

@@ -322,7 +322,7 @@ def overlap(kind: str) -> None:
     from slurm_ft.train import ReplicatedOptimizer
     from slurm_ft.train.replication import sync_step
 
-    sync_step.QUORUM_PATIENCE = 600
+    sync_step.CPU_QUORUM_PATIENCE = 600
     dist.init_process_group("gloo")
     net = torch.nn.Sequential(*(torch.nn.Linear(512, 512, bias=False) for _ in range(3)))
     if kind == "ddp":

@@ -36,8 +36,9 @@ from slurm_ft.train.replication.state import TrainingState
 from slurm_ft.train.shards import State
 
 KEY = "replicated"
-QUORUM_PATIENCE = 0.25
-"""Seconds for which the backward pass waits for the quorum. After that it continues, and buckets start later."""
+QUORUM_PATIENCE, CPU_QUORUM_PATIENCE = 0.25, 0.02
+"""Seconds for which the backward pass waits for the quorum. After that it continues, and buckets start later. An
+accelerator works off its queue meanwhile, but a CPU idles."""
 OVERLAP_PAUSE = 100
 """Steps without overlap after the script has changed gradients that were already being reduced."""
 
@@ -152,9 +153,9 @@ class SyncStep:
         self._request()
         future = self._view.quorum_future
         if needed and not self._waited:
-            self._waited = True
+            self._waited, on_cpu = True, self.state.device.type == "cpu"
             with self.manager.waiting():
-                concurrent.futures.wait([future], QUORUM_PATIENCE)
+                concurrent.futures.wait([future], CPU_QUORUM_PATIENCE if on_cpu else QUORUM_PATIENCE)
         return future.done() and future.exception() is None and self._is_steady()
 
     def _request(self) -> None:

@@ -131,7 +131,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             Whether the step committed. After False, as when a replica was lost, continue with the next batch.
 
         Raises:
-            UsageError: A closure was passed, or the replicas have different learning rates.
+            UsageError: A closure was passed, the backward pass came too late, or the replicas' learning rates differ.
             FloatingPointError: This replica's gradient was not finite 20 times in a row.
         """
         if closure is not None:
@@ -141,6 +141,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
             self.sync.average()
         committed = bool(self.sync.outcome)
         if self.sync.applies:
+            self.sync.check_averaged()
             self.optim.step()
         self.sync.finish()
         return committed
@@ -149,7 +150,7 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
         """Averages the gradients across replicas ahead of `step`. Call it before gradient clipping, for example."""
         self._check_outside_loader("average_gradients")
         if self.sync.outcome is not None:
-            if self.sync.global_batch:  # the loader has averaged them
+            if self.sync.global_batch or self.sync.unscaled:  # the loader or unscale_() has averaged them
                 return
             self.sync.finish()  # the script skipped step(), as it did in all replicas since their averages are equal
         self.sync.average()
@@ -242,13 +243,18 @@ class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[
 
 def _before_scale(scaler: Any) -> None:
     for optimizer in _instances:
-        optimizer.sync.state.loss_scale.before_scale(scaler)
+        if optimizer.sync.unscaled:  # the script skipped step(), for example because of the gradient's norm
+            optimizer.sync.finish()
+        if scaler.is_enabled():
+            optimizer.sync.state.loss_scale.before_scale(scaler)
 
 
 def _before_unscale(optimizer: Any) -> None:
-    """Averages first, so that the scalers of all replicas see the same overflow."""
-    if isinstance(optimizer, ReplicatedOptimizer) and optimizer.sync.outcome is None:
-        optimizer.average_gradients()
+    """Averages first, so that the scalers of all replicas see the same overflow, and clipping sees the average."""
+    if isinstance(optimizer, ReplicatedOptimizer):
+        if optimizer.sync.outcome is None:
+            optimizer.average_gradients()
+        optimizer.sync.unscaled = True
 
 
 def _after_scaler_step(optimizer: Any) -> None:

@@ -23,19 +23,17 @@ class UnscaledByScaler:
 def observe_grad_scalers(
     before_scale: Callable[[Any], None], before_unscale: Callable[[Any], None], after_step: Callable[[Any], None]
 ) -> None:
-    """Adds callbacks to all enabled GradScalers. The first gets the scaler, and the others get the optimizer."""
+    """Adds callbacks to all GradScalers, even disabled ones. The first gets the scaler, the others the optimizer."""
     for scaler_class in (torch.amp.GradScaler, ShardedGradScaler):
 
         @wrap(scaler_class, "scale")
         def scale(original: Any, self: Any, outputs: Any) -> Any:
-            if self.is_enabled():
-                before_scale(self)
+            before_scale(self)
             return original(self, outputs)
 
         @wrap(scaler_class, "unscale_")
         def unscale(original: Any, self: Any, optimizer: Any) -> None:
-            if self.is_enabled():
-                before_unscale(optimizer)
+            before_unscale(optimizer)
             original(self, optimizer)
 
     @wrap(torch.amp.GradScaler, "step")

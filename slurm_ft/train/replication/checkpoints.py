@@ -90,7 +90,11 @@ class Checkpoints:
         with self._unfrozen(prefixes):
             contents: State = self._contents() | ({"loop": ""} if "loop" in stored else {})
             optimizer = contents.pop("optimizer")
-            dcp.load(contents, checkpoint_id=path)
+            planner = dcp.DefaultLoadPlanner()
+            dcp.load(contents, checkpoint_id=path, planner=planner)
+            if unread := sorted(key for key in stored if key.startswith("extra.") and key not in planner.state_dict):
+                hint = "add each object to optimizer.extra, with all keys of its state, before optimizer.load()"
+                warnings.warn(f"parts of {path} are not loaded ({', '.join(unread[:3])}): {hint}", stacklevel=3)
             # A parameter that never had a gradient has no state in the checkpoint, and must get none.
             moments = optimizer.get("state", {})
             expected = any(moments.values())

@@ -146,10 +146,16 @@ class GlobalBatchLoader:
         if not self._warm and (sync.manager.joining or not share):
             share = range(1)  # compiles the model, and defines the variables of the script's loop
         yield from self._compute(share)
+        if not torch.is_grad_enabled():
+            raise UsageError(
+                "gradients are disabled, but each loop over a GlobalBatchLoader is a training step: "
+                "use a plain DataLoader for evaluation"
+            )
         self._warm = True
         committed = yield from self._commit()
         sync.state.buffers = None
-        seed_all(self._seed, "update", sync.current_step(), self._rank, device=sync.state.device)
+        # Equal in all ranks, or stochastic rounding and gradient noise would give DDP's ranks different weights.
+        seed_all(self._seed, "update", sync.current_step(), device=sync.state.device)
         sync.conclude(committed)
 
     def _drop(self) -> None:

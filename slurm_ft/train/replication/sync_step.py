@@ -68,6 +68,7 @@ class SyncStep:
         rejected: Whether that was so for any replica.
         culprit: Whether this rank is to be blamed for it.
         global_batch: Whether a GlobalBatchLoader runs the protocol.
+        unscaled: Whether the script has called a GradScaler's `unscale_` in this step.
         stream: The StreamLoader, if there is one.
     """
 
@@ -77,7 +78,7 @@ class SyncStep:
         self._reducer = GradientReducer(manager, self.ddp, state.device)
         self.outcome: bool | None = None
         self.applies = self.steady = self.jumped = self.nonfinite = self.rejected = self.culprit = False
-        self.global_batch = False
+        self.global_batch = self.unscaled = False
         self.stream: Any = None
         self.preview: Preview | None = None
         self._step: int | None = None  # what the script sees from the quorum request until `finish`
@@ -387,11 +388,17 @@ class SyncStep:
             self.stream.end_step(attachments if committed else [], rewind=not ((committed and valid) or self.nonfinite))
         self.conclude(committed)
 
+    def check_averaged(self) -> None:
+        """Raises UsageError if all gradients were computed after the reduction."""
+        if not any(self._used) and any(parameter.grad is not None for parameter in self._reducer.parameters):
+            place = "inside `for batch in loader`" if self.global_batch else "before average_gradients()"
+            raise UsageError(f"the gradients of this step were not averaged across replicas: call backward() {place}")
+
     def finish(self) -> None:
         """Ends the step after the optimizer has applied it, or the script has skipped that."""
         if self.outcome:
             self.manager.offer_state(self._summary)
         if not self.applies:
             self.clear_gradients()
-        self.outcome, self._step, self.jumped = None, None, False
+        self.outcome, self._step, self.jumped, self.unscaled = None, None, False, False
         self.expect_backward(last=not self.global_batch)

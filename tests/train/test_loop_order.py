@@ -1,0 +1,86 @@
+"""Loops that call the scaler, the loader and the optimizer in other orders than the templates do."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from replicated_workers import linear
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer
+
+
+def scaled(enabled, skip, average):
+    net, optimizer = linear()
+    scaler = torch.amp.GradScaler("cpu", enabled=enabled)
+    for step in range(4):
+        optimizer.zero_grad()
+        scaler.scale(net.weight.sum() * (1 + 2 * int(os.environ["REPLICA_GROUP_ID"]))).backward()
+        scaler.unscale_(optimizer)
+        if average:
+            optimizer.average_gradients()
+        assert step == 0 or net.weight.grad.item() == 2  # in step 0, only the first replica has the initial weights
+        if step != skip:
+            scaler.step(optimizer)
+        scaler.update()
+    assert optimizer.current_step() == 4
+
+
+@pytest.mark.parametrize(
+    "options", [(False, None, False), (True, 1, False), (True, None, True)], ids=["disabled", "skipped", "averaged"]
+)
+def test_unscale_averages_once_per_step(start_run, options):
+    run = start_run(2, min_replicas=2)
+    ranks = [run.start(scaled, *options, replica=replica)[0] for replica in range(2)]
+    assert run.join(ranks) == [0, 0], run.log(0)
+
+
+def random_update():
+    torch.distributed.init_process_group("gloo")
+    net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = ReplicatedOptimizer(net, torch.optim.SGD(net.parameters()))
+    for x in GlobalBatchLoader(torch.ones(4, 1), 1, optimizer):
+        net(x).sum().backward()
+    noise = [None, None]
+    torch.distributed.all_gather_object(noise, torch.rand(4).tolist())
+    assert noise[0] == noise[1]
+
+
+def test_ranks_draw_the_same_numbers_in_the_update(start_run):
+    run = start_run(1)
+    assert run.join(run.start(random_update, replica=0, ranks=2)) == [0, 0], run.log(0)
+
+
+def late_backward(folder):
+    net, optimizer = linear()
+    sum(net(x).sum() for x in GlobalBatchLoader(torch.ones(4, 1), 1, optimizer)).backward()
+    with pytest.raises(UsageError, match="not averaged"):
+        optimizer.step()
+
+
+def evaluation(folder):
+    _, optimizer = linear()
+    with torch.no_grad(), pytest.raises(UsageError, match="plain DataLoader"):
+        list(GlobalBatchLoader(torch.ones(4, 1), 1, optimizer))
+    assert optimizer.manager.current_step() == 0
+
+
+def late_extra(folder):
+    net, optimizer = linear()
+    optimizer.extra = {name: torch.optim.lr_scheduler.MultiStepLR(optimizer, [3]) for name in ("early", "late")}
+    net.weight.sum().backward()
+    optimizer.step()
+    optimizer.save(folder / "checkpoint")
+    del optimizer.extra["late"]
+    with pytest.warns(UserWarning, match=r"not loaded \(extra.late\."):
+        optimizer.load(folder / "checkpoint")
+
+
+@pytest.mark.parametrize("program", [late_backward, evaluation, late_extra])
+def test_mistake_is_reported(start_run, tmp_path, program):
+    run = start_run(1)
+    assert run.join(run.start(program, tmp_path, replica=0)) == [0], run.log(0)

@@ -6,8 +6,9 @@ import os
 
 import pytest
 
-torch = pytest.importorskip("torch")
+pytest.importorskip("torchft")
 
+import torch
 from replicated_workers import linear
 
 from slurm_ft.errors import UsageError
@@ -57,7 +58,7 @@ def test_ranks_draw_the_same_numbers_in_the_update(start_run):
 
 def late_backward(folder):
     net, optimizer = linear()
-    sum(net(x).sum() for x in GlobalBatchLoader(torch.ones(4, 1), 1, optimizer)).backward()
+    torch.cat([net(x) for x in GlobalBatchLoader(torch.ones(4, 1), 1, optimizer)]).sum().backward()
     with pytest.raises(UsageError, match="not averaged"):
         optimizer.step()
 
@@ -84,3 +85,18 @@ def late_extra(folder):
 def test_mistake_is_reported(start_run, tmp_path, program):
     run = start_run(1)
     assert run.join(run.start(program, tmp_path, replica=0)) == [0], run.log(0)
+
+
+def load_after_backward(folder):
+    net, optimizer = linear()
+    net(torch.ones(1)).sum().backward()
+    optimizer.step()
+    optimizer.save(folder / "checkpoint")
+    optimizer.state.clear()  # as in a new process that has warmed up its model
+    optimizer.load(folder / "checkpoint")
+    assert optimizer.state[net.weight]["exp_avg"].item() == pytest.approx(0.1)
+
+
+def test_load_after_a_backward_pass_restores_the_optimizer(start_run, tmp_path):
+    run = start_run(1)
+    assert run.join(run.start(load_after_backward, tmp_path, replica=0)) == [0], run.log(0)

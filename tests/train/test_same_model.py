@@ -106,7 +106,7 @@ def test_ten_kills_and_the_loss_of_a_replica(train):
     ids=lambda recipe: "-".join([recipe.loader, *recipe.features.split()]),
 )
 def test_killed_stopped_and_resumed(train, recipe):
-    train(recipe, kills("reduce", "forward")[: 1 if "fsdp" in recipe else 2], until=13)  # FSDP is slow to start
+    train(recipe, kills("reduce", "forward"), until=13)
     train(recipe, count=2 if recipe.loader == "global" else 3)
 
 

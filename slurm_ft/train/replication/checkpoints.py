@@ -23,7 +23,7 @@ from slurm_ft.train.patches.torch_internals import checkpoint_names, read_checkp
 from slurm_ft.train.replication.collectives import gather_within
 from slurm_ft.train.replication.state import TrainingState
 from slurm_ft.train.saver import NOT_FINITE
-from slurm_ft.train.shards import State
+from slurm_ft.train.shards import State, parameters_of
 
 _write_numbers = itertools.count()
 
@@ -88,6 +88,11 @@ class Checkpoints:
         state, stored = self._state, read_checkpoint_metadata(path).state_dict_metadata
         prefixes = {key.rsplit(".", depth)[0] for key in stored for depth in range(1, key.count("."))}
         with self._unfrozen(prefixes):
+            # torch allocates the state to load into only for an optimizer that has neither state nor gradients.
+            for own in state.optimizers:
+                own.zero_grad(set_to_none=True)
+                if not all(own.state.get(parameter) for parameter in parameters_of(own) if parameter.requires_grad):
+                    own.state.clear()
             contents: State = self._contents() | ({"loop": ""} if "loop" in stored else {})
             optimizer = contents.pop("optimizer")
             planner = dcp.DefaultLoadPlanner()

@@ -1,4 +1,4 @@
-"""The rank program of scripts/bench/step_overhead: timed_steps.py ddp|fsdp ROUNDS SECONDS."""
+"""The rank program of scripts/bench/step_overhead: timed_steps.py ddp|fsdp STEPS SECONDS."""
 
 import json
 import os
@@ -12,8 +12,8 @@ from torch.distributed.fsdp import fully_shard
 
 from slurm_ft.train import ReplicatedOptimizer
 
-LAYERS, WIDTH = 8, 512
-KIND, ROUNDS, SECONDS = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
+LAYERS, WIDTH, WARM_UP = 8, 512, 2
+KIND, STEPS, SECONDS = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
 
 
 class Layer(torch.nn.Linear):
@@ -42,6 +42,7 @@ def build(mesh):
 
 
 def step(model, optimizer):
+    dist.barrier()  # or one method would pay for the other's slowest rank
     began, before = time.monotonic(), bytes_sent()
     optimizer.zero_grad()
     model(torch.randn(1, WIDTH)).sum().backward()
@@ -56,16 +57,16 @@ def main():
     dist.init_process_group("gloo", store=dist.FileStore(str(run / "store")), rank=rank, world_size=2 * ranks)
     mesh = dist.init_device_mesh("cpu", (2, ranks), mesh_dim_names=("across", "within"))
     model, optimizer = build(mesh["within"])
+    replicated = ReplicatedOptimizer(model, optimizer)
     methods = {
         "plain DDP" if KIND == "ddp" else "plain HSDP": build(mesh),
-        f"ReplicatedOptimizer, {KIND.upper()}": (model, ReplicatedOptimizer(model, optimizer)),
+        f"ReplicatedOptimizer, {KIND.upper()}": (model, replicated),
     }
-    samples = {name: [] for name in methods}
-    for turn in range(ROUNDS):
-        for name, method in methods.items():
-            samples[name] += [step(*method) for _ in range(5 if turn else 7)][-4:]
+    own = torch.tensor([[step(*method) for method in methods.values()] for _ in range(WARM_UP + STEPS)][WARM_UP:])
+    dist.all_reduce(own, dist.ReduceOp.MAX)  # a step lasts as long as its slowest rank
+    assert replicated.current_step() == WARM_UP + STEPS, "a step has failed"
     if rank == 0:
-        (run / "steps.json").write_text(json.dumps(samples))
+        (run / "steps.json").write_text(json.dumps(dict(zip(methods, own.transpose(0, 1).tolist(), strict=True))))
     dist.barrier()
 
 

@@ -31,7 +31,7 @@ from slurm_ft.train.catch_up.directory import Directory
 from slurm_ft.train.catch_up.interval import Interval
 from slurm_ft.train.catch_up.joiner import Joiner, peers_are_training
 from slurm_ft.train.catch_up.provider import Provider
-from slurm_ft.train.nonfinite import IntervalGuard
+from slurm_ft.train.nonfinite import GradientGuard, IntervalGuard
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.deferred_server import DeferredServer
 from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
@@ -139,6 +139,8 @@ class Manager(ManagerBase):
         catching_up: Whether this replica started while its peers trained, and does not have their state yet.
         interval: The DiLoCo or LocalSGD that uses this Manager, if any.
         contributes: False while this replica has no finite work of its own for the average.
+        checks_gradients: Whether a step is rejected if a replica has passed NaN or infinity to `allreduce`. Clear it in
+            all replicas if the loop handles that itself.
     """
 
     _fence: fencing.FencedClient | None = None
@@ -156,7 +158,7 @@ class Manager(ManagerBase):
     required_members: frozenset[str] = frozenset()
     computes_before_quorum = warming_up = catching_up = False
     interval: Interval | None = None
-    contributes = True
+    contributes = checks_gradients = True
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.heals = 0
@@ -164,6 +166,7 @@ class Manager(ManagerBase):
         self.committed = False
         self._aborted_groups: list[object] = []
         self._may_heal = True
+        self._gradients = GradientGuard()
         self._votes_before_save = 0
         self._timer = utilization.WorkTimer(_timestamp, _elapsed)
         seed = _replica_id_seed(os.environ)
@@ -298,7 +301,7 @@ class Manager(ManagerBase):
         if self.interval is None and view.ranks_per_replica > 1:
             view.client.inner = SingleDonorClient(view.client.inner, view.store, view.rank)
         self.interval, self.computes_before_quorum = interval, True
-        self._guard = IntervalGuard(interval)
+        self._guard, self.checks_gradients = IntervalGuard(interval), False
         if self._directory is not None:
             transport = self._directory.transport
             transport.local_tensors = interval.local_tensors
@@ -364,6 +367,12 @@ class Manager(ManagerBase):
             report_vote_error(e)
             self._abort_group()
 
+    def reject(self, reason: str) -> None:
+        """Votes against this sync step. The process group stays open, because peers may still be receiving."""
+        if self.errored() is None:
+            super().report_error(error := RuntimeError(reason))
+            report_vote_error(error)
+
     def _abort_group(self) -> None:
         if (watched := survivors.watched(self)) is not None and watched.reductions is not None:
             watched.abort()  # also destroys the group in another thread, in case it hangs
@@ -393,6 +402,7 @@ class Manager(ManagerBase):
         self._aborted_groups.clear()
         if self.interval is None:
             self._pause_for_move()
+        self._gradients.reset()
         if self._guard is not None:
             self._guard.check()
         self._may_heal, self.warming_up, self._weight = allow_heal, False, None
@@ -433,13 +443,18 @@ class Manager(ManagerBase):
         self._check_state()
         if self.interval is not None and len(args) == 1 and "reduce_op" not in kwargs:
             self._weigh(args[0].detach())
+        if self.checks_gradients and self.errored() is None:
+            self._gradients.add(self.current_step(), *args, **kwargs)
         return super().allreduce(*args, **kwargs)
+
+    def _sum(self, tensor: torch.Tensor) -> None:
+        super().allreduce(tensor, reduce_op=torch.distributed.ReduceOp.SUM).wait()
 
     def _weigh(self, tensor: torch.Tensor) -> None:
         """Scales this replica's term of an average, so that only replicas with work of their own count."""
         if self._weight is None:
             count = torch.tensor([float(self.contributes)], device=tensor.device)
-            super().allreduce(count, reduce_op=torch.distributed.ReduceOp.SUM).wait()
+            self._sum(count)
             contributors = count.item()
             if not contributors and not (self.errored() or self._view.process_group.errored()):
                 if self._guard is not None:
@@ -466,6 +481,7 @@ class Manager(ManagerBase):
         Raises:
             RuntimeError: This rank must restart. Either a failed transfer has partly overwritten its state and no peer
                 can heal it, or the other ranks of its replica were healed without it.
+            FloatingPointError: This rank's gradient was not finite 20 times in a row.
         """
         if self.warming_up:
             self.warming_up = False
@@ -474,6 +490,9 @@ class Manager(ManagerBase):
         self._check_state()
         if self._fatal is not None:
             raise self._fatal
+        checked = self.checks_gradients and self.errored() is None
+        if checked and not self._gradients.accepts(self.is_participating(), self._sum):
+            self.reject("a replica has a non-finite gradient")
         # The failure that __init__ reported does not count against max_retries.
         self._view.commit_failures -= self._synthetic_failures
         self._synthetic_failures = 0

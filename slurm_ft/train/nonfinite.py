@@ -1,10 +1,11 @@
-"""Reports this rank's non-finite gradients, and keeps them out of the averages of DiLoCo and LocalSGD."""
+"""Reports this rank's non-finite gradients, and keeps them out of the averages of a script's own Manager."""
 
 from __future__ import annotations
 
 import os
 import socket
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -14,7 +15,8 @@ from slurm_ft import env
 from slurm_ft.train import progress
 from slurm_ft.train.buffers import StepBuffers
 from slurm_ft.train.catch_up.interval import Interval
-from slurm_ft.train.finite import all_finite
+from slurm_ft.train.finite import all_finite, extremes
+from slurm_ft.train.patches.torch import on_loss_scaling
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
 from slurm_ft.train.shards import local_shard
 
@@ -33,6 +35,59 @@ def report_nonfinite(step: int | None) -> None:
     """Tells the controller that this node may be faulty (core/nonfinite.py)."""
     if channel := progress.channel():
         channel.send("nonfinite", step=step)
+
+
+class GradientGuard:
+    """Checks what a script sums or averages through its Manager, as torchft's DistributedDataParallel does.
+
+    A non-finite gradient makes all replicas reject the step. The script may repeat it on the same bad batch, so in the
+    retry the affected tensors count as zeros. A GradScaler skips such updates itself, and must get to see them.
+    """
+
+    _scaled = False
+
+    def __init__(self) -> None:
+        self._finite: list[torch.Tensor] = []
+        self._step = self._streak = 0
+        self._failed_step: int | None = None
+        on_loss_scaling(torch.amp.GradScaler, self._on_scaling)
+
+    @classmethod
+    def _on_scaling(cls) -> None:
+        cls._scaled = True
+
+    def reset(self) -> None:
+        self._finite = []
+
+    def add(
+        self, step: int, tensor: torch.Tensor, should_quantize: bool = False, reduce_op: Any = dist.ReduceOp.AVG
+    ) -> None:
+        """Takes the arguments of an all-reduce before it starts. Scalars are taken for metrics, which may be NaN."""
+        summed = any(reduce_op == operation for operation in (dist.ReduceOp.AVG, dist.ReduceOp.SUM))
+        self._step, shard = step, local_shard(tensor)
+        if summed and shard.is_floating_point() and shard.ndim and shard.numel() and not shard.is_sparse:
+            self._finite.append(finite := extremes(shard).isfinite().all())
+            if self._step == self._failed_step:
+                shard.masked_fill_(~finite, 0)
+
+    def accepts(self, participating: bool, sum_across: Callable[[torch.Tensor], Any]) -> bool:
+        """Returns whether the step may commit. This is a collective across replicas, if anything has been added."""
+        flags, self._finite = self._finite, []
+        if not flags:
+            return True
+        device = flags[0].device
+        counts = participating and not self._scaled
+        nonfinite = counts and not torch.stack([flag.to(device) for flag in flags]).all().item()
+        rejects = nonfinite and self._step != self._failed_step
+        sum_across(rejections := torch.tensor([float(rejects)], device=device))
+        if rejects:
+            self._failed_step = self._step
+            warn_nonfinite(self._step)
+            report_nonfinite(self._step)
+        self._streak = self._streak + 1 if nonfinite else 0
+        if self._streak >= MAX_NONFINITE:
+            raise FloatingPointError(f"the last {MAX_NONFINITE} gradients were not finite, up to step {self._step}")
+        return not rejections.item()
 
 
 class IntervalGuard:

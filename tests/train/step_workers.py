@@ -136,3 +136,30 @@ def intervals(kind, replicas, bad_steps):
                 assert all(value.isfinite().all() for value in model.state_dict().values())
                 send("synced", step=step, weights=model[0].weight.view(-1).tolist())
     manager.shutdown(wait=False)
+
+
+def plain_torchft(replicas, bad_passes, scaled=False):
+    """Commits 12 steps with a gradient of 1 in each replica, and reports the weight, which starts at 0."""
+    import torch
+    import torchft
+
+    from slurm_ft.train import ft
+
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    manager, inner = train_workers._manager("patched", use_async_quorum=True), torch.optim.SGD(model.parameters(), lr=1)
+    net, optimizer = ft.DistributedDataParallel(manager, model), torchft.Optimizer(manager, inner)
+    scaler = torch.amp.GradScaler("cpu", enabled=scaled)
+    train_workers._gather(replicas)
+    while manager.current_step() < 12:
+        optimizer.zero_grad()
+        scaler.scale(net(torch.tensor([NAN if manager.syncs in bad_passes else 1.0])).sum()).backward()
+        manager.allreduce(torch.tensor(NAN)).wait()  # metrics
+        manager.allreduce(torch.tensor([torch.inf]), reduce_op=torch.distributed.ReduceOp.MIN).wait()
+        if not scaled:
+            optimizer.step()
+        elif manager.should_commit():
+            scaler.step(inner)
+            scaler.update()
+    send("trained", weight=model.weight.item(), passes=manager.syncs)
+    manager.shutdown(wait=False)

@@ -20,6 +20,7 @@ torchft = pytest.importorskip("torchft.local_sgd") and pytest.importorskip("torc
 
 from slurm_ft.rank_command import rank_argv  # noqa: E402
 from slurm_ft.train import ft, lighthouse, local_sgd  # noqa: E402
+from slurm_ft.train.nonfinite import GradientGuard  # noqa: E402
 
 SYNC = 4
 
@@ -217,7 +218,7 @@ def bare(step: int, max_step: int, members: Sequence[str], **more: Any) -> ft.Ma
     manager = ft.Manager.__new__(ft.Manager)
     quorum = SimpleNamespace(replica_ids=list(members), max_step=max_step)
     about = {"_client": SimpleNamespace(quorum=quorum), "_step": step, "_errored": None, "_quorum_future": None}
-    manager.__dict__.update(about, _may_heal=True)
+    manager.__dict__.update(about, _may_heal=True, _gradients=GradientGuard())
     manager.__dict__.update(more)
     return manager
 

@@ -1,4 +1,4 @@
-"""A non-finite gradient in one replica of DiLoCo, LocalSGD or `titan` does not reach the others."""
+"""A non-finite gradient in one replica of a torchft script, DiLoCo, LocalSGD or `titan` does not reach the others."""
 
 import pytest
 import step_workers as workers
@@ -24,6 +24,27 @@ def test_the_healthy_replica_keeps_its_interval_and_the_other_recovers(start_run
 def test_a_training_that_stays_nonfinite_fails(start_run, kind):
     run = start_run(1)
     run.start(workers.intervals, kind, 1, range(13), replica=0)
+    assert run.join() == [1] and "FloatingPointError" in run.log(0), run.log(0)
+
+
+@pytest.mark.parametrize(
+    ("bad_passes", "scaled", "weight", "reports"),
+    [([2], False, -12, [(1, 2)]), ([2, 3], False, -11.5, [(1, 2)]), ([2], True, -11, [])],
+    ids=["transient", "bad-batch", "overflow"],
+)
+def test_plain_torchft_rejects_the_step_in_all_replicas(start_run, bad_passes, scaled, weight, reports):
+    run = start_run(2, min_replicas=2, **PATIENT)
+    for replica, own in enumerate([[], bad_passes]):
+        run.start(workers.plain_torchft, 2, own, scaled, replica=replica)
+    assert run.join() == [0, 0], run.log(0) + run.log(1)
+    results = run.agent.wait(lambda event: event["type"] == "trained", count=2)
+    assert [(event["weight"], event["passes"]) for event in results] == [(weight, 12 + len(reports))] * 2
+    assert [(event["replica"], event["step"]) for event in events(run, "nonfinite")] == reports
+
+
+def test_plain_torchft_that_stays_nonfinite_fails(start_run):
+    run = start_run(1)
+    run.start(workers.plain_torchft, 1, range(100), replica=0)
     assert run.join() == [1] and "FloatingPointError" in run.log(0), run.log(0)
 
 

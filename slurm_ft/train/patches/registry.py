@@ -94,6 +94,12 @@ PATCHES = {
         without="replicas skip different steps and use different loss scales",
         required=True,
     ),
+    "loss_scaling": Patch(
+        package="torch",
+        target="GradScaler._lazy_init_scale_growth_tracker",
+        reason="Tells the Manager of a torchft script that a loss scaler handles non-finite gradients.",
+        without="an overflow before a commit vote counts as a fault",
+    ),
     "loader_prefetch": Patch(
         package="torch",
         target="DataLoader.__iter__",

@@ -125,3 +125,13 @@ def prepend_step_post_hook(optimizer: Any, hook: Callable[..., None]) -> None:
     """Registers a hook that runs after optimizer.step(), ahead of the hooks that are already registered."""
     handle = optimizer.register_step_post_hook(hook)
     optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)
+
+
+@applying("loss_scaling")
+def on_loss_scaling(scaler_class: Any, callback: Callable[[], None]) -> None:
+    """Calls `callback()` when an enabled GradScaler, or one of a subclass, scales its first loss."""
+
+    @wrap(scaler_class, "_lazy_init_scale_growth_tracker")
+    def initialize(original: Any, *args: Any, **kwargs: Any) -> None:
+        callback()
+        original(*args, **kwargs)

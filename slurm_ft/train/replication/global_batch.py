@@ -228,7 +228,7 @@ class GlobalBatchLoader:
         members = [takeover.Member(row[0], frozenset(itertools.compress(range(slots), row[2:]))) for row in rows]
         shares = takeover.assign(members, slots)
         if shares is None:
-            sync.reject("no replica is ready to compute this step")
+            sync.manager.reject("no replica is ready to compute this step")
             return not sync.jumped
         share = shares[self._member[0]]
         if not self._held <= share:
@@ -242,7 +242,7 @@ class GlobalBatchLoader:
         sync, buffers, device = self._sync, self._buffers, self._sync.state.device
         changed = sync.reduce(len(self._held), flags=buffers.changed(device))
         if not sync.failed and sync.batches != self._slots():
-            sync.reject("the global batch is incomplete")
+            sync.manager.reject("the global batch is incomplete")
         names = [] if sync.failed else list(itertools.compress(buffers.after, changed))
         values = broadcast_across(sync.manager, [buffers.after[name] for name in names], 0 in self._held, device)
         return dict(zip(names, values, strict=True))

@@ -26,7 +26,6 @@ from slurm_ft.train import progress
 from slurm_ft.train.finite import all_finite
 from slurm_ft.train.ft import Manager
 from slurm_ft.train.nonfinite import MAX_NONFINITE, report_nonfinite, warn_nonfinite
-from slurm_ft.train.patches.torchft_bases import ManagerBase
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replication.collectives import broadcast_across, gather_within, sum_across
 from slurm_ft.train.replication.ddp import DataParallelRanks
@@ -90,7 +89,7 @@ class SyncStep:
         self._rows: list[Row] = []
         self._used: list[float] = []
         self._summary: State | None = None
-        manager.computes_before_quorum = True
+        manager.computes_before_quorum, manager.checks_gradients = True, False
         manager.register_state_dict_fn(KEY, self._load_peer_state, state.for_peer)
         if manager.joining and (summary := gather_within(manager.peer_summary(), state.device)[0]):
             self.preview = Preview(state, summary)
@@ -136,12 +135,6 @@ class SyncStep:
         if failed and self.manager.errored() is None:  # release the peers of this rank too
             self.manager.report_error(RuntimeError("a rank of this replica has lost a peer"))
         return failed
-
-    def reject(self, reason: str) -> None:
-        """Votes against this step. The process group stays open, because peers may still be receiving the reason."""
-        if self.manager.errored() is None:
-            ManagerBase.report_error(self.manager, error := RuntimeError(reason))
-            progress.report_vote_error(error)
 
     # -- the quorum
 
@@ -275,8 +268,9 @@ class SyncStep:
         used = [parameter.grad is not None for parameter in self._reducer.parameters]
         parts = [table.view(-1), table.new_tensor(used), table.new_tensor(self._reducer.arrivals())]
         parts.append(table.new_zeros(0) if flags is None else flags.double())
-        total = sum_across(self.manager, torch.cat(parts))
-        self._reducer.wait()
+        work = self.manager.allreduce(total := torch.cat(parts), reduce_op=torch.distributed.ReduceOp.SUM)
+        self._reducer.wait()  # first, so that the completed buckets are handled while the last ones travel
+        work.wait()
         rows, counts, arrivals, sums = total.cpu().split([len(part) for part in parts])
         self._rows, self._used = [Row(*values) for values in rows.view(table.shape).tolist()], counts.tolist()
         self._reducer.reorder(arrivals.tolist())
@@ -296,7 +290,7 @@ class SyncStep:
         if own in unverified:
             self._unverified, self._stale = False, own in differing
         if differing:
-            self.reject("a restarted replica differs from its peers, and is healed again")
+            self.manager.reject("a restarted replica differs from its peers, and is healed again")
         oldest = max(trusted, key=lambda row: row.age, default=own)
         if own in trusted and not math.isclose(own.learning_rate, oldest.learning_rate):
             raise UsageError(
@@ -308,10 +302,10 @@ class SyncStep:
     def _check_gradients(self) -> None:
         nonfinite = [row.nonfinite for row in self._rows if row.batches]
         if not nonfinite:
-            self.reject("no replica has a gradient for this step")
+            self.manager.reject("no replica has a gradient for this step")
         elif any(nonfinite) and not self.state.loss_scale.explains_overflow(all(nonfinite)):
             self.rejected, self.nonfinite = True, bool(self._rows[self.member[0]].nonfinite)
-            self.reject("a replica has a non-finite gradient")
+            self.manager.reject("a replica has a non-finite gradient")
 
     def exchange(self, attachment: bytes) -> list[bytes]:
         """Returns the attachments of all members that have one. Call it after `reduce`."""

@@ -34,6 +34,8 @@ SIGNATURE_BYTES = 32
 class SyncManager(ft.Manager):
     """A Manager whose commits also cover the model's buffers and the data positions. Call `attach` before training."""
 
+    checks_gradients = False  # the trainer does
+
     data_ended = False
     """Whether a replica of the last commit has no data for another step."""
 

@@ -43,11 +43,13 @@ plugins:
 nav:
   - Home: index.md
   - Tutorials:
+      - tutorial.md
       - quickstart.md
       - training-scripts.md
       - training-loops.md
       - titan.md
   - How-to guides:
+      - frameworks.md
       - sbatch-scripts.md
       - launchers.md
       - saving.md

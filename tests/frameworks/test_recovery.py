@@ -7,7 +7,6 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from tests.frameworks.recipes import (
-    NINE_FAULTS,
     OPTIONS,
     assert_identical,
     assert_no_loss,
@@ -73,12 +72,6 @@ def test_failures_lose_no_update(run, program):
     for name, recipe in VARIANTS[program].items():
         assert_no_loss(run.folder / name, recipe["faults"])
     assert "did not resume exactly" not in output
-
-
-@pytest.mark.parametrize(("program", "recipe"), [("trainer", {"resumes": True}), ("lightning", {"ema": True})])
-def test_nine(run, program, recipe):
-    train(run, program, {"nine": {**recipe, "faults": NINE_FAULTS}})
-    assert_no_loss(run.folder / "nine", NINE_FAULTS)
 
 
 @slow

@@ -1,6 +1,5 @@
 import contextlib
 
-import harness
 import torch
 import torch.distributed as dist
 from accelerate import Accelerator
@@ -10,6 +9,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 from slurm_ft.train import keep
+
+import harness  # isort: skip (it patches torch, which would keep later imports out of the zygote)
 
 
 def train(folder, wrapper, stage=0, **options):

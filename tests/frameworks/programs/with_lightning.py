@@ -1,6 +1,5 @@
 import os
 
-import harness
 import lightning
 import torch
 from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
@@ -8,6 +7,8 @@ from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
+
+import harness  # isort: skip (it patches torch, which would keep later imports out of the zygote)
 
 
 class Model(lightning.LightningModule):

@@ -1,7 +1,8 @@
-import harness
 import torch
 from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
+
+import harness  # isort: skip (it patches torch, which would keep later imports out of the zygote)
 
 
 def train(folder, resumes=False, stream=False, augment=True, patience=0, **options):

@@ -1,9 +1,10 @@
-import harness
 from datasets import Dataset
 from peft import LoraConfig
 from tokenizers import Tokenizer, models
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
 from trl import SFTConfig, SFTTrainer
+
+import harness  # isort: skip (it patches torch, which would keep later imports out of the zygote)
 
 
 def train(folder):

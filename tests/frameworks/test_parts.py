@@ -1,0 +1,207 @@
+"""The parts of just-in-time checkpoints, in one process."""
+
+import json
+import random
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from torch.utils.data import DataLoader  # noqa: E402
+
+from slurm_ft.train.adapters import checkpoint_files, session  # noqa: E402
+from slurm_ft.train.kept import data_position  # noqa: E402
+from slurm_ft.train.kept.jit import catalog, rank_state, shares  # noqa: E402
+from slurm_ft.train.kept.jit.store import JitStore  # noqa: E402
+from slurm_ft.train.kept.memory import InvalidState  # noqa: E402
+from slurm_ft.train.kept.parallelism import find_sources  # noqa: E402
+from slurm_ft.train.patches import registry  # noqa: E402
+
+
+@pytest.fixture(autouse=True)
+def isolated(monkeypatch, tmp_path):
+    monkeypatch.setattr(registry, "_warnings", {})
+    monkeypatch.setattr(catalog, "_opened", [])
+    monkeypatch.setattr(shares, "SHARE_BYTES", 4096)
+    monkeypatch.setenv("SLURM_FT_JIT_DIR", str(tmp_path))
+
+
+class Training:
+    def __init__(self, folder, seed):
+        torch.manual_seed(seed)
+        self.model = torch.nn.Sequential(torch.nn.Conv2d(8, 32, 3), torch.nn.BatchNorm2d(32))
+        self.model.to(memory_format=torch.channels_last)
+        self.optimizer, self.large = torch.optim.AdamW(self.model.parameters()), torch.nn.Linear(513, 512)
+        sources = find_sources([self.model], [self.optimizer], {"large": self.large})
+        self.store = JitStore(sources, catalog.Catalog(folder), [], strict=True)
+
+    def step(self, number):
+        self.model(torch.randn(2, 8, 4, 4)).exp().sum().backward()
+        with self.store.update(number):
+            self.optimizer.step()
+        self.optimizer.zero_grad()
+
+    def write(self):
+        return self.store.write(lambda: None, stop=False)
+
+    def restore(self):
+        self.store.restore(self.store.catalog.choose(0))
+
+
+@pytest.fixture
+def trainings(tmp_path):
+    """A training that has made one update, and its restart."""
+    handler = signal.getsignal(signal.SIGTERM)
+    first, second = Training(tmp_path, 1), Training(tmp_path, 2)
+    first.step(1)
+    yield first, second
+    first.store.close()
+    second.store.close()
+    assert signal.getsignal(signal.SIGTERM) is handler
+
+
+def test_tensors_that_span_shares_are_restored(trainings):
+    first, second = trainings
+    first.write()
+    first.step(2)
+    second.restore()
+    second.step(2)
+    for name in ("model", "large"):
+        torch.testing.assert_close(getattr(second, name).state_dict(), getattr(first, name).state_dict(), rtol=0, atol=0)
+
+
+def test_corrupt_checkpoint_is_set_aside(trainings, tmp_path):
+    first, second = trainings
+    first.write()
+    (share,) = tmp_path.glob("step-*/1")
+    share.write_bytes(share.read_bytes()[:-4] + b"flip")
+    with pytest.raises(RuntimeError, match="corrupt"):
+        second.restore()
+    assert second.store.catalog.choose(0) is None and list(tmp_path.glob("set-aside/step-1*"))
+
+
+def interrupt_update(training):
+    with pytest.raises(ZeroDivisionError), training.store.update(2):
+        raise ZeroDivisionError
+
+
+@pytest.mark.parametrize(
+    ("damage", "message"),
+    [
+        (lambda training: training.model[0].weight.data.mul_(2), "outside of the optimizer step"),
+        (lambda training: next(iter(training.optimizer.state.values()))["exp_avg"].fill_(torch.nan), "NaN"),
+        (interrupt_update, "interrupted"),
+    ],
+)
+def test_invalid_state_is_not_offered(trainings, damage, message):
+    damage(trainings[0])
+    with pytest.raises(InvalidState, match=message):
+        trainings[0].write()
+    assert trainings[1].store.catalog.choose(0) is None
+
+
+def test_survivors_divide_the_shares_and_take_over_those_of_a_dead_writer(tmp_path, monkeypatch):
+    monkeypatch.setattr(shares, "TAKEOVER_AFTER", 0.2)
+    (tmp_path / "dead.part0").touch()
+    names, both_write, writers = ["a", "b", "dead"], threading.Barrier(2), {}
+
+    def content(name):
+        if name != "dead" and name not in writers:
+            writers[name] = threading.get_ident()
+            both_write.wait(60)
+        return memoryview(name.encode())
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda _: shares.write_all(tmp_path, names, content, lambda: None), range(2)))
+    assert writers["a"] != writers["b"]
+    assert [shares.read(tmp_path / name) for name in names] == [b"a", b"b", b"dead"]
+
+
+def test_own_state_that_an_update_changes_is_not_copied_to_other_ranks():
+    ranks = [{"rng": b"a", "extra.cursor": b"0", "groups": b"x"}, {"rng": b"b", "extra.cursor": b"5", "groups": b"x"}]
+    assert rank_state.advance(ranks, 0, ranks[0] | {"groups": b"y"}, True)[1] == ranks[1] | {"groups": b"y"}
+    with pytest.raises(InvalidState, match="cursor"):
+        rank_state.advance(ranks, 0, ranks[0] | {"extra.cursor": b"1"}, True)
+
+
+def attempts(*scripts):
+    """Returns the folders that the trainings of each attempt get. All are started from one line."""
+    folders = []
+    for names in scripts:
+        catalog._opened.clear()
+        folders.append([getattr(catalog.open_catalog(name), "folder", None) for name in names])
+    return folders
+
+
+def test_skipped_stage_does_not_shift_the_others():
+    first, second = attempts(["a", "b"], ["b"])
+    assert second == first[1:] != first[:1]
+
+
+def test_only_training_is_found_under_a_new_name():
+    first, second = attempts(["12:00"], ["12:05"])
+    assert first == second != [None]
+
+
+def test_indistinguishable_trainings_are_not_resumed(capsys):
+    assert attempts(["fold", "fold"], ["fold"])[1] == [None]
+    assert "its own output directory" in capsys.readouterr().err
+
+
+class Noisy(torch.utils.data.Dataset):
+    def __init__(self, noise):
+        self.noise, self.loaded = noise, 0
+
+    def __len__(self):
+        return 40
+
+    def __getitem__(self, index):
+        self.loaded += 1
+        return torch.tensor(index + self.noise())
+
+
+@pytest.mark.parametrize("exact", [True, False])
+@pytest.mark.parametrize("fetched", [1, 2, 3, 15, 20])
+def test_loader_skips_by_index_and_reports_an_inexact_resume(capsys, fetched, exact):
+    def loader(seed):
+        data = Noisy(random.random if exact else random.Random(seed).random)
+        return DataLoader(data, 2, shuffle=True, generator=torch.Generator().manual_seed(seed))
+
+    before, after, first, second = data_position.DataPosition(), data_position.DataPosition(), loader(1), loader(2)
+    before.start_epoch([first])
+    batches = before.track(iter(first))
+    last = [next(batches) for _ in range(fetched)][-1]
+    after.load_state_dict(before.state_dict())
+    expected = torch.cat([last, *batches])
+    rewound = after.rewind([second], second.__iter__)
+    assert second.dataset.loaded <= 4
+    resumed = torch.cat(list(after.track(rewound)))
+    assert resumed.equal(expected) if exact else resumed.long().equal(expected.long())
+    assert ("did not resume exactly" in capsys.readouterr().err) != exact
+    assert len(list(second)) == 20
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "rng_state_1.pth", "trainer_state.json"])
+@pytest.mark.parametrize("fraction", [0, 0.05, 0.9])
+def test_truncated_file_makes_a_checkpoint_torn(tmp_path, name, fraction):
+    pytest.importorskip("safetensors.torch").save_file({"w": torch.ones(100)}, tmp_path / "model.safetensors")
+    torch.save(torch.ones(100), tmp_path / "rng_state_1.pth")
+    (tmp_path / "trainer_state.json").write_text(json.dumps({"global_step": 7}))
+    assert checkpoint_files.trainer_step(tmp_path) == 7
+    data = (tmp_path / name).read_bytes()
+    (tmp_path / name).write_bytes(data[: int(fraction * len(data))])
+    assert checkpoint_files.trainer_step(tmp_path) is None
+
+
+def test_untested_version_turns_the_adapter_off(capsys):
+    assert session.is_supported("lightning", "2.6.6") and not session.is_supported("lightning", "3.0.0")
+    assert "restarts from its own last checkpoint" in capsys.readouterr().err
+
+
+def test_replicated_optimizer_gets_a_warning(capsys):
+    replicated = pytest.importorskip("slurm_ft.train.replicated")
+    assert session.has_replicated_optimizer("Trainer", [object.__new__(replicated.ReplicatedOptimizer)])
+    assert "--replicas 1" in capsys.readouterr().err

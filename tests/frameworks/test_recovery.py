@@ -54,6 +54,7 @@ VARIANTS = {
     },
     "lightning": {
         "hooks": {"kind": "WithHooks", "faults": "1:3:forward 0:5:save 1:7:forward 0:0:end"},
+        "logged": {"logger": True, "enable_progress_bar": True, "val_check_interval": 8, "faults": "1:6:forward"},
         "stateful": {"stateful": True, "faults": "1:9:forward"},
         "stream": {"stream": True, "faults": "1:4:forward"},
         "manual": {"kind": "Manual", "accumulate_grad_batches": 1, "faults": "1:7:backward"},

@@ -29,33 +29,43 @@ def install(pl: Any) -> None:
         pl,
         supported=lambda: sessions.is_supported("lightning", pl.__version__),
         check_optimizers=functools.partial(sessions.has_replicated_optimizer, "Lightning"),
-        create=functools.partial(_create, pl),
+        create=functools.partial(LightningAdapter, pl),
     )
-
-
-def _create(pl: Any, trainer: Any) -> LightningAdapter | None:
-    tuners = (pl.callbacks.LearningRateFinder, pl.callbacks.BatchSizeFinder)
-    if trainer.fast_dev_run or any(isinstance(callback, tuners) for callback in trainer.callbacks):
-        return None
-    # The default directory has a version number, which changes with each attempt.
-    directories = [
-        str(getattr(callback, "dirpath", "")).split("version_")[0] for callback in trainer.checkpoint_callbacks
-    ]
-    session = sessions.open_session("lightning", repr((trainer.default_root_dir, directories)), trainer.world_size)
-    return LightningAdapter(pl, trainer, session) if session else None
 
 
 class LightningAdapter:
     """Receives the calls of patches/lightning.py."""
 
-    def __init__(self, pl: Any, trainer: Any, session: Session) -> None:
-        self._pl, self._trainer, self.session = pl, trainer, session
+    session: Session
+
+    def __init__(self, pl: Any, trainer: Any) -> None:
+        self._pl, self._trainer = pl, trainer
+        self.position = data_position.DataPosition()
+        self._directories = [(each, each.dirpath) for each in trainer.checkpoint_callbacks if hasattr(each, "dirpath")]
         self._loop = patches.FitLoop(trainer)
         self._before_batch: State = {}
         self._step = 0
         self._skip_data = False
 
     # Resuming
+
+    def open(self) -> bool:
+        """Follows the creation of the process group. Returns whether this training is protected."""
+        trainer, callbacks = self._trainer, self._pl.callbacks
+        tuners = callbacks.LearningRateFinder, callbacks.BatchSizeFinder
+        if trainer.fast_dev_run or any(isinstance(callback, tuners) for callback in trainer.callbacks):
+            return False
+        directories = [str(given or each.dirpath).split("version_")[0] for each, given in self._directories]
+        session = sessions.open_session("lightning", repr((trainer.default_root_dir, directories)), trainer.world_size)
+        if session is None:
+            return False
+        self.session = session
+        # A logger gives each attempt a new directory, in which ModelCheckpoint would forget the best model.
+        defaulted = [callback for callback, given in self._directories if given is None]
+        for callback, directory in zip(defaulted, session.catalog.notes.get("directories", ()), strict=False):
+            callback.dirpath = directory
+        session.catalog.note(directories=[str(callback.dirpath) for callback in defaulted])
+        return True
 
     def choose(self, requested: Any) -> Checkpoint | None:
         """Returns the checkpoint that Lightning is to load. The script's own choice has step 0."""
@@ -81,7 +91,8 @@ class LightningAdapter:
         model = trainer.model if deepspeed.is_engine(trainer.model) else module
         self._sources = parallelism.find_sources([model, *averages], trainer.optimizers, self._parts())
         self._sources.framework = Part(self._hook_state, self._load_hook_state)
-        self.position = self._sources.position
+        self._sources.calls_script = bool(self._checkpoint_hooks("on_save_checkpoint"))
+        self._sources.position = self.position
         hooks = any(self._overrides(owner, "on_train_batch_end") for owner in (module, *trainer.callbacks))
         self._exchange = any(collectives.gather(bool(hooks or averages)))
         session.start(self._sources, trainer.global_step, self._unsupported())
@@ -129,10 +140,10 @@ class LightningAdapter:
         """Returns what hooks expect in a checkpoint, without a collective."""
         trainer, module = self._trainer, self._trainer.lightning_module
         parameters = {name: parameter.detach() for name, parameter in module.named_parameters(remove_duplicate=False)}
-        return {"state_dict": parameters | module_buffers(module), "optimizer_states": [{} for _ in trainer.optimizers]}
+        return {"state_dict": parameters | module_buffers(module), "optimizer_states": [{} for _ in trainer.optimizers], "hyper_parameters": dict(module.hparams)}
 
     def _hook_state(self) -> State:
-        """Returns what the script's `on_save_checkpoint` hooks add to a checkpoint."""
+        """Returns what the script's `on_save_checkpoint` hooks add to a checkpoint, and the monitored metrics."""
         trainer, standard = self._trainer, self._standard_entries()
         checkpoint = standard | {
             "epoch": trainer.current_epoch,
@@ -141,12 +152,14 @@ class LightningAdapter:
             "loops": {"fit_loop": self._loop.state_dict()},
             "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
             "callbacks": {},
+            "callback_metrics": dict(self._loop.metrics),
         }
         for hook in self._checkpoint_hooks("on_save_checkpoint"):
             hook(checkpoint)
         return {key: value for key, value in checkpoint.items() if key not in standard}
 
     def _load_hook_state(self, state: State) -> None:
+        self._loop.metrics.update(state.pop("callback_metrics", {}))
         checkpoint = self._standard_entries() | state
         for hook in self._checkpoint_hooks("on_load_checkpoint"):
             hook(checkpoint)
@@ -208,6 +221,13 @@ class LightningAdapter:
         directory = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
         path = collectives.from_first_rank(lambda: os.path.join(directory, f"slurm-ft-step={trainer.global_step}.ckpt"))
         trainer.save_checkpoint(path, weights_only=False)
+
+    def finish(self) -> None:
+        """Precedes the `on_train_end` hooks, which Lightning skips if it resumes from a final checkpoint."""
+        trainer = self._trainer
+        hooks = any(self._overrides(owner, "on_train_end") for owner in (trainer.lightning_module, *trainer.callbacks))
+        resumable = self.session.is_saved(trainer.global_step) and not (hooks or self._averaging or trainer.should_stop)
+        self.session.finish(trainer.global_step, write=not all(collectives.gather(resumable)))
 
 
 def _load_unless_empty(owner: Any, state: State) -> None:

@@ -113,15 +113,18 @@ class Session:
             known = [Checkpoint(inherited.step, inherited.path)]  # from the run that this one continues
         return next((each for each in reversed(known) if each.path and is_complete(each.path)), None)
 
-    def choose(self, find: Callable[[], Checkpoint | None]) -> Checkpoint | None:
-        """Returns the checkpoint that the framework is to load: `find()`, unless a just-in-time one is as new."""
+    def choose(self, find: Callable[[], Checkpoint | None], always: bool = False) -> Checkpoint | None:
+        """Returns the checkpoint that the framework is to load: `find()`, unless a just-in-time one is as new.
+
+        With `always`, the framework loads it in any case, and the just-in-time checkpoint is applied on top.
+        """
 
         def decide() -> tuple[Checkpoint | None, JitCheckpoint | None]:
             ordinary = find()
             jit = self.catalog.choose(ordinary.step if ordinary else 0)
             if ordinary and ordinary.step and not jit:
                 print(f"slurm-ft: resuming from {ordinary.path}", file=sys.stderr)
-            return None if jit else ordinary, jit
+            return None if jit and not always else ordinary, jit
 
         ordinary, self._jit_checkpoint = collectives.from_first_rank(decide)
         return ordinary
@@ -129,7 +132,6 @@ class Session:
     def start(self, sources: Sources, step: int, unsupported: str = "") -> None:
         """Starts protecting the state, and restores it if one newer than the framework's `step` exists."""
         self._saver.register()
-        sources.frozen = _base_weights(sources)
         if why := max(collectives.gather(unsupported or parallelism.unsupported(sources))):
             warn("jit_state", f"{why}, so a restart uses the last ordinary checkpoint")
         elif (wrappers := parallelism.replicating_wrappers(sources)) is not None:
@@ -150,9 +152,10 @@ class Session:
         self.set_phase("train" if stage is None else "restore")
 
     def _restore_snapshot(self, sources: Sources, newer_than: int) -> bool:
-        if self.jit and collectives.world_size() > 1:
+        needed = not self.jit or len(sources.optimizers) > 1  # between two optimizers' steps, no survivor is consistent
+        if not needed and collectives.world_size() > 1:
             return False
-        environ = os.environ if self.jit or os.environ.get(env.KEEPER) else with_keeper(os.environ)
+        environ = os.environ if not needed or os.environ.get(env.KEEPER) else with_keeper(os.environ)
         if not environ.get(env.KEEPER):
             return False
         while _old_snapshots:
@@ -233,23 +236,31 @@ class Session:
         if not self._answering and not self._saver.used_by_script:
             self._saver.begin(step).finish(self._saved.path)
 
-    def save_if_requested(self, step: int, write: Callable[[], None]) -> None:
-        """Follows each training step in all ranks. `write` must end in a call of `saved`."""
+    def save_if_requested(self, step: int, write: Callable[[], None]) -> bool:
+        """Follows each training step in all ranks. Returns whether it has written a checkpoint.
+
+        `write` must end in a call of `saved`. For a replicated state, it must finish its collectives before it raises.
+        """
         if self._saver.used_by_script or not self._saver.due(step):
-            return
-        error = ""
-        if self.is_saved(step):
+            return False
+        error, exists = "", self.is_saved(step)
+        if exists:
             self._saver.protect()  # the framework manages this one, and it may be the best model
         else:
             self._answering = True
             try:
                 write()
-            except (OSError, RuntimeError) as failure:  # a full disk must not stop training
+            except Exception as failure:  # a full disk must not stop training
+                if not self.jit:  # the other ranks may be anywhere in a sharded write
+                    raise
                 traceback.print_exc()
                 error = describe(failure)
             finally:
                 self._answering = False
-        self._saver.answer(step, self._saved.path if self._saved and not error else "", not error, error)
+            if error := max(collectives.gather(error)):
+                self._saved = None
+        self._saver.answer(step, self._saved.path if self._saved else "", not error, error)
+        return not exists and not error
 
     def is_saved(self, step: int) -> bool:
         return self._saved is not None and self._saved.step == step
@@ -279,9 +290,3 @@ class Session:
             self._kept.close(drop=False)
             _old_snapshots.append(self.catalog.folder.name)
         self.jit = self._kept = None
-
-
-def _base_weights(sources: Sources) -> set[int]:
-    """Returns the IDs of the weights that PEFT has frozen, which its own checkpoints omit too."""
-    adapted = (inner for module in sources.modules for inner in module.modules() if vars(inner).get("peft_config"))
-    return {id(parameter) for module in adapted for parameter in module.parameters() if not parameter.requires_grad}

@@ -22,6 +22,7 @@ from slurm_ft.train.kept import parallelism
 from slurm_ft.train.kept.data_position import DataPosition
 from slurm_ft.train.patches import data_loader, deepspeed
 from slurm_ft.train.patches import trainer as patches
+from slurm_ft.train.patches.registry import warn
 from slurm_ft.train.shards import State
 
 PROGRESS = (
@@ -40,7 +41,8 @@ def _train(module: Any, trainer: Any, requested: Any, train: Callable[[Any], Any
     session = _open_session(module, trainer)
     if session is None:
         return train(requested)
-    checkpoint = session.choose(functools.partial(_find_checkpoint, session, trainer.args.output_dir, requested))
+    find = functools.partial(_find_checkpoint, session, trainer.args.output_dir, requested)
+    checkpoint = session.choose(find, always=patches.loads_own_state(trainer))
     adapter = TrainerAdapter(trainer, session)
     trainer.add_callback(adapter)
     try:
@@ -104,19 +106,23 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         parts: dict[str, Any] = {"trainer": Part(self._counters, self._load_counters)}
         self._updates_in_backward = deepspeed.is_engine(trainer.model_wrapped)
-        parts |= {"scheduler": trainer.lr_scheduler, "loss": patches.LossTotals(trainer)}
+        parts |= {"scheduler": trainer.lr_scheduler, "running": patches.RunningValues(trainer)}
         for callback in trainer.callback_handler.callbacks:
             if isinstance(callback, ExportableState):
                 name = type(callback).__name__
                 parts[f"{name}.{sum(key.startswith(name) for key in parts)}"] = _callback_part(callback)
         model = trainer.model_wrapped if self._updates_in_backward else trainer.model
-        sources = parallelism.find_sources([model], [trainer.optimizer], parts)
+        reference = trainer.ref_model if getattr(trainer.args, "sync_ref_model", False) else None  # TRL's
+        sources = parallelism.find_sources([m for m in (model, reference) if m is not None], [trainer.optimizer], parts)
+        sources.frozen = _base_weights(trainer.model)
         sources.framework = Part(lambda: trainer.state.log_history[: self._logged], self._load_history)
         self._position = sources.position
         self.session.start(sources, trainer.state.global_step, _unsupported(trainer))
         self._polled = trainer.state.global_step
         if self.session.replaying:
             trainer.state.global_step -= 1
+            if patches.loads_own_state(trainer):
+                warn("own_state", f"state that {type(trainer).__name__} adds to checkpoints is that of the last one")
 
     def _counters(self) -> State:
         trainer = self._trainer
@@ -192,10 +198,10 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
 
     def after_evaluation(self) -> None:
         """Follows the logging, evaluation and checkpoint of a training step or an epoch."""
-        step = self._trainer.state.global_step
-        if step > self._polled:
-            self._polled = step
-            self.session.save_if_requested(step, functools.partial(patches.save_checkpoint, self._trainer))
+        trainer, step = self._trainer, self._trainer.state.global_step
+        is_new, self._polled = step > self._polled, step
+        if is_new and self.session.save_if_requested(step, functools.partial(patches.save_checkpoint, trainer)):
+            trainer.control = trainer.callback_handler.on_save(trainer.args, trainer.state, trainer.control)
 
     @contextlib.contextmanager
     def saving(self) -> Iterator[None]:
@@ -210,6 +216,15 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
         state = self._trainer.state
         resumable = self.session.is_saved(state.global_step) and state.global_step >= state.max_steps
         self.session.finish(state.global_step, write=not resumable)
+
+
+def _base_weights(model: Any) -> set[int]:
+    """Returns the IDs of the weights that PEFT has frozen, except embeddings, which may have new random rows."""
+    if not getattr(model, "peft_config", None):
+        return set()
+    vocabularies = {(module.num_embeddings,) for module in model.modules() if isinstance(module, torch.nn.Embedding)}
+    frozen = (p for name, p in model.named_parameters() if not p.requires_grad and "lora_" not in name)
+    return {id(p) for p in frozen if tuple(getattr(p, "ds_shape", p.shape))[:1] not in vocabularies}
 
 
 def _callback_part(callback: Any) -> Part:

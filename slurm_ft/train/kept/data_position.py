@@ -103,7 +103,7 @@ class DataPosition:
 
         if "loaders" in marks[0] and len(marks) > ahead:
             for loader, saved in zip(
-                loaders, tensor_bytes.unpack(marks[0]["loaders"], torch.device("cpu")), strict=True
+                loaders, tensor_bytes.unpack(marks[0]["loaders"]), strict=True
             ):
                 loader.load_state_dict(saved)
             iterator, repeated = start_as_before(), marks[ahead:-1]

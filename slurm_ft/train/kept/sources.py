@@ -53,6 +53,8 @@ class Sources:
         """The IDs of parameters that never change, and that the script loads again after a restart."""
         self.framework: Stateful | None = None
         """A framework's state that is too costly to read at each step. It may hold any object that can be pickled."""
+        self.calls_script = False
+        """Whether reading that state calls the script's code, which may not be safe while training continues."""
 
     def parameters(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
         return {name: partition(p) for name, p in module.named_parameters() if id(p) not in self.frozen}
@@ -171,7 +173,7 @@ class Sources:
     def load_record(self, record: State) -> None:
         """Loads the result of `record`. Raises ValueError if the optimizers or the names in `extra` differ."""
         if self.framework:
-            record = tensor_bytes.unpack(record["pickled"], self.device())
+            record = tensor_bytes.unpack(record["pickled"])
         if set(record["extra"]) != set(self.extra):
             names = sorted(set(record["extra"]) ^ set(self.extra))
             raise ValueError(f"the kept state and `extra` differ in these names: {', '.join(names)}")

@@ -83,16 +83,16 @@ def pack(data: bytes, tensors: Sequence[torch.Tensor]) -> bytes:
     """Serializes the result of `split`. Unlike with torch.save, equal values give equal bytes."""
     if not all(map(is_plain, tensors)):
         raise TypeError("a sparse, sharded or quantized tensor cannot be copied")
-    copies = [(t.dtype, tuple(t.shape), t.is_cpu, as_bytes(t.cpu().contiguous()).numpy().tobytes()) for t in tensors]
+    copies = [(t.dtype, tuple(t.shape), t.device.type, as_bytes(t.cpu().contiguous()).numpy().tobytes()) for t in tensors]
     return pickle.dumps((data, copies))
 
 
-def unpack(packed: bytes, device: torch.device) -> Any:
-    """Returns the value that was split and packed. Tensors that were on an accelerator are put on `device`."""
+def unpack(packed: bytes) -> Any:
+    """Returns the value that was split and packed. Tensors that were on an accelerator go to the current one."""
     data, copies = pickle.loads(packed)
     tensors = []
-    for dtype, shape, on_cpu, raw in copies:
-        tensors.append(torch.empty(shape, dtype=dtype, device="cpu" if on_cpu else device))
+    for dtype, shape, device, raw in copies:
+        tensors.append(torch.empty(shape, dtype=dtype, device=device))
         fill(tensors[-1], raw)
     return join(data, tensors)
 

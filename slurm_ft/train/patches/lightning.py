@@ -9,6 +9,7 @@ import contextlib
 import functools
 import importlib
 import inspect
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
@@ -17,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 
 from slurm_ft.train.patches import deepspeed
-from slurm_ft.train.patches.wrapping import wrap, wrapped
+from slurm_ft.train.patches.wrapping import collecting_errors, wrap, wrapped
 
 State = dict[str, Any]
 
@@ -33,7 +34,7 @@ class BatchEndHooks(NamedTuple):
 def wrap_fit(
     pl: Any, supported: Callable[[], bool], check_optimizers: Callable[[Any], Any], create: Callable[[Any], Any]
 ) -> None:
-    """Attaches the adapter `create(trainer)`, unless that is None, once `fit` has set up its process group."""
+    """Attaches the adapter `create(trainer)`, if its `open()` agrees, once `fit` has set up its process group."""
     running: list[Any] = []
 
     @wrap(pl.strategies.Strategy, "setup_optimizers")
@@ -46,8 +47,17 @@ def wrap_fit(
         if running or not supported():  # a callback may fit another model, such as a linear probe
             return original(trainer, *args, **kwargs)
 
+        adapter = create(trainer)
+        _allow_existing_config(pl, trainer)
+
+        def start_epoch(original: Any, fetcher: Any) -> Any:
+            """`estimated_stepping_batches` starts the first epoch's iterator long before the loop."""
+            if _is_tracked(trainer, fetcher):
+                adapter.position.start_epoch(fetcher.combined_loader.flattened)
+            return original(fetcher)
+
         def restore(original: Any, connector: Any, path: Any = None, weights_only: Any = None) -> None:
-            if connector.trainer is trainer and (adapter := create(trainer)):
+            if connector.trainer is trainer and adapter.open():
                 checkpoint = adapter.choose(path)
                 path = checkpoint and checkpoint.path
                 weights_only = False if checkpoint and checkpoint.step else weights_only  # this run wrote it
@@ -57,8 +67,25 @@ def wrap_fit(
         with contextlib.ExitStack() as stack:
             running.append(trainer)
             stack.callback(running.clear)
+            stack.enter_context(wrapped(_fetcher_class(pl), "__iter__", start_epoch))
             stack.enter_context(wrapped(type(trainer._checkpoint_connector), "_restore_modules_and_callbacks", restore))
             return original(trainer, *args, **kwargs)
+
+
+def _fetcher_class(pl: Any) -> Any:
+    return pl.loops.fetchers._PrefetchDataFetcher
+
+
+def _is_tracked(trainer: Any, fetcher: Any) -> bool:
+    return fetcher is trainer.fit_loop._data_fetcher and not hasattr(fetcher, "slurm_ft_repositioning")
+
+
+def _allow_existing_config(pl: Any, trainer: Any) -> None:
+    """LightningCLI refuses to start if it finds the config file that an earlier attempt has saved."""
+    saves_config = getattr(getattr(pl, "cli", None), "SaveConfigCallback", ())
+    for callback in trainer.callbacks:
+        if isinstance(callback, saves_config) and os.environ.get("SLURM_FT_ATTEMPT", "1") != "1":
+            callback.overwrite = True
 
 
 def averaged_model(pl: Any, callback: Any) -> Any:
@@ -79,6 +106,11 @@ class FitLoop:
     @property
     def loaders(self) -> list[Any]:
         return list(self._loop._combined_loader.flattened)
+
+    @property
+    def metrics(self) -> Any:
+        """`callback_metrics`, without the collective that its property may start."""
+        return self._trainer._logger_connector._callback_metrics
 
     @property
     def batches_done(self) -> int:
@@ -142,7 +174,6 @@ class _Hooks:
             # Lightning's handler starts a collective, and then exits with code 0 as if training had finished.
             signal.signal(signal.SIGTERM, self._sigterm or signal.SIG_DFL)
         self._adapter.start()
-        fetcher = importlib.import_module(f"{self._pl.__name__}.loops.fetchers")._PrefetchDataFetcher
         with contextlib.ExitStack() as stack:
             for patch in (
                 self._patch(trainer, "_call_callback_hooks", self._callback_hook, self._call),
@@ -154,8 +185,7 @@ class _Hooks:
                 self._patch(epoch_loop, "advance", self._advance),
                 self._patch(epoch_loop, "update_lr_schedulers", self._unless_replaying),
                 self._patch(epoch_loop.val_loop, "run", self._validate),
-                wrapped(fetcher, "__iter__", self._start_epoch),
-                wrapped(fetcher, "__next__", self._fetch),
+                wrapped(_fetcher_class(self._pl), "__next__", self._fetch),
                 wrapped(self._pl.callbacks.WeightAveraging, "_swap_models", self._swap),
             ):
                 stack.enter_context(patch)
@@ -167,7 +197,7 @@ class _Hooks:
 
     def _callback_hook(self, original: Any, name: str, *args: Any, **kwargs: Any) -> None:
         if name == "on_train_end":
-            self._session.finish(self._trainer.global_step, write=True)
+            self._adapter.finish()
         if name != "on_train_batch_end":  # called together with the module's hook
             original(name, *args, **kwargs)
 
@@ -221,21 +251,15 @@ class _Hooks:
     def _save_checkpoint(
         self, original: Any, filepath: Any, weights_only: Any = None, *args: Any, **kwargs: Any
     ) -> None:
-        with self._session.phase("checkpoint"):
+        with self._session.phase("checkpoint"), collecting_errors(self._pl.strategies.Strategy, "save_checkpoint") as errors:
             original(filepath, weights_only, *args, **kwargs)
+        if errors:  # raised only now, behind the barrier at which the other ranks wait
+            raise errors[0]
         if not weights_only:
             self._session.saved(self._trainer.global_step, str(filepath))
 
-    def _is_tracked(self, fetcher: Any) -> bool:
-        return fetcher is self._trainer.fit_loop._data_fetcher and not hasattr(fetcher, "slurm_ft_repositioning")
-
-    def _start_epoch(self, original: Any, fetcher: Any) -> Any:
-        if self._is_tracked(fetcher):
-            self._adapter.position.start_epoch(fetcher.combined_loader.flattened)
-        return original(fetcher)
-
     def _fetch(self, original: Any, fetcher: Any) -> Any:
-        if self._is_tracked(fetcher):
+        if _is_tracked(self._trainer, fetcher):
             return self._adapter.position.fetch(functools.partial(original, fetcher))
         return original(fetcher)
 

@@ -6,9 +6,10 @@ import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from slurm_ft.train.patches.wrapping import wrap, wrapped
+from slurm_ft.train.patches.wrapping import collecting_errors, wrap, wrapped
 
 LOSS_TOTALS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
+GRPO_ENTROPY = ("entropy_coef", "_last_world_entropy")
 
 
 def wrap_train(module: Any, train: Callable[[Any, Any, Callable[[Any], Any]], Any]) -> None:
@@ -35,23 +36,38 @@ def has_own_loop(module: Any, trainer: Any) -> bool:
 
 def save_checkpoint(trainer: Any) -> None:
     """Writes a checkpoint from which training can resume, even if the script saves only models."""
+
+    def save_optimizer(original: Any, *args: Any, **kwargs: Any) -> None:
+        if errors:  # raised only now, behind the barrier at which the other ranks wait
+            raise errors[0]
+        original(*args, **kwargs)
+
     args = trainer.args
     only_model, args.save_only_model = args.save_only_model, False
     try:
-        trainer._save_checkpoint(trainer.model_wrapped, None)
+        with (
+            collecting_errors(trainer, "save_model") as errors,
+            wrapped(trainer, "_save_optimizer_and_scheduler", save_optimizer),
+        ):
+            trainer._save_checkpoint(trainer.model_wrapped, None)
     finally:
         args.save_only_model = only_model
-    trainer.control = trainer.callback_handler.on_save(args, trainer.state, trainer.control)
 
 
-class LossTotals:
-    """The sums from which Trainer computes the loss that it logs."""
+def loads_own_state(trainer: Any) -> bool:
+    """Returns whether a subclass reads state from checkpoints that the adapter does not know."""
+    methods = trainer._load_from_checkpoint, trainer._load_optimizer_and_scheduler
+    return not all(getattr(method, "__module__", "").startswith(("transformers.", "trl.")) for method in methods)
+
+
+class RunningValues:
+    """The sums from which Trainer computes the loss that it logs, and GRPO's adaptive entropy coefficient."""
 
     def __init__(self, trainer: Any) -> None:
         self._values = vars(trainer)
 
     def state_dict(self) -> dict[str, Any]:
-        return {name: self._values[name] for name in LOSS_TOTALS if name in self._values}
+        return {name: self._values[name] for name in (*LOSS_TOTALS, *GRPO_ENTROPY) if name in self._values}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._values.update(state)

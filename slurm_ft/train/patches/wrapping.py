@@ -59,6 +59,21 @@ def wrapped(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[None
             setattr(owner, name, previous)
 
 
+@contextlib.contextmanager
+def collecting_errors(owner: Any, name: str) -> Iterator[list[Exception]]:
+    """Within the context, `owner.name` adds its exceptions to the yielded list instead of raising them."""
+    errors: list[Exception] = []
+
+    def collect(original: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        try:
+            original(*args, **kwargs)
+        except Exception as error:
+            errors.append(error)
+
+    with wrapped(owner, name, collect):
+        yield errors
+
+
 def call_before(owner: Any, name: str, callback: Callable[[], None]) -> None:
     """Calls `callback()` before every call of `owner.name`."""
     original = getattr(owner, name)

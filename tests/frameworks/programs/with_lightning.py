@@ -25,7 +25,7 @@ class Model(lightning.LightningModule):
 
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.net.parameters(), lr=1e-2)
-        decay = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.98)
+        decay = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, self.trainer.estimated_stepping_batches)
         plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, threshold=0.9)
         return [optimizer], [{"scheduler": decay, "interval": "step"}, {"scheduler": plateau, "monitor": "val_loss"}]
 
@@ -80,12 +80,14 @@ def train(folder, kind="Model", ema=False, stateful=False, stream=False, augment
         "callbacks": [ModelCheckpoint(folder, every_n_train_steps=5), *[EMAWeightAveraging(decay=0.9)] * ema],
         "enable_model_summary": False,
     }
+    if options.get("logger"):
+        defaults |= {"default_root_dir": folder, "callbacks": ModelCheckpoint(monitor="val_loss", mode="max")}
     trainer = lightning.Trainer(**defaults | options)
     harness.Training.done = lambda: trainer.global_step
     data = harness.Stream() if stream else harness.Data(augment=augment)
     loader = (StatefulDataLoader if stateful else DataLoader)(data, 2, shuffle=not stream, num_workers=workers)
     trainer.fit(model, loader, DataLoader(harness.Data(1), 2))
-    return model, [trainer.global_step, trainer.current_epoch, sorted(file.name for file in folder.glob("epoch*"))]
+    return model, [trainer.global_step, trainer.current_epoch, sorted(file.name for file in folder.rglob("epoch*"))]
 
 
 harness.main(train)

@@ -70,16 +70,13 @@ class RankState:
 
     def load(self, items: Items) -> None:
         """Loads everything but the data position, which can be restored only once."""
-        self._sources.load_hyperparameters(self.value(items, GROUPS))
+        self._sources.load_hyperparameters(tensor_bytes.unpack(items[GROUPS]))
         for name, part in self._sources.extra.items():
             if EXTRA + name in items:
-                part.load_state_dict(self.value(items, EXTRA + name))
+                part.load_state_dict(tensor_bytes.unpack(items[EXTRA + name]))
         for name, buffer in self._buffers().items():
             tensor_bytes.fill(buffer, items[name])
-        load_random_states(self.value(items, RNG))
-
-    def value(self, items: Items, name: str) -> Any:
-        return tensor_bytes.unpack(items[name], self._device)
+        load_random_states(tensor_bytes.unpack(items[RNG]))
 
 
 def advance(ranks: Sequence[Items], rank: int, current: Mapping[str, bytes], strict: bool) -> list[Items]:

@@ -10,7 +10,9 @@ it, even of a rank that died during that update.
 from __future__ import annotations
 
 import contextlib
+import errno
 import pickle
+import shutil
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -35,6 +37,7 @@ UPDATE_TIMEOUT, HOOK_TIMEOUT, EXCHANGE_TIMEOUT = 30.0, 2.0, 0.25
 After that, the thread counts as stuck in a collective."""
 STALL_FRACTION = 0.35
 """Training is checked for progress at this fraction of the collective timeout. Twice that leaves time to write."""
+CHANGED_OUTSIDE = "the script has changed parameters outside of the optimizer step"
 DEFERRED = "deferred."
 
 
@@ -65,6 +68,7 @@ class JitStore:
         self._closed = threading.Event()
         self._ranks: torch.Tensor | None = None
         self._commit: Commit | None = None
+        self._passes_write: bool | None = None
         self._pinned: dict[str, torch.Tensor] | None = None
         self._resumed: JitCheckpoint | None = None
 
@@ -88,14 +92,22 @@ class JitStore:
         """Precedes an update. A collective."""
         with self._section(EXCHANGE_TIMEOUT):
             ranks = self._exchange(pickle.dumps(self._state.capture()))
+            self._check_passes()
             self._invalidate()
         if self._ranks is None:
             trigger.arm(self.write)
-            if self._wrappers:
+            if self._wrappers and not self._sources.calls_script:
                 threading.Thread(target=self._write_if_stalled, name="slurm-ft checkpoint", daemon=True).start()
             for order in self._orders:
                 order.stop()
         self._ranks = ranks
+
+    def _check_passes(self) -> None:
+        """Checks once whether the forward or backward pass changes parameters, as a momentum encoder does."""
+        if self._passes_write is None and self._commit is not None:
+            self._passes_write = self._sample() != self._commit.sample
+            if self._passes_write:
+                warn("jit_state", f"just-in-time checkpoints are off: {CHANGED_OUTSIDE}")
 
     def _invalidate(self) -> None:
         """Marks the tensors as changing. Waits while a checkpoint is being written."""
@@ -225,10 +237,12 @@ class JitStore:
         tensors = (self._pinned or sources.tensors()) | {f"{DEFERRED}{n}": t for n, t in enumerate(deferred)}
         _check_plain(tensors)
         layout = plan(tensors)
+        # bitsandbytes presents its managed GPU memory as CPU tensors.
+        paged = {name for name, tensor in sources.optimizer_tensors().items() if getattr(tensor, "is_paged", False)}
         record = {
             "digest": self._digest,
             "layout": (layout.to_bytes(), layout.size),
-            "on_cpu": {name for name, tensor in tensors.items() if tensor.is_cpu},
+            "on_cpu": {name for name, tensor in tensors.items() if tensor.is_cpu} - paged,
             "deferred": data,
             "ranks": ranks,
             "orders": [order.indexes for order in self._orders],
@@ -246,13 +260,18 @@ class JitStore:
         checkpoint = self.catalog.create(commit.step, commit.stage, digest(e.signature for e in layout.entries))
         names = [shares.RECORD, *map(str, range(shares.count(layout)))]
         first = len(names) * self._rank // len(ranks)
-        shares.write_all(checkpoint.folder, names[first:] + names[:first], content, tick)
+        try:
+            shares.write_all(checkpoint.folder, names[first:] + names[:first], content, tick)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):  # leave the space to the script's own files
+                shutil.rmtree(checkpoint.folder, ignore_errors=True)
+            raise
         self.catalog.complete(checkpoint, len(ranks))
         return layout.size
 
     def _check_unchanged(self, commit: Commit) -> None:
-        if self._sample() != commit.sample:
-            raise InvalidState("the script has changed parameters outside of the optimizer step")
+        if self._passes_write or self._sample() != commit.sample:
+            raise InvalidState(CHANGED_OUTSIDE)
 
     # After a restart
 
@@ -287,7 +306,7 @@ class JitStore:
         shares.read_all(checkpoint.folder, layout, tensors, collectives.device_for(self._device))
         for entry in layout.entries:
             if entry.name.startswith("optimizer."):
-                sources.add_optimizer_tensor(entry, tensors[entry.name])
+                sources.add_optimizer_tensor(entry, tensors[entry.name], to_device=entry.name not in record["on_cpu"])
             elif entry.name in own and own[entry.name] is not tensors[entry.name]:
                 own[entry.name].detach().copy_(tensors[entry.name])
         deferred, large = tensor_bytes.join(
@@ -297,7 +316,7 @@ class JitStore:
         for name in large.keys() & sources.extra.keys():
             sources.extra[name].load_state_dict(large[name])
         items = record["ranks"][self._rank]
-        sources.position.load_state_dict(self._state.value(items, rank_state.DATA))
+        sources.position.load_state_dict(tensor_bytes.unpack(items[rank_state.DATA]))
         self._state.load(items)
 
 

@@ -85,6 +85,7 @@ class ImportScan:
         steps: The steps for preloader.py.
         names: All imported names, and the used attributes of slurm_ft, whether they are preloaded or not.
         packages: The packages that the steps import.
+        files: The program's own source files.
         stopped_at: The file and line after which nothing is preloaded, or ''.
         skipped: The packages that the program imports only after that line.
     """
@@ -98,7 +99,7 @@ class ImportScan:
         self._home, self._path, self._same_python = path[0], list(path), same_python
         self._main = self._main_package = ""
         self._specs: dict[str, ModuleSpec | None] = {}
-        self._files: set[str] = set()
+        self.files: set[str] = set()
         self._definitions: dict[str, list[tuple[_Module, list[ast.stmt]]]] = {}
         self._affected: dict[str, str] = {}  # package -> the line that it must not be imported before
 
@@ -113,10 +114,10 @@ class ImportScan:
 
     def _scan_file(self, path: str, package: str, certain: bool) -> None:
         """Scans a file once. `certain` is False for code that may not run, whose imports are not preloaded."""
-        if path in self._files:
+        if path in self.files:
             return
-        self._files.add(path)
-        if len(self._files) > MAX_FILES:
+        self.files.add(path)
+        if len(self.files) > MAX_FILES:
             self._stop(path)
             return
         try:

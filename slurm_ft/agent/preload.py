@@ -26,6 +26,8 @@ DDP_HOOKS_MODULE = "torch.distributed.algorithms.ddp_comm_hooks"
 TRAINER_MODULES = (DDP_HOOKS_MODULE, "torchdata.stateful_dataloader", "slurm_ft.train.adapters.trainer")
 LIGHTNING_MODULES = (DDP_HOOKS_MODULE, "slurm_ft.train.adapters.lightning")
 
+FRAMEWORK_TRAINER = re.compile(r"(transformers|trl)\b.*Trainer$|(pytorch_)?lightning\b")
+
 GPU_DEVICES = ("/dev/kfd", "/dev/nvidiactl")
 
 
@@ -47,6 +49,16 @@ def modules_to_preload(command: Sequence[str], gpu: bool, environ: Mapping[str, 
     if not scan.packages & (BASE_PACKAGES | FRAMEWORKS):
         return ()
     return (*scan.steps, *_implied_modules(scan))
+
+
+def is_framework_script(command: Sequence[str]) -> bool:
+    """Returns whether a command runs a Trainer or Lightning script that knows nothing of replicas."""
+    with warnings.catch_warnings(action="ignore"):
+        scan = _scan(split_program_flag(command), os.environ) if command else None
+    if scan is None or not any(FRAMEWORK_TRAINER.match(name) for name in (*scan.names, *scan.steps)):
+        return False
+    sources = (Path(file).read_bytes() for file in scan.files if os.access(file, os.R_OK))
+    return not any(re.search(rb"REPLICA|torchft|ReplicatedOptimizer", source) for source in sources)
 
 
 def _scan(command: Sequence[str], environ: Mapping[str, str]) -> ImportScan | None:

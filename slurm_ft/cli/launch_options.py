@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+from slurm_ft.agent.preload import is_framework_script
 from slurm_ft.cli.common import is_explicit, warn
 from slurm_ft.errors import UsageError
 from slurm_ft.rank_command import detect_launcher, rank_argv
@@ -36,6 +37,7 @@ def apply_launch_options(options: dict[str, Any], job_nodes: int | None = None, 
     elif launcher := find_launcher(options["command"], os.environ):
         nodes, tasks = requested_nodes(launcher) or usable or 1, 1
     else:
+        _default_to_one_replica(options, usable or 1, given)
         return
     options["output"] = "labeled" if "label" in (srun or ()) else "plain"
     if options["ranks_per_node"] is None:
@@ -47,6 +49,13 @@ def apply_launch_options(options: dict[str, Any], job_nodes: int | None = None, 
     _keep_world_size(options, environ, job_nodes or 1)
     if srun is not None:
         _apply_srun(options, srun, environ)
+
+
+def _default_to_one_replica(options: dict[str, Any], nodes: int, given: Collection[str]) -> None:
+    """With one replica per node, a Trainer or Lightning script would train separate models into one directory."""
+    chosen = any(name in given or is_explicit(name) for name in ("nodes_per_replica", "min_replicas"))
+    if nodes > 1 and options["replicas"] is None and not chosen and is_framework_script(options["command"]):
+        options.update(replicas=1, nodes_per_replica=nodes)
 
 
 def _keep_world_size(options: dict[str, Any], environ: Mapping[str, str], job_nodes: int) -> None:

@@ -94,8 +94,8 @@ def run_command(**options: Any) -> None:
     COMMAND may be your usual launch line: srun, torchrun, accelerate launch or deepspeed, with its options. That line
     then sets the nodes and ranks of the replica.
 
-    Otherwise each node is one replica. Options can also be set by lines such as `# SLURM_FT --replicas=4` at the top
-    of the sbatch script; the command line overrides them.
+    A Trainer or Lightning script is one replica on all nodes. Otherwise each node is one replica. Options can also be
+    set by lines such as `# SLURM_FT --replicas=4` at the top of the sbatch script; the command line overrides them.
     """
     if env.SOCKET in os.environ:
         raise UsageError(

@@ -31,6 +31,8 @@ def random_states() -> State:
 def load_random_states(states: State) -> None:
     version, internal, gauss = states["python"]
     random.setstate((version, tuple(array.array("I", internal)), gauss))
+    if "cuda" in states and torch.cuda.is_available():
+        torch.cuda.set_rng_state(torch.frombuffer(bytearray(states["cuda"]), dtype=torch.uint8))
     torch.set_rng_state(torch.frombuffer(bytearray(states["torch"]), dtype=torch.uint8))
     if "numpy" in states:
         import numpy
@@ -38,5 +40,3 @@ def load_random_states(states: State) -> None:
         kind, keys, *rest = states["numpy"]
         state: Any = (kind, numpy.frombuffer(keys, dtype=numpy.uint32), *rest)
         numpy.random.set_state(state)
-    if "cuda" in states and torch.cuda.is_available():
-        torch.cuda.set_rng_state(torch.frombuffer(bytearray(states["cuda"]), dtype=torch.uint8))

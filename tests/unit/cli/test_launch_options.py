@@ -20,6 +20,9 @@ def spec_of(monkeypatch, tmp_path):
     (tmp_path / "node.sh").write_text('RUN="torchrun --nnodes $SLURM_NNODES"\n$RUN a.py')
     (tmp_path / "maybe.sh").write_text('if [ -z "$RANK" ]; then torchrun a.py; else python a.py; fi')
     (tmp_path / "main.sh").write_text("main() { torchrun --nnodes 5 a.py; }; main")
+    (tmp_path / "hf.py").write_text("from transformers import Trainer")
+    (tmp_path / "pl.py").write_text("import lightning as L")
+    (tmp_path / "sweep.py").write_text("import os, lightning\nseed = os.environ['REPLICA_GROUP_ID']")
     (tmp_path / "two.yaml").write_text("num_machines: 2")
 
     def build(line, **job):
@@ -36,6 +39,10 @@ def spec_of(monkeypatch, tmp_path):
     ("line", "job", "replicas_nodes_tasks"),
     [
         ("-- python a.py", {}, (5, 1, 4)),
+        ("--spares 1 -- python hf.py", {}, (1, 4, 4)),
+        ("-- python pl.py", {}, (1, 5, 4)),
+        ("--nodes-per-replica 1 -- python hf.py", {}, (5, 1, 4)),
+        ("-- python sweep.py", {}, (5, 1, 4)),
         ("-- srun python a.py", {}, (1, 5, 1)),
         ("-- srun -ulN2 -n 8 python a.py", {"NTASKS_PER_NODE": 1, "NTASKS": 5}, (1, 2, 4)),
         ("-- srun -n1 python a.py", {"NTASKS_PER_NODE": 4, "NTASKS": 20}, (1, 1, 1)),

@@ -163,6 +163,9 @@ def install(_):
         set_rng_state=set_rng_state,
         get_rng_state=lambda device=None: torch.frombuffer(bytearray(driver.rng), dtype=torch.uint8),
     )
+    for module in (torch.cuda, torch.cuda.random):
+        module.get_rng_state_all = lambda: [torch.cuda.get_rng_state()] * DEVICES
+        module.set_rng_state_all = lambda states: setattr(driver, "rng", states[0].numpy().tobytes())
     torch.cuda.memory.memory_stats = memory_stats
     importlib.import_module("torch.cuda.nccl").version = lambda: PERSONALITY.nccl
     torch.UntypedStorage.resize_ = resize_storage

@@ -92,21 +92,24 @@ class DataPosition:
         state, self.restored = self.restored, {}
         marks = state["marks"]
 
-        def start_as_before() -> Iterator[Any]:
+        def reset() -> None:
             load_random_states(state["start"]["rng"])
             for generator, saved in zip(data_loader.generators(loaders), state["start"]["generators"], strict=False):
                 generator.set_state(saved)
             for loader, epoch in zip(loaders, state["start"]["epochs"], strict=True):
                 if epoch is not None:
                     loader.set_epoch(epoch)
+
+        def start_as_before() -> Iterator[Any]:
+            reset()
             return start()
 
         if "loaders" in marks[0] and len(marks) > ahead:
-            for loader, saved in zip(
-                loaders, tensor_bytes.unpack(marks[0]["loaders"]), strict=True
-            ):
-                loader.load_state_dict(saved)
-            iterator, repeated = start_as_before(), marks[ahead:-1]
+            reset()
+            with data_loader.fixed_order(loaders, start):
+                for loader, saved in zip(loaders, tensor_bytes.unpack(marks[0]["loaders"]), strict=True):
+                    loader.load_state_dict(saved)
+                iterator, repeated = start(), marks[ahead:-1]
         else:
             iterator = skip(loaders, start_as_before, marks[0]["fetched"], state["start"]["workers"])
             repeated = marks[:-1]

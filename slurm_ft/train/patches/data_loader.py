@@ -1,12 +1,15 @@
-"""Accessors for the internals of torch's DataLoader and of Accelerate's wrappers around it."""
+"""Accessors for the internals of torch's DataLoader and of the frameworks' wrappers around it."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
+
+from slurm_ft.train.patches.wrapping import wrapped
 
 
 def unwrap(loader: Any) -> Any:
@@ -47,6 +50,21 @@ def set_workers(loader: Any, running: bool) -> None:
         unwrap(loader)._iterator = None
 
 
+def _is_lightning_wrapper(sampler: Any) -> bool:
+    return type(sampler).__name__ == "DistributedSamplerWrapper" and hasattr(sampler.dataset, "_sampler")
+
+
+@contextlib.contextmanager
+def fixed_order(loaders: Sequence[Any], draw: Callable[[], Any]) -> Iterator[None]:
+    """Lightning's sampler wrapper draws a new order for each iterator, and a loader's state does not include it. Within
+    this context, it keeps the order that `draw()` has drawn."""
+    samplers = [loader.sampler for loader in loaders if _is_lightning_wrapper(getattr(loader, "sampler", None))]
+    if samplers:
+        draw()
+    with wrapped(type(samplers[0].dataset), "reset", lambda *_: None) if samplers else contextlib.nullcontext():
+        yield
+
+
 def generators(owners: Sequence[Any]) -> list[torch.Generator]:
     """Returns the generators of loaders and of their nested samplers."""
     found = []
@@ -54,6 +72,7 @@ def generators(owners: Sequence[Any]) -> list[torch.Generator]:
         # Accelerate's seedable sampler creates its generator lazily, and seeds it from the epoch.
         if isinstance(getattr(owner, "generator", None), torch.Generator) and not hasattr(owner, "initial_seed"):
             found.append(owner.generator)
-        nested = (getattr(owner, name, None) for name in ("sampler", "batch_sampler"))
+        nested = [getattr(owner, name, None) for name in ("sampler", "batch_sampler")]
+        nested.append(owner.dataset._sampler if _is_lightning_wrapper(owner) else None)
         found += generators([inner for inner in nested if inner is not None and inner is not owner])
     return found

@@ -58,21 +58,24 @@ def _is_lightning_wrapper(sampler: Any) -> bool:
 def fixed_order(loaders: Sequence[Any], draw: Callable[[], Any]) -> Iterator[None]:
     """Lightning's sampler wrapper draws a new order for each iterator, and a loader's state does not include it. Within
     this context, it keeps the order that `draw()` has drawn."""
-    samplers = [loader.sampler for loader in loaders if _is_lightning_wrapper(getattr(loader, "sampler", None))]
+    samplers = list(filter(_is_lightning_wrapper, _with_samplers(loaders)))
     if samplers:
         draw()
     with wrapped(type(samplers[0].dataset), "reset", lambda *_: None) if samplers else contextlib.nullcontext():
         yield
 
 
-def generators(owners: Sequence[Any]) -> list[torch.Generator]:
-    """Returns the generators of loaders and of their nested samplers."""
-    found = []
+def generators(loaders: Sequence[Any]) -> list[torch.Generator]:
+    """Returns the generators of loaders and of their samplers."""
+    # Accelerate's seedable sampler creates its generator lazily, and seeds it from the epoch.
+    owners = (owner for owner in _with_samplers(loaders) if not hasattr(owner, "initial_seed"))
+    return [owner.generator for owner in owners if isinstance(getattr(owner, "generator", None), torch.Generator)]
+
+
+def _with_samplers(owners: Sequence[Any]) -> Iterator[Any]:
+    """Yields each owner and the samplers that are nested in it."""
     for owner in owners:
-        # Accelerate's seedable sampler creates its generator lazily, and seeds it from the epoch.
-        if isinstance(getattr(owner, "generator", None), torch.Generator) and not hasattr(owner, "initial_seed"):
-            found.append(owner.generator)
+        yield owner
         nested = [getattr(owner, name, None) for name in ("sampler", "batch_sampler")]
         nested.append(owner.dataset._sampler if _is_lightning_wrapper(owner) else None)
-        found += generators([inner for inner in nested if inner is not None and inner is not owner])
-    return found
+        yield from _with_samplers([inner for inner in nested if inner is not None and inner is not owner])

@@ -14,7 +14,7 @@ OPERATORS = (
     "allreduce_", "broadcast_", "allgather_", "_allgather_base_", "_reduce_scatter_base_", "gather_", "scatter_",
     "barrier",
 )  # fmt: skip
-PREMUL_SUM = 8
+AVG, PREMUL_SUM = 1, 8
 watchdogs = []
 
 
@@ -45,6 +45,10 @@ def make_kernel(operator):
         host_args = tree_map_only(torch.Tensor, host_view, [*args[:position], on_host.boxed(), *args[position + 1 :]])
         if operator is torch.ops.c10d._reduce_scatter_base_.default and host_args[3].op() == PREMUL_SUM:
             host_args[3] = torch.classes.c10d.ReduceOp()  # gloo lacks it, and torchtitan's factor is 1
+        averaged = operator is torch.ops.c10d.allreduce_.default and host_args[2].op() == AVG
+        integers = [tensor for tensor in host_args[0] if not tensor.is_floating_point()] if averaged else []
+        if integers:
+            host_args[2] = torch.classes.c10d.ReduceOp()  # gloo cannot average integers
 
         def run():
             lib.wait_for_collectives()
@@ -54,6 +58,8 @@ def make_kernel(operator):
             except RuntimeError as error:  # NCCL raises nothing in the caller
                 watchdogs[-1].on_error(error)
                 threading.Event().wait()
+            for tensor in integers:
+                tensor.div_(group.size(), rounding_mode="trunc")
 
         launch(run)
         work = torch._C._distributed_c10d._create_work_from_future(completed_future(args[0])).boxed()

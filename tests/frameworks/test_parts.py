@@ -70,7 +70,9 @@ def test_tensors_that_span_shares_are_restored(trainings):
     second.restore()
     second.step(2)
     for name in ("model", "large"):
-        torch.testing.assert_close(getattr(second, name).state_dict(), getattr(first, name).state_dict(), rtol=0, atol=0)
+        torch.testing.assert_close(
+            getattr(second, name).state_dict(), getattr(first, name).state_dict(), rtol=0, atol=0
+        )
 
 
 def test_corrupt_checkpoint_is_set_aside(trainings, tmp_path):

@@ -140,7 +140,11 @@ class LightningAdapter:
         """Returns what hooks expect in a checkpoint, without a collective."""
         trainer, module = self._trainer, self._trainer.lightning_module
         parameters = {name: parameter.detach() for name, parameter in module.named_parameters(remove_duplicate=False)}
-        return {"state_dict": parameters | module_buffers(module), "optimizer_states": [{} for _ in trainer.optimizers], "hyper_parameters": dict(module.hparams)}
+        return {
+            "state_dict": parameters | module_buffers(module),
+            "optimizer_states": [{} for _ in trainer.optimizers],
+            "hyper_parameters": dict(module.hparams),
+        }
 
     def _hook_state(self) -> State:
         """Returns what the script's `on_save_checkpoint` hooks add to a checkpoint, and the monitored metrics."""

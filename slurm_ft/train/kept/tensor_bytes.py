@@ -83,7 +83,9 @@ def pack(data: bytes, tensors: Sequence[torch.Tensor]) -> bytes:
     """Serializes the result of `split`. Unlike with torch.save, equal values give equal bytes."""
     if not all(map(is_plain, tensors)):
         raise TypeError("a sparse, sharded or quantized tensor cannot be copied")
-    copies = [(t.dtype, tuple(t.shape), t.device.type, as_bytes(t.cpu().contiguous()).numpy().tobytes()) for t in tensors]
+    copies = [
+        (t.dtype, tuple(t.shape), t.device.type, as_bytes(t.cpu().contiguous()).numpy().tobytes()) for t in tensors
+    ]
     return pickle.dumps((data, copies))
 
 

@@ -251,7 +251,10 @@ class _Hooks:
     def _save_checkpoint(
         self, original: Any, filepath: Any, weights_only: Any = None, *args: Any, **kwargs: Any
     ) -> None:
-        with self._session.phase("checkpoint"), collecting_errors(self._pl.strategies.Strategy, "save_checkpoint") as errors:
+        with (
+            self._session.phase("checkpoint"),
+            collecting_errors(self._pl.strategies.Strategy, "save_checkpoint") as errors,
+        ):
             original(filepath, weights_only, *args, **kwargs)
         if errors:  # raised only now, behind the barrier at which the other ranks wait
             raise errors[0]

@@ -8,12 +8,12 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.event_log import read_expanded
+from tests.waiting import wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 
@@ -30,11 +30,7 @@ def events(folder: Path, kind: Kind) -> list[Event]:
 
 
 def until(true: Any, process: subprocess.Popen[bytes], seconds: float = 90.0) -> Any:
-    deadline = time.monotonic() + seconds
-    while not (found := true()):
-        assert process.poll() is None and time.monotonic() < deadline, process.poll()
-        time.sleep(0.05)
-    return found
+    return wait_until(true, seconds, exited=lambda: process.poll() is not None)
 
 
 def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
@@ -54,6 +50,7 @@ def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
         assert first.wait(60) == 75
     finally:
         first.kill()
+        first.wait()
     [ended] = events(folder, Kind.SAVE_ENDED)
     assert ended.data["complete"], ended.data
     step, path = ended.data["step"], Path(ended.data["path"])
@@ -68,6 +65,7 @@ def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
         assert second.wait(60) == 143
     finally:
         second.kill()
+        second.wait()
     commits = [e for e in events(folder, Kind.COMMIT) if e.data["attempt"] == 2]
     assert min(e.data["train_step"] for e in commits) > step
     logs = "".join(path.read_text() for path in folder.glob("replicas/*/attempt_2/0.log"))
@@ -100,6 +98,7 @@ def test_losing_all_replicas_without_a_checkpoint_skips_no_steps(tmp_path: Path)
         assert run.wait(60) == 143
     finally:
         run.kill()
+        run.wait()
     for steps in map(later, range(2)):
         assert max(b - a for a, b in itertools.pairwise(steps)) <= 6, steps
 
@@ -127,6 +126,7 @@ def test_losing_all_replicas_resumes_from_the_checkpoint(tmp_path: Path) -> None
         assert run.wait(60) == 143
     finally:
         run.kill()
+        run.wait()
     logs = [path.read_text() for path in folder.glob("replicas/*/attempt_2/0.log")]
     assert len(logs) == 2 and all(f"resumed from the checkpoint of step {step}" in log for log in logs), logs
 

@@ -30,6 +30,7 @@ class TrainingTracker:
         """Set if this job continues an earlier one, to verify that the program loads its checkpoint."""
         self._flushed_at = self._sampled_at = 0.0
         self._launcher_warnings: set[str] = set()
+        self._restored: dict[int, int] = {}  # the last attempt of each replica that has named the source of its state
 
     def observe(self, event: Event) -> None:
         if event.kind is Kind.NOTE:
@@ -51,6 +52,8 @@ class TrainingTracker:
         self.sample(replica)
 
     def on_phase(self, replica: int, report: protocol.Phase) -> None:
+        if report.get("source"):
+            self._restored[replica] = report["attempt"]
         training = self._supervisor.state.replicas[replica].state is State.TRAINING
         if training and self._is_current(replica, report["attempt"]) and not report.get("source"):
             self._supervisor.queue_phase(replica, report["rank"], str(report["phase"]))
@@ -114,6 +117,8 @@ class TrainingTracker:
         self._hangs.moved(replica, now, len(new), new.step_seconds)
 
     def on_stepped(self, replica: int, report: protocol.Stepped) -> None:
+        if self._restored.get(replica) == report["attempt"] and not report.get("loaded"):
+            report = {**report, "loaded": None}  # it has resumed without torch.load
         self._check_independent(replica, report.get("world") or 1)
         self._check_resumed(replica, None, report.get("loaded"))
         if self._is_current(replica, report["attempt"]) and not self.uses_torchft(replica):

@@ -293,7 +293,7 @@ def _from_time(attempt: Attempt, session: SessionLedger, running: bool) -> Itera
     started = _first(attempt, "time")
     assert started is not None
     end = _end(attempt, session)
-    if attempt.succeeded or running:
+    if attempt.succeeded or attempt.moved or running:
         yield Segment(started, end, 1.0)
         return
     saved_at = min(max(started, attempt.checkpointed_at or started), end)

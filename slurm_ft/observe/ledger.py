@@ -15,8 +15,8 @@ from slurm_ft.core.commits import from_event, from_record, join_commits, join_re
 from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
 from slurm_ft.core.jit import JitIndex
 from slurm_ft.core.loss_curve import LossCurve
+from slurm_ft.core.move_state import Method
 from slurm_ft.core.progress import RunProgress
-from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.core.transitions import observe
 from slurm_ft.event_log import Follower, fold_cached
@@ -38,6 +38,8 @@ class Attempt:
     newest: float | None = None
     end: float | None = None
     succeeded: bool = False
+    moved: bool = False
+    """A planned move has taken over all its work."""
     healed_at: set[int] = field(default_factory=set)
     """The sync steps in which it received a peer's state."""
     checkpointed_at: float | None = None
@@ -234,8 +236,11 @@ class Ledger:
             if attempt is not None and attempt.end is None:
                 attempt.end = occurred_at(event)
                 attempt.succeeded = new.state is State.FINISHED
-                if event.kind is Kind.STEP_ENDING and new.reason_code is Reason.MOVE and attempt.newest is not None:
-                    attempt.end = attempt.newest if attempt.votes or attempt.samples else attempt.end  # no lost work
+                move = self.state.moves.current
+                if move and move.stopped and (move.replica, move.attempt) == (old.id, old.attempt):
+                    attempt.moved = move.method is not Method.RESTART
+                if attempt.moved and (attempt.votes or attempt.samples):  # the pause is downtime, not lost work
+                    attempt.end = attempt.newest
 
 
 def read(paths: RunPaths) -> tuple[Ledger, Follower]:

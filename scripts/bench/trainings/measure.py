@@ -22,7 +22,7 @@ class DidNotWork(RuntimeError):
     """A measurement failed. The message says at which stage."""
 
 
-def _wait(run: Run, condition: Callable[[], object], seconds: float, message: str) -> None:
+def wait(run: Run, condition: Callable[[], object], seconds: float, message: str) -> None:
     deadline = time.monotonic() + seconds
     while not condition():
         if run.over or time.monotonic() > deadline:
@@ -42,7 +42,7 @@ def _warmed_up(run: Run) -> bool:
 
 
 @contextmanager
-def _running(method: Way, world: World, setting: Setting) -> Iterator[Run]:
+def running(method: Way, world: World, setting: Setting) -> Iterator[Run]:
     """Yields a started run. Afterwards, stops it and revives the nodes that it killed.
 
     Converts any error to DidNotWork, so that one failed run does not discard the other measurements."""
@@ -68,8 +68,8 @@ def _running(method: Way, world: World, setting: Setting) -> Iterator[Run]:
 def one_failure(method: Way, world: World, setting: Setting, rng: random.Random) -> log.Recovery:
     """Kills replica 1 at a random time and measures its recovery. Raises DidNotWork."""
     window = setting.sync if setting.algorithm == "diloco" else 10
-    with _running(method, world, setting) as run:
-        _wait(run, lambda: _warmed_up(run), START_SECONDS, "the replicas train together")
+    with running(method, world, setting) as run:
+        wait(run, lambda: _warmed_up(run), START_SECONDS, "the replicas train together")
         time.sleep(rng.uniform(0.0, 1.0))
         before = {line.pid for line in run.lines()}
         killed = time.monotonic()
@@ -82,7 +82,7 @@ def one_failure(method: Way, world: World, setting: Setting, rng: random.Random)
                 return False
             return all(_far_enough(lines, replica, killed, window) for replica in range(setting.replicas))
 
-        _wait(run, recovered, RECOVER_SECONDS, "the killed replica commits again")
+        wait(run, recovered, RECOVER_SECONDS, "the killed replica commits again")
         return log.recovery(run.lines(), VICTIM, killed, run.detected(VICTIM, killed), window)
 
 
@@ -96,8 +96,8 @@ def whole_run(method: Way, world: World, setting: Setting, every: float) -> log.
     """Measures a complete run. After the warm-up, kills one of replicas 1 and up in turn every `every` seconds (0:
     never). Raises DidNotWork."""
     faults = 0
-    with _running(method, world, setting) as run:
-        _wait(run, lambda: _warmed_up(run), START_SECONDS, "the replicas train together")
+    with running(method, world, setting) as run:
+        wait(run, lambda: _warmed_up(run), START_SECONDS, "the replicas train together")
         start_time = time.monotonic()
         limit = start_time + 10 * setting.steps * max(setting.pace, 0.01) + 120
         while not run.over:

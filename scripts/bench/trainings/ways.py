@@ -12,6 +12,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -34,6 +35,7 @@ from trainings import log
 HERE = Path(__file__).parent
 TRAINER = str(HERE / "trainer.py")
 BIN = Path(sys.executable).parent
+TORCHRUN, NVRX = "torchrun --max-restarts", "nvidia-resiliency-ext ft_launcher"
 LIGHTHOUSE_SECONDS = 30.0
 RUNTIME = "apptainer"
 """The container runtime. Apptainer shares the pid namespace, so the pids in the trainer's log are valid outside."""
@@ -43,6 +45,7 @@ ENVIRONMENT = {
     "PYTHONPATH": f"{HERE.parents[2]}:{HERE.parent}:{os.environ.get('PYTHONPATH', '')}".rstrip(":"),
     "OMP_NUM_THREADS": "1",
     "GLOO_SOCKET_IFNAME": "lo",
+    "HF_HUB_OFFLINE": "1",
     "RUST_LOG": "error",
     "PYTHONUNBUFFERED": "1",
     # torch does a reverse DNS lookup for each connection. By default, a lost query would add 5 s.
@@ -230,22 +233,27 @@ def _slurm_ft(
     def start(world: World, setting: Setting) -> Run:
         folder = world.place()
         image = images.make(RUNTIME, folder) if in_container else None
-        common = ["--replicas", str(setting.replicas), "--run-dir", str(folder / "run"), *options]
-        # The benchmark kills replicas more often than the default restart budget allows.
-        common += ["--restarts-in-place", "1000", "--restarts-by-step", "1000"]
-        program = ["--", "python", TRAINER, *setting.arguments("torchft", folder / "log"), "--ours"]
-        environ = {} if image is None else image.environ
+        common = ["--replicas", str(setting.replicas), *options]
         common += [] if image is None else [*image.options, f"--bind={HERE.parents[2]}"]
-        if world.cluster is None:
-            run = SlurmFTRun(folder, setting, ["slurm-ft", "run", "--cluster", "local", *common, *program], **environ)
-        else:
-            submit = ["slurm-ft", "submit", "--local-run-dir", "--runs", str(folder / "runs"), "--time", "30"]
-            environ = _cluster_only(world.cluster) | environ
-            run = SlurmFTRun(folder, setting, [*submit, *common, *program], **environ)
-        run.inject, run.cluster = inject, world.cluster
+        program = ["--", "python", TRAINER, *setting.arguments("torchft", folder / "log"), "--ours"]
+        run = start_slurm_ft(world, setting, folder, [*common, *program], **({} if image is None else image.environ))
+        run.inject = inject
         return run
 
     return start
+
+
+def start_slurm_ft(world: World, setting: Setting, folder: Path, arguments: list[str], **environ: str) -> SlurmFTRun:
+    """Starts a run on the devcluster if there is one. `arguments` are the options and the command."""
+    command = ["slurm-ft", "run", "--cluster", "local"]
+    if world.cluster is not None:
+        command = ["slurm-ft", "submit", "--local-run-dir", "--runs", str(folder / "runs"), "--time", "30"]
+        environ = _cluster_only(world.cluster) | environ
+    # The benchmark kills replicas more often than the default restart budget allows.
+    command += ["--run-dir", str(folder / "run"), "--restarts-in-place", "1000", "--restarts-by-step", "1000"]
+    run = SlurmFTRun(folder, setting, [*command, *arguments], **environ)
+    run.cluster = world.cluster
+    return run
 
 
 def _cluster_only(cluster: DevCluster) -> dict[str, str]:
@@ -329,12 +337,20 @@ def start_torchft_on_slurm(world: World, setting: Setting) -> Run:
     return run_beside_lighthouse(folder, setting, command, **_cluster_only(world.cluster))
 
 
-def start_torchrun(world: World, setting: Setting) -> Run:
+def start_static(command: Callable[[Setting], list[str]], world: World, setting: Setting) -> Run:
+    """Starts the trainer under a launcher that restarts all ranks from a checkpoint."""
     folder = world.place()
-    options = ["--standalone", "--nproc-per-node", str(setting.replicas), "--max-restarts", "1000"]
     program = [TRAINER, *setting.arguments("static", folder / "log"), "--checkpoint", str(folder / "checkpoint")]
-    torchrun = [sys.executable, "-m", "torch.distributed.run"]
-    return Run(folder, setting, [*torchrun, *options, "--monitor-interval", "0.1", *program])
+    return Run(folder, setting, [*command(setting), *program])
+
+
+def _elastic_options(setting: Setting) -> list[str]:
+    restarts = ["--max-restarts", "1000", "--monitor-interval", "0.1"]
+    return ["--nproc-per-node", str(setting.replicas), "--local-addr", "127.0.0.1", *restarts]
+
+
+def torchrun_command(setting: Setting) -> list[str]:
+    return [sys.executable, "-m", "torch.distributed.run", "--standalone", *_elastic_options(setting)]
 
 
 def ft_launcher() -> str | None:
@@ -345,17 +361,20 @@ def ft_launcher() -> str | None:
 
 def nvrx_missing() -> str:
     if not ft_launcher():
-        return "no ft_launcher: pip install nvidia-resiliency-ext, or set NVRX_PYTHON"
+        return "no ft_launcher: pip install 'nvidia-resiliency-ext>=0.6', or set NVRX_PYTHON"
     return "" if "NVRX_PYTHON" in os.environ else torchft_missing()
 
 
-def start_nvrx(world: World, setting: Setting) -> Run:
-    folder = world.place()
-    (folder / "ft.yaml").write_text("fault_tolerance:\n  initial_rank_heartbeat_timeout: null\n")
-    options = ["--nnodes", "1", "--nproc-per-node", str(setting.replicas), "--max-restarts", "1000"]
-    options += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--monitor-interval", "0.1"]
-    program = [TRAINER, *setting.arguments("static", folder / "log"), "--checkpoint", str(folder / "checkpoint")]
-    return Run(folder, setting, [str(ft_launcher()), *options, "--ignore-missing-fault-tol-cfg", *program])
+def nvrx_command(setting: Setting) -> list[str]:
+    """Returns the command for version 0.6, without the checks that need GPUs, InfiniBand or a modified script."""
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        endpoint = f"127.0.0.1:{unused.getsockname()[1]}"
+    return [
+        str(ft_launcher()), *_elastic_options(setting), "--nnodes", "1",
+        "--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint,
+        "--ft-enable-nic-healthcheck", "false", "--ft-gpu-memory-reclaim-timeout", "0",
+        "--ft-max-no-progress-cycles", "0",
+    ]  # fmt: skip
 
 
 def monarch_python() -> str:
@@ -400,7 +419,7 @@ WAYS = (
         )
     ),
     Way("torchft, a Slurm job per replica", start_torchft_on_slurm, needs_slurm=True),
-    Way("torchrun --max-restarts", start_torchrun),
-    Way("nvidia-resiliency-ext ft_launcher", start_nvrx, nvrx_missing),
+    Way(TORCHRUN, partial(start_static, torchrun_command)),
+    Way(NVRX, partial(start_static, nvrx_command), nvrx_missing),
     Way("Monarch respawns a mesh", start_monarch, monarch_missing),
 )

@@ -22,7 +22,6 @@ import re
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from types import FrameType
 from typing import Any
 
 SEEDED = "?"
@@ -119,14 +118,21 @@ def _observe() -> Iterator[list[tuple[str, str]]]:
     reads: list[tuple[str, str]] = []
     environ: Any = type(os.environ)
     generator: Any = random.Random
-    getitem, initialize = environ.__getitem__, generator.__init__
+    originals = getitem, iterate, initialize = environ.__getitem__, environ.__iter__, generator.__init__
+    listed: list[str] = []
+
+    def record_iteration(self: Any) -> Any:
+        listed[:] = iterate(self)
+        return iterate(self)
 
     def record_read(self: Any, key: str) -> Any:
-        frame: FrameType | None = sys._getframe(1)
-        # Copying or iterating over the whole environment says nothing about one variable.
-        while frame is not None and frame.f_code.co_name not in ("<module>", "copy", "__iter__"):
-            frame = frame.f_back
-        if frame is not None and frame.f_code.co_name == "<module>":
+        if listed[:1] == [key]:  # a copy of the whole environment, as for a subprocess, says nothing about one variable
+            del listed[0]
+        else:
+            listed.clear()
+            frame = sys._getframe(1)
+            while frame.f_code.co_name != "<module>" and frame.f_back is not None:
+                frame = frame.f_back
             reads.append((os.fsdecode(key), frame.f_globals.get("__name__", "")))
         return getitem(self, key)
 
@@ -135,11 +141,11 @@ def _observe() -> Iterator[list[tuple[str, str]]]:
         if x is None:
             _unseeded.append(self)
 
-    environ.__getitem__, generator.__init__ = record_read, record_generator
+    environ.__getitem__, environ.__iter__, generator.__init__ = record_read, record_iteration, record_generator
     try:
         yield reads
     finally:
-        environ.__getitem__, generator.__init__ = getitem, initialize
+        environ.__getitem__, environ.__iter__, generator.__init__ = originals
 
 
 def _gpu_initialized() -> bool:

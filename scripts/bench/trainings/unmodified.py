@@ -15,7 +15,7 @@ from pathlib import Path
 from trainings import figure, log, measure, ways
 from trainings.ways import Run, Setting, Way, World
 
-WITHOUT_ADAPTERS = "slurm-ft without adapters"
+WITHOUT_ADAPTERS = "slurm-ft --no-adapters"
 STEPS_BETWEEN_KILLS = 2
 
 
@@ -123,7 +123,7 @@ def _missing() -> str:
 
 METHODS = (
     Way("slurm-ft", partial(_start_slurm_ft, ()), _missing, own=True),
-    Way(WITHOUT_ADAPTERS, partial(_start_slurm_ft, ("--env", "SLURM_FT_ADAPTERS=0")), _missing, own=True),
+    Way(WITHOUT_ADAPTERS, partial(_start_slurm_ft, ("--no-adapters",)), _missing, own=True),
     Way(ways.TORCHRUN, partial(_start_launcher, ways.torchrun_command), _missing),
     Way(ways.NVRX, partial(_start_launcher, ways.nvrx_command), lambda: _missing() or ways.nvrx_missing()),
 )

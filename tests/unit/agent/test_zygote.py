@@ -184,7 +184,7 @@ async def run_two_ranks(host: Host) -> None:
     [
         ("A=1", "value = os.environ['A']", "True 1", ""),
         ("COLOUR?=blue", "value = os.environ['COLOUR']", "True red", ""),
-        ("?COLOUR", "value = bool(os.environ.copy())", "True True", ""),
+        ("?COLOUR", "value = os.environ.copy() == dict(os.environ.items()) == {**os.environ}", "True True", ""),
         ("?A", "value = os.getenv('A')", "False 1", "reads A"),
         ("A=1", "value = os.environ.get('RANK')", "False 1", "reads RANK"),
         ("?", "value = random.randrange(1000)", "False 864", "draws random numbers"),

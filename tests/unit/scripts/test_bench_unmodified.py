@@ -21,5 +21,5 @@ def test_kills_center_on_half_a_checkpoint_interval():
 
 def test_table_states_the_overhead():
     recoveries = [Recovery(1, 2, 3, 1)]
-    results = {"slurm-ft": Result(recoveries, [1.005]), "slurm-ft without adapters": Result(recoveries, [1.0])}
+    results = {"slurm-ft": Result(recoveries, [1.005]), "slurm-ft --no-adapters": Result(recoveries, [1.0])}
     assert "+5.0 ms (+0.50%)" in table(results)

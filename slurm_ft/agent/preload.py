@@ -25,6 +25,7 @@ LOCAL_SGD_MODULE = "slurm_ft.train.local_sgd"
 DDP_HOOKS_MODULE = "torch.distributed.algorithms.ddp_comm_hooks"
 TRAINER_MODULES = (DDP_HOOKS_MODULE, "torchdata.stateful_dataloader", "slurm_ft.train.adapters.trainer")
 LIGHTNING_MODULES = (DDP_HOOKS_MODULE, "slurm_ft.train.adapters.lightning")
+BOOTSTRAP_MODULES = ("slurm_ft.train.hooks", "slurm_ft.storage")
 
 FRAMEWORK_TRAINER = re.compile(r"(transformers|trl)\b.*Trainer$|(pytorch_)?lightning\b")
 
@@ -94,3 +95,4 @@ def _implied_modules(scan: ImportScan) -> Iterator[str]:
         yield from TRAINER_MODULES
     if scan.packages & {"lightning", "pytorch_lightning"}:
         yield from LIGHTNING_MODULES
+    yield from BOOTSTRAP_MODULES

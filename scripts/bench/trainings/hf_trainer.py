@@ -32,7 +32,13 @@ def main(log: str, size: str, pace: float, save_steps: int) -> None:
     torch.manual_seed(0)
     width, layers = SIZES[size]
     config = GPT2Config(
-        vocab_size=VOCABULARY, n_positions=TOKENS, n_embd=width, n_layer=layers, n_head=2, bos_token_id=0, eos_token_id=0
+        vocab_size=VOCABULARY,
+        n_positions=TOKENS,
+        n_embd=width,
+        n_layer=layers,
+        n_head=2,
+        bos_token_id=0,
+        eos_token_id=0,
     )
     model = GPT2LMHeadModel(config)
     model.register_forward_pre_hook(begin_step)

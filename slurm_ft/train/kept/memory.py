@@ -9,6 +9,7 @@ too.
 from __future__ import annotations
 
 import ctypes
+import functools
 import mmap
 import os
 import zlib
@@ -103,7 +104,7 @@ class KeptMemory:
     def size(self) -> int:
         return len(self._map)
 
-    @property
+    @functools.cached_property  # every view needs it, and the size of a layout takes a pass over all its tensors
     def slot_bytes(self) -> int:
         return max(self.layout.size, PAGE)
 

@@ -4,7 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.agent.preload import DYNAMO_MODULE, LOCAL_SGD_MODULE, REPLICATED_MODULE, modules_to_preload
+from slurm_ft.agent.preload import (
+    BOOTSTRAP_MODULES,
+    DYNAMO_MODULE,
+    LOCAL_SGD_MODULE,
+    REPLICATED_MODULE,
+    modules_to_preload,
+)
 from slurm_ft.train.titan import PRELOAD, PRELOAD_WITHOUT_GPU
 
 
@@ -19,9 +25,10 @@ def test_preloaded_modules_depend_on_the_command(tmp_path: Path) -> None:
         "numpy",
         LOCAL_SGD_MODULE,
         DYNAMO_MODULE,
+        *BOOTSTRAP_MODULES,
     )
     script.write_text("import torch\nfrom slurm_ft.train import ReplicatedOptimizer, report")
-    assert modules_to_preload(("python", str(script)), gpu=False) == ("torch", REPLICATED_MODULE, DYNAMO_MODULE)
+    assert modules_to_preload(("python", str(script)), gpu=False)[:3] == ("torch", REPLICATED_MODULE, DYNAMO_MODULE)
     assert modules_to_preload(("titan",), gpu=False) == PRELOAD_WITHOUT_GPU
     assert modules_to_preload(("titan",), gpu=True) == PRELOAD
     for command in (("python", "-m", "train"), ("./train.sh",), ("python", str(tmp_path / "none.py"))):

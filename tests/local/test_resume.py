@@ -83,7 +83,7 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.submit import kubernetes, placement
 
 spec = RunSpec("r", ReplicaSpec(tuple(sys.argv[2:])), cluster="local")
-sys.exit(kubernetes._supervise_or_wait(RunPaths(sys.argv[1]), placement.local_placement(spec, "new-job"), spec))
+sys.exit(kubernetes.supervise_or_wait(RunPaths(sys.argv[1]), placement.local_placement(spec, "new-job"), spec))
 """
 
 

@@ -183,8 +183,8 @@ def test_local_sgd_and_fragments_heal(start_run, mode):
         assert_equal_replicas(run)
 
 
-def test_ranks_of_one_replica_heal_from_different_donors(start_run):
-    # Three replicas of two ranks: at a heal, rank 0 and rank 1 take their shards from different replicas.
+def test_ranks_of_one_replica_heal_from_one_donor(start_run):
+    # Three replicas of two ranks: the inner optimizers of the two possible donors differ.
     options = ("--steps", "9", "--sync-steps", "3", "--seq-len", "16", "--batch-size", "1")
     run = start_run(3, min_replicas=3)  # the others wait for the victim's return
     surviving = [
@@ -200,7 +200,7 @@ def test_ranks_of_one_replica_heal_from_different_donors(start_run):
     assert {event["rank"] for event in run.agent.events if healed(event)} == {0, 1}
     assert_equal_replicas(run)
     donors = {replica for replica in range(3) if "peers need recovery from us" in run.log(replica)}
-    assert donors == {0, 1}
+    assert donors in ({0}, {1})
 
 
 def test_replica_started_after_the_end_exits(start_run):

@@ -114,7 +114,7 @@ class Joiner:
         lag = interval.steps_left - 1 - max(peer.steps_left, 0)
         if self._is_behind(peer):
             interval.sync.skip_to_sync()  # the heal discards this replica's work
-        elif lag * peer.step_seconds > MAX_LAG:
+        elif lag * peer.step_seconds > MAX_LAG and not _all_replicas_required():
             interval.sync.local_step += lag
         if interval.steps_left > 1 or self.peer_interval < MIN_OVERLAP:
             return
@@ -202,6 +202,11 @@ class Joiner:
         for name, tensor in own.items():
             tensor.copy_(received[name])  # does nothing for those that were received in place
         return True
+
+
+def _all_replicas_required() -> bool:
+    """With --min-replicas equal to --replicas, the user prefers waiting to a result that depends on failures."""
+    return os.environ.get(env.MIN_REPLICAS, "") == os.environ.get(env.NUM_REPLICA_GROUPS)
 
 
 def _is_due(peer: PeerStatus) -> bool:

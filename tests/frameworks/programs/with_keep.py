@@ -32,6 +32,7 @@ def train(folder, wrapper, stage=0, **options):
     if wrapper == "deepspeed":
         import deepspeed
 
+        deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it takes minutes to compile
         sizes = dict.fromkeys(("reduce_bucket_size", "allgather_bucket_size"), 10_000)
         config = {"train_micro_batch_size_per_gpu": 2, "zero_optimization": {"stage": stage, **sizes}}
         model, optimizer, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)

@@ -15,11 +15,13 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.train import config_registry, ft
+from slurm_ft.train.catch_up import joiner
 from slurm_ft.train.titan import state as titan_state
 from slurm_ft.train.titan.trainer import Trainer
 
 KILLS = json.loads(os.environ.get("KILLS", "[]"))
 _trainer: list[Any] = []
+joiner.MAX_LAG = 0.0  # as with the long steps of a real model
 
 
 def _maybe_die(where: str) -> None:

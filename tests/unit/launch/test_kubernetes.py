@@ -395,7 +395,9 @@ def test_pod_on_a_lost_node_is_force_deleted(cluster: KubernetesApi, monkeypatch
         await until(lambda: cluster.objects)
         cluster.become("a", "node-lost")
         await step.kill()
-        assert await result == Ended(None, "the job step was cancelled")
+        # The watch may see the eviction before the deletion.
+        assert (await result).what in ("the job step was cancelled", "pod a was evicted from node2")
+        assert not cluster.objects
 
     run(scenario())
 

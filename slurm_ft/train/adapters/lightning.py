@@ -114,7 +114,8 @@ class LightningAdapter:
 
     def _parts(self) -> dict[str, Any]:
         trainer = self._trainer
-        parts = {"loop": Part(lambda: (self._before_batch, self._loop.state_dict()), self._load_loop)}
+        parts: dict[str, Any] = {"totals": patches.EpochTotals(trainer)}
+        parts |= {"loop": Part(lambda: (self._before_batch, self._loop.state_dict()), self._load_loop)}
         parts |= {f"scheduler.{n}": config.scheduler for n, config in enumerate(trainer.lr_scheduler_configs)}
         owners = {callback.state_key: callback for callback in trainer.callbacks}
         owners |= {"precision": trainer.precision_plugin, "datamodule": trainer.datamodule}

@@ -147,6 +147,24 @@ class FitLoop:
         fetcher.fetched = self.batches_done + ahead
 
 
+class EpochTotals:
+    """The running sums of the values that training logs with `on_epoch`, which a scheduler may monitor."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._results = trainer.fit_loop.epoch_loop._results
+        self._pending: State = {}  # a metric exists only once the replay has logged it
+
+    def state_dict(self) -> State:
+        metrics = {key: metric for key, metric in self._results.items() if metric.is_tensor and metric.meta.on_epoch}
+        return self._pending | {key: metric.metric_state for key, metric in metrics.items()}
+
+    def load_state_dict(self, state: State) -> None:
+        self._pending = {} if self._results else state
+        for key in state.keys() & self._results.keys():
+            for name, value in state[key].items():
+                setattr(self._results[key], name, value)
+
+
 class _Hooks:
     def __init__(self, pl: Any, trainer: Any, adapter: Any) -> None:
         self._pl, self._trainer, self._adapter, self._session = pl, trainer, adapter, adapter.session

@@ -93,10 +93,12 @@ class EpochLoader:
 def attached(module: Any, trainer: Any, adapter: Any) -> Iterator[None]:
     """Patches one Trainer object, so that the overrides of its class are wrapped too."""
     hooks = _Hooks(trainer, adapter)
+    overridable = hasattr(trainer, "get_resumed_dataloader")  # as in transformers 5.27
+    skip = (trainer, "get_resumed_dataloader") if overridable else (module, "skip_first_batches")
     with hooks.during_replay, contextlib.ExitStack() as stack:
         for owner, name, wrapper in (
             (trainer.callback_handler, "call_event", hooks.call_event),
-            (module, "skip_first_batches", hooks.skip_first_batches),
+            (*skip, hooks.skip_first_batches),
             (trainer, "_run_epoch", hooks.run_epoch),
             (trainer, "training_step", hooks.training_step),
             (trainer, "_get_grad_norm", hooks.logged_value),

@@ -14,7 +14,7 @@ SUPPORTED_VERSIONS = {
     "torchtitan": ("0.3.0", "0.4.0"),
     "datasets": ("4.7",),
     "accelerate": ("1.16",),
-    "transformers": ("5.24",),
+    "transformers": tuple(f"5.{minor}" for minor in range(5, 28)),
     "lightning": ("2.6",),
     "deepspeed": ("0.20",),
     "wandb": ("0.31",),

@@ -18,7 +18,8 @@ class Model(lightning.LightningModule):
 
     def training_step(self, batch, index):
         harness.log("batch", at=[self.current_epoch, index], data=harness.digest([batch["input_ids"]]))
-        return self.net(**batch)["loss"]
+        self.log("train_loss", loss := self.net(**batch)["loss"], on_step=False, on_epoch=True)
+        return loss
 
     def validation_step(self, batch, index):
         self.log("val_loss", self.net(**batch)["loss"], sync_dist=True)
@@ -87,7 +88,13 @@ def train(folder, kind="Model", ema=False, stateful=False, stream=False, augment
     data = harness.Stream() if stream else harness.Data(augment=augment)
     loader = (StatefulDataLoader if stateful else DataLoader)(data, 2, shuffle=not stream, num_workers=workers)
     trainer.fit(model, loader, DataLoader(harness.Data(1), 2))
-    return model, [trainer.global_step, trainer.current_epoch, sorted(file.name for file in folder.rglob("epoch*"))]
+    mean_loss = trainer.callback_metrics["train_loss"].item()
+    return model, [
+        mean_loss,
+        trainer.global_step,
+        trainer.current_epoch,
+        sorted(file.name for file in folder.rglob("epoch*")),
+    ]
 
 
 harness.main(train)

@@ -8,7 +8,8 @@ from slurm_ft.core.events import Kind
 from tests.cluster.test_training import submit  # noqa: F401
 from tests.frameworks.recipes import NINE_FAULTS, OPTIONS, assert_no_loss, command
 
-FAULTS = f"{NINE_FAULTS} 1:14:forward:wait"
+FAULTS = f"{NINE_FAULTS} 1:3:forward:wait"
+"""The node fails early. Later, the spare would go to the node of rank 0, which fails five times."""
 
 
 @pytest.mark.slow
@@ -18,14 +19,15 @@ def test_weights_are_bit_identical(devcluster, submit, tmp_path, program, recipe
     folder = tmp_path / "training"
     script = command(program, **{str(folder): {**recipe, "faults": FAULTS}})
     job = submit(*OPTIONS, "--nodes-per-replica=3", "--spares=1", "--", *script)
-    job.wait_until((folder / "protected" / "fault-9").exists, 450, "the last training step")
+    job.wait_until((folder / "protected" / "fault-9").exists, 450, "the third training step")
     node = [event.data["host"] for event in job.events(Kind.AGENT_JOINED) if event.data["index"] == 1][-1]
     devcluster.kill_host(node)
     try:
+        job.wait_until((folder / "protected" / "finished").exists, 300, "the end of training")
         job.finish(0)
     finally:
         devcluster.revive_host(node)
-    assert job.events(Kind.HOST_REPLACED)[-1].data["bad"] == node
+    assert job.events(Kind.HOST_REPLACED)[0].data["bad"] == node
     assert_no_loss(folder, FAULTS)
     if program == "trainer":
         assert len(list(folder.glob("protected/set-aside/checkpoint-5.*"))) == 1

@@ -39,6 +39,9 @@ def assert_identical(folder, faults):
 
 def assert_no_loss(folder, faults):
     assert_identical(folder, faults)
-    # A rank that dies just after its update may be the only one that has made it.
-    alone = {int(fault.split(":")[1]) for fault in faults.split() if fault.endswith(":after")}
-    assert set(repeated_updates(folder)) <= alone, folder.name
+    updates = records(folder / "protected", "update")
+    for step in repeated_updates(folder):
+        # A rank that dies just after its update may be the only one that has made it.
+        first = min(row["attempt"] for row in updates if row["step"] == step)
+        (rank,) = {row["rank"] for row in updates if (row["step"], row["attempt"]) == (step, first)}
+        assert {f"{rank}:{step}:after", f"{rank}:{step}:save"} & set(faults.split()), (folder.name, step)

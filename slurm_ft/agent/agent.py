@@ -534,8 +534,8 @@ class Agent:
 
     async def _confirm(self, message: Confirmed) -> None:
         """Passes on the controller's permission to commit, unless the quorum may have come from a deposed head's
-        Lighthouse."""
-        granted = await self._proxy.is_current(message["received"])
+        Lighthouse, or the attempt has failed: a frozen rank wakes up for its stack dump, with an outdated state."""
+        granted = await self._proxy.is_current(message["received"]) and self._to_clear < self._attempt
         self._socket.broadcast({"type": "confirmed", "id": message["id"], "granted": granted})
 
     def _start_attempt(self, message: Start) -> None:

@@ -79,3 +79,24 @@ def test_an_uncaught_exception_is_a_failure_although_a_thread_keeps_the_process_
     assert run.finished() == 0
     (failure,) = run.events(Kind.RANK_FAILED, 0)
     assert failure.data["what"] == "rank 0 exited with code 1: ValueError: bad batch"
+
+
+COMMITS_AFTER_WAKING = """
+import os, signal, time
+from slurm_ft.train import fencing, report
+
+if os.environ["SLURM_FT_ATTEMPT"] == "1":
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    before = fencing.confirm(time.monotonic(), 60)
+    for step in range(1, 10):
+        report(step)
+    os.kill(os.getpid(), signal.SIGSTOP)
+    print("confirmed:", before, fencing.confirm(time.monotonic(), 60))
+"""
+
+
+def test_hung_rank_cannot_commit_alone_when_the_stack_dump_wakes_it(run):
+    run.program.write_text(COMMITS_AFTER_WAKING)
+    run.start_with(Policy(hang_after=0.5, kill_grace=60))
+    assert run.ended()[0] == 0
+    assert "confirmed: True False" in run.log(0, 1)

@@ -394,9 +394,9 @@ def test_pod_on_a_lost_node_is_force_deleted(cluster: KubernetesApi, monkeypatch
         result = asyncio.ensure_future(step.wait())
         await until(lambda: cluster.objects)
         cluster.become("a", "node-lost")
+        await until(lambda: step._eviction)
         await step.kill()
-        # The watch may see the eviction before the deletion.
-        assert (await result).what in ("the job step was cancelled", "pod a was evicted from node2")
+        assert await result == Ended(None, "pod a was evicted from node2", evicted=True, node="node2")
         assert not cluster.objects
 
     run(scenario())

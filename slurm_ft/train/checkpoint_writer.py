@@ -75,7 +75,7 @@ class DeferredWriter(ReplacingWriter):
         super().__init__(path, per_thread_copy_ahead=0)  # copying ahead would touch a GPU from the thread
         ranks = dist.get_world_size() if dist.is_initialized() else 1
         self._rank: int = dist.get_rank() if ranks > 1 else 0
-        self._results: Any = default_store() if ranks > 1 else None
+        self._shared_results: Any = default_store() if ranks > 1 else None
         self._keys = [f"slurm_ft/written/{key}/{rank}" for rank in range(ranks)]
 
     def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> torch.futures.Future[list[Any]]:
@@ -99,7 +99,7 @@ class DeferredWriter(ReplacingWriter):
         self._staged.data.clear()
         results = [result]
         if self._rank:
-            self._results.set(self._keys[self._rank], pickle.dumps(result))
+            self._shared_results.set(self._keys[self._rank], pickle.dumps(result))
         else:
             results += map(self._receive, self._keys[1:])
         if errors := [result for result in results if isinstance(result, str)]:
@@ -108,8 +108,8 @@ class DeferredWriter(ReplacingWriter):
             super().finish(self._metadata, results)
 
     def _receive(self, key: str) -> Any:
-        while not self._results.check([key]):  # a blocking get() would lock the store for the training thread
+        while not self._shared_results.check([key]):  # a blocking get() would lock the store for the training thread
             time.sleep(POLL_INTERVAL)
-        result = pickle.loads(self._results.get(key))
-        self._results.delete_key(key)
+        result = pickle.loads(self._shared_results.get(key))
+        self._shared_results.delete_key(key)
         return result

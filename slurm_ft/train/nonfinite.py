@@ -44,7 +44,7 @@ class GradientGuard:
     retry the affected tensors count as zeros. A GradScaler skips such updates itself, and must get to see them.
     """
 
-    _scaled = False
+    loss_is_scaled = False
 
     def __init__(self) -> None:
         self._finite: list[torch.Tensor] = []
@@ -54,7 +54,7 @@ class GradientGuard:
 
     @classmethod
     def _on_scaling(cls) -> None:
-        cls._scaled = True
+        cls.loss_is_scaled = True
 
     def reset(self) -> None:
         self._finite = []
@@ -76,7 +76,7 @@ class GradientGuard:
         if not flags:
             return True
         device = flags[0].device
-        counts = participating and not self._scaled
+        counts = participating and not self.loss_is_scaled
         nonfinite = counts and not torch.stack([flag.to(device) for flag in flags]).all().item()
         rejects = nonfinite and self._step != self._failed_step
         sum_across(rejections := torch.tensor([float(rejects)], device=device))

@@ -126,7 +126,7 @@ def violations(source):
                 yield node
             case ast.Attribute(attr="wraps"):
                 yield node
-            case ast.Attribute(value, attr) if is_private(attr) and ast.unparse(value) not in {"self", "cls", *stdlib}:
+            case ast.Attribute(value, attr) if is_private(attr) and ast.unparse(value) not in {"self", *stdlib}:
                 yield node
             case ast.Call(ast.Name("setattr"), [owner, *_]) if root_name(owner) in upstream:
                 yield node

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import re
 import uuid
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -74,6 +75,7 @@ def advance(torchft: ModuleType, address: str, above: int, members: int, heartbe
 
 
 def _quorum(client: Any) -> Any:
+    needs_handle = "reconfigure_handle" in inspect.signature(client._quorum).parameters  # torchft's nightly
     return client._quorum(
         group_rank=0,
         step=0,
@@ -82,6 +84,7 @@ def _quorum(client: Any) -> Any:
         timeout=RPC_TIMEOUT,
         commit_failures=1,
         init_sync=False,
+        **({"reconfigure_handle": ""} if needs_handle else {}),
     )
 
 

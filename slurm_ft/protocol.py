@@ -405,6 +405,8 @@ class Confirm(_Message):
     type: Literal["confirm"]
     id: str
     received: float  # when the rank got the quorum, by the node's clock
+    step: NotRequired[int]  # the sync step to commit
+    members: NotRequired[list[str]]  # the quorum's replica IDs in torchft
 
 
 class Pong(_Message):
@@ -529,6 +531,7 @@ class Confirmed(_Message):
     type: Literal["confirmed"]
     id: str
     received: float
+    refusal: NotRequired[str]  # why the quorum must not commit
 
 
 class Assign(_Message):
@@ -577,7 +580,7 @@ class RankPause(TypedDict):
 class RankConfirmed(TypedDict):
     type: Literal["confirmed"]
     id: str
-    granted: bool
+    refusal: str  # empty if the quorum may commit
 
 
 class RankKeeper(TypedDict):

@@ -129,16 +129,16 @@ class OutageSimulation(Simulation):
         self.cut |= dict.fromkeys(self.state.replicas[0].hosts if self.collective else [step.agents[0].host], self.now)
         self._crash()
         if self.collective and self.policy.min_replicas == 1:
-            self._vote({0: step}, lambda *_: self._confirmed(names, [agent.name for agent in step.agents]))
+            self._vote({0: step}, lambda *_: self._refusal(names, [agent.name for agent in step.agents]))
 
-    def _confirmed(self, names, reachable):
+    def _refusal(self, names, reachable):
         sent = []
         peers = SimpleNamespace(names=names, send=lambda name, message: sent.append(message["type"]))
         head = Confirmations(peers, SimpleNamespace(renewed_at=math.inf), self.replicas * self.hosts // 2 + 1)
         head.request(reachable[0], {"id": "vote", "received": self.now}, self.now)
         for name in reachable:
             head.pong(name, {"round": self.now}, self.now)
-        return "confirmed" in sent
+        return "" if "confirmed" in sent else "not confirmed"
 
     # --- the training --------------------------------------------------------------------------------------------
 
@@ -184,7 +184,7 @@ class OutageSimulation(Simulation):
         step = self._intact_step(replica)
         return step if step and not any(agent.host in self.cut for agent in step.agents) else None
 
-    def _vote(self, members, confirm=lambda *_: True):
+    def _vote(self, members, refusal=lambda *_: ""):
         """Heals as torchft does, by the highest version, and commits. A restart resumes from the last step."""
         fresh = partial(Copy, self.replicas, self.committed, self.results[self.committed])
         copies = [self.copies.setdefault((r, step.agents[0].attempt), fresh()) for r, step in members.items()]
@@ -195,7 +195,7 @@ class OutageSimulation(Simulation):
         for copy, version in zip(copies, versions, strict=True):
             if version < quorum.max_step:
                 copy.step, copy.result = donor.step, donor.result
-        with mock.patch.object(fencing, "confirm", confirm):
+        with mock.patch.object(fencing, "refusal", refusal):
             for copy in copies:
                 copy.fence._quorum(step=copy.step, quorum=quorum, init_sync=False)
                 if copy.fence.should_commit(0, copy.step, True, timedelta(seconds=1)):

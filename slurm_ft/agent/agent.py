@@ -56,6 +56,7 @@ from slurm_ft.protocol import (
     AgentIdentity,
     Cleared,
     Command,
+    Confirm,
     Confirmed,
     Heartbeat,
     Inject,
@@ -375,7 +376,8 @@ class Agent:
         elif packet.get("type") == "crashed":
             self._ranks.crashed(rank, packet["code"], packet["m"])
         elif packet.get("type") == "confirm":
-            self._client.send({"type": "confirm", "id": packet["id"], "received": packet["received"]})
+            fields = {name: packet[name] for name in ("id", "received", "step", "members")}
+            self._client.send(cast(Confirm, {"type": "confirm", **fields}))
         elif not self._saves.handle_packet(rank, packet, self._attempt):
             self._aggregator.handle_packet(rank, packet)
         if packet.get("type") in ("waits", "can_save", "paused"):
@@ -533,10 +535,13 @@ class Agent:
             self._writes.resend()
 
     async def _confirm(self, message: Confirmed) -> None:
-        """Passes on the controller's permission to commit, unless the quorum may have come from a deposed head's
-        Lighthouse, or the attempt has failed: a frozen rank wakes up for its stack dump, with an outdated state."""
-        granted = await self._proxy.is_current(message["received"]) and self._to_clear < self._attempt
-        self._socket.broadcast({"type": "confirmed", "id": message["id"], "granted": granted})
+        """Passes on the controller's reply, unless this node knows of a reason not to commit."""
+        refusal = message.get("refusal", "")
+        if not await self._proxy.is_current(message["received"]):
+            refusal = "the quorum may have come from a replaced Lighthouse"
+        elif self._to_clear >= self._attempt:  # a frozen rank wakes up for its stack dump
+            refusal = "this attempt has failed"
+        self._socket.broadcast({"type": "confirmed", "id": message["id"], "refusal": refusal})
 
     def _start_attempt(self, message: Start) -> None:
         attempt = message["attempt"]

@@ -2,21 +2,37 @@
 
 Only evidence from after the request counts, so no timeout races with the Lighthouse's. It is either a reply to a ping
 from a majority of the run's nodes, or from half of the remaining agents together with a renewal of the lease.
+
+A minority may also be a replica that was frozen or restarted while the others left the Lighthouse, for example to
+export the model. It would train the same steps again and overwrite their checkpoints, so it is refused.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 
 from slurm_ft.controller.agents import Peers
+from slurm_ft.core.state import RunState
 from slurm_ft.lease import LeaseHolder
-from slurm_ft.protocol import (
-    Confirm,
-    Confirmed,
-    Pong,
-)
+from slurm_ft.protocol import Confirm, Confirmed, Pong
 
 PING_INTERVAL = 1.0
+
+
+def outdated(state: RunState, members: Mapping[int, str], request: Confirm) -> str:
+    """Returns why a quorum's state is too old to commit, or ''. `members` has the torchft IDs of the replicas that run
+    or have finished.
+
+    A replica that has missed only the newest commit may repeat it: if that was the last one, this replica may be the
+    only one that writes the model.
+    """
+    step, quorum = request.get("step", math.inf), set(request.get("members", ()))
+    for number, member in members.items():
+        replica = state.replicas[number]
+        if member not in quorum and not replica.unreachable and (replica.committed or 0) > step:
+            return f"replica {number} has a newer state, and is not in this quorum"
+    return ""
 
 
 class Confirmations:
@@ -30,9 +46,12 @@ class Confirmations:
         self._replied: set[bytes] = set()
         self._began = self._pinged = -math.inf
 
-    def request(self, name: bytes, message: Confirm, now: float) -> None:
-        if (key := (name, message["id"])) not in self._current:
-            self._queued[key] = {"type": "confirmed", "id": message["id"], "received": message["received"]}
+    def request(self, name: bytes, message: Confirm, now: float, refusal: str = "") -> None:
+        reply = Confirmed(type="confirmed", id=message["id"], received=message["received"], refusal=refusal)
+        if refusal:
+            self._peers.send(name, reply)
+        elif (key := (name, message["id"])) not in self._current:
+            self._queued[key] = reply
         self.advance(now)
 
     def pong(self, name: bytes, message: Pong, now: float) -> None:

@@ -11,7 +11,7 @@ from slurm_ft import protocol
 from slurm_ft.channel import AgentServer
 from slurm_ft.controller.agents import AgentKey, Peer, Peers
 from slurm_ft.controller.checkpoint_manager import CheckpointManager
-from slurm_ft.controller.confirmations import Confirmations
+from slurm_ft.controller.confirmations import Confirmations, outdated
 from slurm_ft.controller.deliveries import Deliveries, Verdict
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.failure_detector import FailureDetector
@@ -102,7 +102,9 @@ class Dispatcher:
         elif message["type"] == "progress":
             self.training.on_progress(peer.replica, message, now)
         elif message["type"] == "confirm":
-            self.confirmations.request(name, message, now)
+            self.supervisor.flush_commits()
+            refusal = outdated(self.supervisor.state, self.training.progress.members, message)
+            self.confirmations.request(name, message, now, refusal)
         elif message["type"] == "pong":
             self.confirmations.pong(name, message, now)
         elif _is_report(message):

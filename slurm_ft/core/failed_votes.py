@@ -34,6 +34,8 @@ def remedy(error: str) -> str:
         return "check that the program's min_replica_size is not above --min-replicas"
     if "non-finite" in error:
         return "`slurm-ft report` names the nodes; if it names all, check the data and the learning rate"
+    if "has a newer state" in error:
+        return "this protects that state until its replica rejoins, fails or finishes"
     if CONNECT.search(error):
         return "check the network between the replicas, or select another with --state-interface"
     if TRANSFER.search(error):

@@ -25,8 +25,9 @@ from slurm_ft.train.patches.torchft_internals import ClientProxy
 BASE = 10**9
 """Decimal, so that the step stays readable on the Lighthouse's status page."""
 RESEND_INTERVAL = 0.5
+"""Also the pause after a refusal, because each failed vote starts a new quorum."""
 
-_replies: dict[str, queue.SimpleQueue[bool]] = {}
+_replies: dict[str, queue.SimpleQueue[str]] = {}
 
 
 def version(step: int, lineage: int) -> int:
@@ -90,37 +91,41 @@ class FencedClient(ClientProxy):
         # Any rank can veto, so one asks for the whole replica. It must vote before the others time out.
         if vote and rank == 0 and self._needs_confirmation:
             limit = survivors.default_timeouts().get("timeout", 60.0)
-            vote = confirm(self.quorum.received, min(timeout.total_seconds(), limit) / 2)
-            if vote:
-                self._confirmed = self.quorum.quorum_id
+            if reason := refusal(self.quorum, step, min(timeout.total_seconds(), limit) / 2):
+                print(f"slurm-ft: step {step} is not committed: {reason}", flush=True)
+                progress.report_vote_error(RuntimeError(reason))
+                vote = False
             else:
-                print(f"slurm-ft: step {step} is not committed: the controller did not confirm its quorum", flush=True)
+                self._confirmed = self.quorum.quorum_id
         committed = bool(self.inner.should_commit(rank, step, vote, timeout=timeout))
         if committed:
             self.lineage = self.quorum.quorum_id % BASE
         return committed
 
 
-def confirm(received: float, timeout: float) -> bool:
-    """Returns whether the quorum that arrived at `received` (time.monotonic()) is confirmed in time."""
+def refusal(quorum: Quorum, step: int, timeout: float) -> str:
+    """Asks the controller whether `quorum` may commit sync step `step`. Returns why not, or ''."""
     channel = progress.channel()
     if channel is None:  # a process forked from the rank has no agent to ask
-        return True
+        return ""
     progress.COMMANDS["confirmed"] = _on_reply
     request, deadline = uuid.uuid4().hex, time.monotonic() + timeout
     replies = _replies[request] = queue.SimpleQueue()
     try:
         while time.monotonic() < deadline:
-            channel.send("confirm", id=request, received=received)
+            channel.send("confirm", id=request, received=quorum.received, step=step, members=list(quorum.replica_ids))
             try:
-                return replies.get(timeout=RESEND_INTERVAL)
+                reason = replies.get(timeout=RESEND_INTERVAL)
             except queue.Empty:
                 continue
-        return False
+            if reason:
+                time.sleep(RESEND_INTERVAL)
+            return reason
+        return "the controller did not confirm this quorum"
     finally:
         del _replies[request]
 
 
 def _on_reply(packet: Mapping[str, Any]) -> None:
     if replies := _replies.get(packet["id"]):
-        replies.put(packet["granted"])
+        replies.put(packet["refusal"])

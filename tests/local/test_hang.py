@@ -82,16 +82,17 @@ def test_an_uncaught_exception_is_a_failure_although_a_thread_keeps_the_process_
 
 
 COMMITS_AFTER_WAKING = """
-import os, signal, time
+import os, signal, time, types
 from slurm_ft.train import fencing, report
 
+quorum = types.SimpleNamespace(received=time.monotonic(), replica_ids=[])
 if os.environ["SLURM_FT_ATTEMPT"] == "1":
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    before = fencing.confirm(time.monotonic(), 60)
+    before = fencing.refusal(quorum, 0, 60)
     for step in range(1, 10):
         report(step)
     os.kill(os.getpid(), signal.SIGSTOP)
-    print("confirmed:", before, fencing.confirm(time.monotonic(), 60))
+    print("refusals:", [before, fencing.refusal(quorum, 9, 60)])
 """
 
 
@@ -99,4 +100,4 @@ def test_hung_rank_cannot_commit_alone_when_the_stack_dump_wakes_it(run):
     run.program.write_text(COMMITS_AFTER_WAKING)
     run.start_with(Policy(hang_after=0.5, kill_grace=60))
     assert run.ended()[0] == 0
-    assert "confirmed: True False" in run.log(0, 1)
+    assert "refusals: ['', 'this attempt has failed']" in run.log(0, 1)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.controller.agents import Peer, Peers
-from slurm_ft.controller.confirmations import Confirmations
+from slurm_ft.controller.confirmations import Confirmations, outdated
 
 
 def confirmed(nodes, replies, renewed_at, lost=0, round=10.0):
@@ -34,3 +34,19 @@ def test_an_isolated_controller_never_confirms(nodes, replies, renewed_at, lost)
 
 def test_replies_from_before_the_request_do_not_count():
     assert confirmed(3, 3, 11, round=9.0) == []
+
+
+@pytest.mark.parametrize(
+    ("peer", "members", "quorum", "refused"),
+    [
+        ({"committed": 6}, {0: "a", 1: "b"}, ["b"], True),
+        ({"committed": 5}, {0: "a", 1: "b"}, ["b"], False),  # only the newest commit was missed
+        ({"committed": None}, {0: "a", 1: "b"}, ["b"], False),
+        ({"committed": 6}, {0: "a", 1: "b"}, ["a", "b"], False),  # the program has rolled both back
+        ({"committed": 6}, {1: "b"}, ["b"], False),  # the peer has failed
+        ({"committed": 6, "unreachable": {"node0": 1.0}}, {0: "a", 1: "b"}, ["b"], False),
+    ],
+)
+def test_only_a_newer_state_outside_the_quorum_blocks_a_commit(peer, members, quorum, refused):
+    replicas = [SimpleNamespace(**{"unreachable": {}, "committed": 4} | fields) for fields in (peer, {})]
+    assert bool(outdated(SimpleNamespace(replicas=replicas), members, {"step": 5, "members": quorum})) is refused

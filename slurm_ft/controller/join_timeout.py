@@ -61,6 +61,8 @@ class JoinTimeout:
     _training_since: dict[int, float] = field(default_factory=dict)
     _longest: float = 0.0
     """The longest time that a replica has trained since its last sync step."""
+    _first: float = 0.0
+    """The time until this job's first commit. A restarted Lighthouse must still see why it was restarted."""
     _now: float = 0.0
 
     def read(self, log: Follower) -> None:
@@ -73,7 +75,7 @@ class JoinTimeout:
         if event.kind in (Kind.QUORUM_LOWERED, Kind.RUN_STARTED, Kind.RUN_ENDED):
             self.lowered = event.kind is Kind.QUORUM_LOWERED
         if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
-            self._newest, self._joined_at, self._training_since = None, {}, {}
+            self._newest, self._joined_at, self._training_since, self._first = None, {}, {}, 0.0
         if event.kind is Kind.COMMITS:
             for replicas, commits in from_record(event):
                 self._on_votes(replicas, commits)
@@ -95,6 +97,8 @@ class JoinTimeout:
         if not commits.committed or (before and commits.last <= before.last and commits.quorum_id == before.quorum_id):
             return
         self._newest = commits
+        if not before and len(self._joined_at) > 1:
+            self._first = commits.began - max(self._joined_at.values())
         if before and commits.first == before.last + 1:
             self._intervals.append(max(0.0, commits.began - before.ended))
         self._intervals.extend([commits.step_seconds] * min(len(commits) - 1, MIN_SAMPLES))
@@ -107,7 +111,7 @@ class JoinTimeout:
         if len(self._joined_at) < 2:
             return max(self._intervals, default=0.0)
         began = self._newest.ended if self._newest else max(self._joined_at.values())
-        return max([*self._intervals, self._now - began])
+        return max([*self._intervals, self._first, self._now - began])
 
     @property
     def provisional(self) -> bool:

@@ -86,6 +86,15 @@ def test_timeout_exceeds_the_interval_from_the_first_sync_step(interval, syncs):
     assert timeouts_during([interval] * syncs, steps=96)[-1] > 1.4 * interval
 
 
+def test_restarted_lighthouse_keeps_the_long_timeout_if_the_first_commit_arrives_meanwhile() -> None:
+    estimate = JoinTimeout(MINIMUM, MAXIMUM)
+    for event in (Event(0.0, Kind.MEMBER, 0), Event(0.0, Kind.MEMBER, 1), Event(11.0, Kind.NOTE)):
+        estimate.observe(event)
+    assert estimate.is_too_short(MINIMUM)
+    estimate.observe(Event(11.5, Kind.COMMIT, 0, {"committed": True, "lost": 1, "step": 0}))
+    assert estimate.seconds == MAXIMUM
+
+
 def test_hang_does_not_count_as_training_time() -> None:
     estimate = JoinTimeout(MINIMUM, MAXIMUM)
     for step in range(9):

@@ -413,11 +413,13 @@ class Manager(ManagerBase):
                 return
             if self._watchdog is not None:
                 self._watchdog.reset()
-            if self._provider is not None:
+            if self._provider is not None and self._directory is not None:
                 self._provider.started = True
+                own, peers = self._provider.interval_seconds, self._joiner.peer_interval if self._joiner else 0.0
                 if not self.computes_before_quorum:
                     self._provider.offer()
-                interval = max(self._provider.interval_seconds, self._joiner.peer_interval if self._joiner else 0.0)
+                    self._directory.transport.overlap = peers or own
+                interval = max(own, peers)
                 if len(args) < 2 and QUORUM_INTERVALS * interval > self._view.timeouts["quorum_timeout"]:
                     kwargs.setdefault("timeout", timedelta(seconds=QUORUM_INTERVALS * interval))
             super().start_quorum(allow_heal, *args, **kwargs)

@@ -28,6 +28,7 @@ SCENARIOS = [
     "moving_transfer_outlasts_the_timeout",
     "heal_corrects_a_striped_prefetch",
     "local_tensors_are_left_out",
+    "pause_excludes_the_pass_of_the_peers",
 ]
 THROUGH_STAGES = [
     "any_state_arrives",

@@ -14,12 +14,14 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from slurm_ft.train import progress
 from slurm_ft.train.transport import Fetch, PeerGone, PeerTransport, Refused, TransportError
 from slurm_ft.train.transport import chunks as transport_chunks
 from slurm_ft.train.transport.chunks import ChunkedTensors, byte_view
@@ -522,3 +524,12 @@ def expect(kind: type[BaseException] | tuple[type[BaseException], ...], text: st
         assert re.search(text, str(error)), error
     else:
         raise AssertionError(f"no {kind} was raised")
+
+
+def pause_excludes_the_pass_of_the_peers() -> None:
+    donor, receiver, sent = make(), make(), []
+    progress.channel = lambda: SimpleNamespace(send=lambda kind, **fields: sent.append(fields))
+    donor.send_checkpoint([1], 1, big_state(1), LONG)
+    for receiver.overlap in (0.0, LONG.total_seconds()):
+        receiver.recv_checkpoint(0, donor.metadata(), 1, LONG)
+    assert [(report["seconds"] > 0, report["paused"] > 0) for report in sent] == [(True, True), (True, False)]

@@ -79,6 +79,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         has_local_state: Whether this rank already has those, so that a heal leaves them out.
         trusted: Whether to load any pickled value from an authenticated donor, rather than safe types only.
         before_receive: A function that the next `recv_checkpoint` calls first.
+        overlap: Seconds for which the peers compute after a quorum, before they wait for this rank's transfer.
 
     Raises:
         UsageError: There is no secret, or the backend is unknown.
@@ -109,6 +110,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         self.local_tensors: Callable[[], list[Any]] = list
         self.has_local_state = self.trusted = False
         self.before_receive: Callable[[], None] | None = None
+        self.overlap = 0.0
         self._running: Fetch | None = None
         self._totals = _Totals()
         self.into = into
@@ -175,7 +177,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         request = {"step": step, "shared": self.has_local_state}
         state: T = self._fetch([metadata], request, timeout.total_seconds(), own)
         self.torn, self.asked_while_torn, self._partial = False, False, None
-        self._report(time.monotonic() - began)
+        self._report(max(time.monotonic() - began - self.overlap, 0.0))
         return state
 
     def _fetch(self, donors: Sequence[str], request: dict[str, Any], wait: float, own: Any) -> Any:

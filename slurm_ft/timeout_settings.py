@@ -30,7 +30,7 @@ SETTINGS = {
     "collective": Setting(
         "collective_timeout",
         "time without progress before a collective between replicas fails; if set, it replaces the program's value",
-        "at least 3 step times; doubles when it expires; 10 times as long until the first commit",
+        "at least 3 step times; doubles when it expires; 10 times as long until each member's first commit",
         AUTOMATIC,
     ),
     "transfer": Setting(

@@ -14,7 +14,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -32,7 +32,7 @@ NO_TIMEOUT = timedelta(days=1)
 FACTOR = 3.0
 """A collective may wait this many step times, or this many times as long as recent ones did."""
 FIRST_STEP_FACTOR = 10.0
-"""Multiplies the timeout until the first commit, because peers may be compiling."""
+"""Multiplies the timeout until this rank has committed with every member, because a new one may be compiling."""
 POLL_INTERVAL = 0.5
 MIN_BYTES = 4096
 """Less traffic per poll, such as heartbeats, is not progress."""
@@ -45,10 +45,21 @@ class StallLimit:
         self._base = timeout
         self._waits: deque[float] = deque(maxlen=32)  # the longest stall before each recent commit
         self._longest = self._expired = 0.0
+        self._known: set[str] = set()
+        self._new: set[str] = set()
+
+    def on_members(self, members: Iterable[str]) -> None:
+        """Takes the replica IDs of the current quorum. Their random suffix is ignored, because a replica that has
+        restarted compiles before it joins."""
+        self._new = {member.rpartition(":")[0] or member for member in members} - self._known
+
+    @property
+    def _may_compile(self) -> bool:
+        return bool(self._new or not self._waits)
 
     def seconds(self, step_seconds: float) -> float:
-        usual = FACTOR * max(step_seconds, *self._waits) if self._waits else FIRST_STEP_FACTOR * self._base
-        return max(self._base, usual, 2 * self._expired)
+        usual = FACTOR * max(step_seconds, *self._waits) if self._waits else 0.0
+        return max(FIRST_STEP_FACTOR * self._base if self._may_compile else self._base, usual, 2 * self._expired)
 
     def is_exceeded(self, stalled: float, step_seconds: float) -> bool:
         self._longest = max(self._longest, stalled)
@@ -58,8 +69,8 @@ class StallLimit:
 
     def on_vote(self, committed: bool) -> None:
         if committed:
-            self._waits.append(self._longest if self._waits else 0.0)  # the first commit includes compilation
-            self._expired = 0.0
+            self._waits.append(0.0 if self._may_compile else self._longest)
+            self._known, self._new, self._expired = self._known | self._new, set(), 0.0
         self._longest = 0.0
 
 
@@ -118,6 +129,7 @@ class Watchdog:
             return self._launching or bool(self._pending)
 
     def on_vote(self, committed: bool) -> None:
+        self.limit.on_members(self._watched.members)
         self.limit.on_vote(committed)
         self.reset()
 
@@ -140,6 +152,7 @@ class Watchdog:
             if self._data_flows() or self._state_flows(manager):
                 self._moved_at = time.monotonic()
             stalled = time.monotonic() - self._moved_at
+            self.limit.on_members(self._watched.members)
             if self.limit.is_exceeded(stalled, manager.step_seconds):
                 message = f"timed out: a collective between replicas made no progress for {stalled:.0f} s"
                 ManagerView(manager).logger.warn(message)

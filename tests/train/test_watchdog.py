@@ -16,6 +16,15 @@ def test_limit_is_patient_until_the_first_commit_and_forgets_compilation():
     assert (limit.seconds(step_seconds=5), limit.seconds(step_seconds=30)) == (60, 90)
 
 
+def test_limit_is_patient_with_a_late_starter_but_not_with_a_restarted_replica():
+    limit = watchdog.StallLimit(60)
+    for members, seconds in [("a:1", 600), ("a:1", 60), ("a:1 b:1", 600), ("a:1 b:1", 60), ("a:1 b:2", 60)]:
+        limit.on_members(members.split())
+        assert limit.seconds(step_seconds=5) == seconds
+        assert not limit.is_exceeded(seconds / 4, step_seconds=5)
+        limit.on_vote(committed=True)
+
+
 def test_limit_grows_until_a_slow_collective_commits():
     limit = watchdog.StallLimit(60)
     limit.on_vote(committed=True)

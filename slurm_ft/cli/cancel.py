@@ -15,7 +15,7 @@ from slurm_ft.observe import runs
 def cancel_command(run: str | None, runs_folder: str, dry_run: bool) -> None:
     """Cancel a run now: scancel its Slurm job and any chained jobs, or send SIGTERM to a local run.
 
-    To save a checkpoint first, use `slurm-ft stop`.
+    A local run gives its ranks `--save-within` (60 s) to save. To be sure of a checkpoint, use `slurm-ft stop`.
     """
     paths = runs.find(run, runs_folder)
     snapshot = control.await_settled(paths, control.Deadline(control.CANCEL_SETTLE_TIMEOUT))

@@ -109,7 +109,7 @@ class Controller:
         self.staging = staging = Staging(paths, spec, copy, launcher.allocation, supervisor.note, recorder.wakeup.set)
         effects = ClusterEffects(policy, lease, recorder, peers, steps, staging, training, failures, liveness)
         supervisor.effects = effects
-        self.stopper = stopper = Stopper(policy, supervisor, effects, SaveRequests(peers))
+        self.stopper = stopper = Stopper(policy, supervisor, effects, SaveRequests(peers), spec.cluster == "local")
         save_time = SaveTime(policy, checkpoints.catalog.index, trains_between(spec.replica.command))
         self.save_deadline = SaveDeadline(spec, save_time, stopper, training, clock)
         self.moves = moves = MoveCoordinator(policy, supervisor, peers, checkpoints.catalog)

@@ -26,8 +26,10 @@ class Stopper:
     supervisor: Supervisor
     effects: ClusterEffects
     save_requests: SaveRequests
+    local: bool = False
+    """Whether the run is on one machine, where no scheduler follows the SIGTERM of `slurm-ft cancel` with SIGKILL."""
     hurried: bool = False
-    """A signal has arrived during the stop, so the time to save is not extended any further."""
+    """The run was cancelled or signaled during its stop, so the time to save is not extended any further."""
 
     def install_signal_handlers(self) -> None:
         loop = asyncio.get_running_loop()
@@ -63,6 +65,7 @@ class Stopper:
 
     def _on_signal(self, why: str, code: int) -> None:
         self.hurried |= code != EXIT_TRY_AGAIN and bool(self.supervisor.state.stop)
+        self.hurried |= self.local and code == SIGNALS[signal.SIGTERM][1]
         # A signal during `slurm-ft stop` is a cancellation. The run must record its end before Slurm kills it.
         cancelled = code != EXIT_TRY_AGAIN and self.supervisor.state.stop_reason is Reason.USER_STOP
         if cancelled:

@@ -10,7 +10,7 @@ from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.hangs import STEPLESS_PHASES, StepTimes
 from slurm_ft.core.progress import ReplicaProgress
 from slurm_ft.core.spec import Policy
-from slurm_ft.core.state import RunState, State
+from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.core.timeouts import HANG_AFTER
 
 STEPS = 4
@@ -83,11 +83,19 @@ class SaveTime:
         if state.collective or not step_seconds:  # a sync step may be waiting for a transfer or a hung peer
             stall += policy.hang_after or HANG_AFTER
         responders = {number for number, _ in save.ranks}
+        # A replica in its first step may hold state from the keeper, so it is waited for unless a peer can save.
+        peer_saves = state.collective and any(replica.state is State.TRAINING for replica in state.replicas)
+        awaited = {State.TRAINING} if peer_saves else RANKS_RUN
         for number in responders | {number for number, _ in save.signalled}:
             replica, times = state.replicas[number], self._steps.times.get(number)
-            if replica.state is not State.TRAINING or not save.asked(number, replica.attempt):
+            if replica.state not in awaited or not save.asked(number, replica.attempt):
                 continue
-            if not STEPLESS_PHASES.isdisjoint(replica.phases.values()):
+            if replica.state is State.RUNNING:
+                moved_at = max(save.began, times.moved_at if times else 0.0)
+                first_step = max(stall, policy.save_within + (policy.hang_after or HANG_AFTER))
+                if number in responders:
+                    deadlines.append(min(moved_at + first_step, save.began + policy.save_timeout))
+            elif not STEPLESS_PHASES.isdisjoint(replica.phases.values()):
                 deadlines.append(save.began + longest_write)
             elif times and number in responders:
                 deadlines.append(min(times.moved_at + stall, save.began + policy.save_timeout))

@@ -1,12 +1,15 @@
 """The time for the checkpoint before a stop follows the run's progress and the job's time limit."""
 
+import signal
 from types import SimpleNamespace
 
 import pytest
 
+from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.save_deadline import SaveDeadline
 from slurm_ft.controller.save_requests import save_request
+from slurm_ft.controller.stopping import Stopper
 from slurm_ft.core.checkpoints import Index
 from slurm_ft.core.decide import EndSave, LowerQuorum, decide
 from slurm_ft.core.events import Event, Kind
@@ -23,9 +26,9 @@ STOP = 1000
 class StoppingRun:
     """Replica 0 is still joining. Replica 1 has trained with steps of `step` seconds when the stop is requested."""
 
-    def __init__(self, step=15, code=143, limit=None, index=None, asked="able", **policy):
+    def __init__(self, step=15, code=143, limit=None, index=None, asked="able", trained=True, **policy):
         history = History().launch(0, 0).ranks(1, 0).launch(0, 1).ranks(1, 1)
-        self.events = history.joins(2, 1).commit(3, 1, 1).progressed(3, 1).sorted()
+        self.events = (history.joins(2, 1).commit(3, 1, 1).progressed(3, 1) if trained else history).sorted()
         self.t, self.step, self.policy, self.progress = 0, step, Policy(**policy), RunProgress()
         self.supervisor = supervisor = Supervisor(self.policy, None, self.events.append, lambda: T0 + self.t)
         supervisor.state = Ledger(self.events).state
@@ -35,7 +38,7 @@ class StoppingRun:
         self.deadline = SaveDeadline(
             spec, self.estimate, stopper, self, lambda: T0 + self.t, limit and T0 + STOP + limit
         )
-        self.wait(STOP, training=True)
+        self.wait(STOP, training=trained)
         request = save_request(supervisor.state, "stop", self.policy.save_within)
         supervisor.record(Kind.SAVE_REQUESTED, **request | {"id": "s"})
         supervisor.record(Kind.STOP_REQUESTED, why="stop", code=code, within=self.policy.save_within)
@@ -72,6 +75,23 @@ def test_stop_waits_for_slow_steps_and_a_slow_write_but_not_for_a_joining_replic
     run.report(Kind.SAVED, rank=0, step=7, path="/saved")
     assert run.wait(5) == 1505
     assert stop_lines(Ledger(run.events)) == ["last checkpoint (training step 7): /saved"]
+
+
+def test_stop_waits_for_a_first_step_that_compiles():
+    assert StoppingRun(trained=False).wait(600) == 60 + Policy.hang_after
+    assert StoppingRun(trained=False, asked="signalled").wait(600) == 60
+
+
+@pytest.mark.parametrize(
+    ("number", "local", "hurried"),
+    [(signal.SIGTERM, True, True), (signal.SIGINT, True, False), (signal.SIGTERM, False, False)],
+)
+def test_cancelling_a_local_run_does_not_wait_for_slow_steps(number, local, hurried):
+    supervisor = Supervisor(Policy(), None, lambda event: None, lambda: T0)
+    supervisor.state = Ledger(History().launch(0, 0).ranks(1, 0).sorted()).state
+    stopper = Stopper(Policy(), supervisor, None, SimpleNamespace(remind=lambda *_: None), local)
+    stopper._on_signal(*SIGNALS[number])
+    assert supervisor.state.save and stopper.hurried is hurried
 
 
 def test_stop_of_stalled_ranks_ends_and_says_that_nothing_was_saved():

@@ -174,6 +174,8 @@ def _steps(sessions: Sequence[SessionLedger]) -> StepTotals | None:
     reached = max(*samples, *(commits.train[1] for commits in trained if commits.train), 0)
     if sessions[-1].exact_data is not None:  # a script may report a step only after its commit, or not every step
         newest = max([newest, *(min(reached, commits.last + 1) for commits in votes if commits.committed)])
+    elif any(step == newest + 1 for attempt in attempts if attempt.succeeded for _, step in attempt.samples):
+        newest += 1  # the script reports each step after its commit
     return StepTotals(newest, reached, "training")
 
 

@@ -202,7 +202,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
                 "transfer",
                 bytes=totals.bytes,
                 seconds=totals.seconds,
-                paused=min(paused, totals.seconds),
+                paused=paused,
                 transport="fabric" if totals.put else "tcp",
                 donors=len(totals.donors),
                 address=self._node,

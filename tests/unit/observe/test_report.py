@@ -103,3 +103,13 @@ def test_the_example_in_the_docs_is_a_real_report() -> None:
     docs = (Path(__file__).parents[3] / "docs" / "report.md").read_text(encoding="utf-8")
     shown = "".join(f"    {line}\n" if line else "\n" for line in text_of(healed_run()).splitlines())
     assert shown in docs
+
+
+@pytest.mark.parametrize(("finished", "committed"), [(True, 3), (False, 2)])
+def test_last_step_counts_if_it_was_reported_after_its_commit(finished, committed):
+    h = History().launch(0, 0).ranks(1, 0)
+    for step in range(3):
+        h.commit(2 + step, 0, step, train_step=step)
+    h.at(5, Kind.PROGRESS, 0, attempt=1, step=3)
+    h = h.done(6, 0) if finished else h.killed(6, 0)
+    assert report_of(h.sorted()).steps == report.StepTotals(committed, 3, "training")

@@ -95,6 +95,7 @@ class Incident:
     survivor_commits: int = 0
     survivor_lost: dict[int, int] = field(default_factory=dict)
     closed: float = math.inf
+    _may_retry: set[int] = field(default_factory=set, init=False, repr=False, compare=False)
 
     @property
     def label(self) -> str:
@@ -139,13 +140,19 @@ class Incident:
         self.stages.setdefault(stage, max(0.0, t - self.failed))
 
     def count_vote(self, vote: Vote) -> None:
-        """Counts a vote of the other replicas if it falls between the failure and the recovery."""
+        """Counts a vote of the other replicas if it falls between the failure and the recovery, or retries one."""
         commits = vote.commits
-        if commits.ended < self.failed or commits.began > self.closed:
+        if commits.ended < self.failed:
             return
         others = [replica for replica in vote.replicas if replica != self.replica]
-        if commits.committed:
+        if commits.began > self.closed:
+            others = [replica for replica in others if replica in self._may_retry] if vote.again else []
+        elif commits.committed:
             self.survivor_commits += len(others) * commits.within(self.failed, self.closed)
+        if self._may_retry:
+            self._may_retry.difference_update(vote.replicas)
+        if not commits.committed:
+            self._may_retry.update(others)
         for replica in others if vote.again or not commits.committed else ():
             lost = self.survivor_lost.get(replica, 0) - (commits.lost if vote.again else 0)
             self.survivor_lost[replica] = max(0, lost + (0 if commits.committed else commits.lost))

@@ -1,3 +1,5 @@
+import pytest
+
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger
@@ -54,6 +56,15 @@ def test_retried_commits_are_not_lost() -> None:
     h.commit(5.7, 1, 2, lost=20, again=True)
     (incident,) = incidents(h.sorted())
     assert (incident.lost, incident.survivor_commits) == (0, 1)
+
+
+@pytest.mark.parametrize(("again", "lost"), [(True, 0), (False, 20)])
+def test_retry_counts_if_the_healed_replica_reports_its_commit_first(again, lost) -> None:
+    h = two_training().killed(5.0, 0).cleared(5.1, 0).ranks(5.2, 0, 2).joins(6.0, 0, 2)
+    h.commit(7.0, 1, 2, committed=False, lost=20).commit(8.0, 0, 2, attempt=2).commit(8.01, 1, 2, lost=20, again=again)
+    h.commit(9.0, 1, 3, committed=False, lost=20).commit(9.1, 1, 3, lost=20, again=True)
+    (incident,) = incidents(h.sorted())
+    assert (incident.outcome, incident.lost) == ("healed", lost)
 
 
 def test_failed_retries_are_lost_once() -> None:

@@ -53,7 +53,7 @@ slurm_ft.train.progress._faults()
 def _python() -> str:
     """Returns the path of the oldest supported Python, or '' if it is not installed."""
     name = "python" + ".".join(map(str, OLDEST_PYTHON))
-    root = Path(os.environ.get("PYENV_ROOT", "/none"), "versions")
+    root = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv", "versions")
     candidates = [*root.glob(f"{name.removeprefix('python')}.*/bin/python"), *filter(None, [shutil.which(name)])]
     return str(candidates[0]) if candidates else ""
 

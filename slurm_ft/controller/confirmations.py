@@ -20,13 +20,15 @@ from slurm_ft.protocol import Confirm, Confirmed, Pong
 PING_INTERVAL = 1.0
 
 
-def outdated(state: RunState, members: Mapping[int, str], request: Confirm) -> str:
-    """Returns why a quorum's state is too old to commit, or ''. `members` has the torchft IDs of the replicas that run
-    or have finished.
+def outdated(state: RunState, members: Mapping[int, str], sender: int, request: Confirm) -> str:
+    """Returns why the state of replica `sender` is too old to commit, or ''. `members` has the torchft IDs of the
+    replicas that run or have finished.
 
     A replica that has missed only the newest commit may repeat it: if that was the last one, this replica may be the
-    only one that writes the model.
+    only one that writes the model. One that is just starting may train too, since a short run can end before it joins.
     """
+    if state.replicas[sender].committed is None and state.replicas[sender].failure is None:
+        return ""
     step, quorum = request.get("step", math.inf), set(request.get("members", ()))
     for number, member in members.items():
         replica = state.replicas[number]

@@ -103,7 +103,7 @@ class Dispatcher:
             self.training.on_progress(peer.replica, message, now)
         elif message["type"] == "confirm":
             self.supervisor.flush_commits()
-            refusal = outdated(self.supervisor.state, self.training.progress.members, message)
+            refusal = outdated(self.supervisor.state, self.training.progress.members, peer.replica, message)
             self.confirmations.request(name, message, now, refusal)
         elif message["type"] == "pong":
             self.confirmations.pong(name, message, now)

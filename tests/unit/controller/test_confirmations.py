@@ -49,4 +49,10 @@ def test_replies_from_before_the_request_do_not_count():
 )
 def test_only_a_newer_state_outside_the_quorum_blocks_a_commit(peer, members, quorum, refused):
     replicas = [SimpleNamespace(**{"unreachable": {}, "committed": 4} | fields) for fields in (peer, {})]
-    assert bool(outdated(SimpleNamespace(replicas=replicas), members, {"step": 5, "members": quorum})) is refused
+    assert bool(outdated(SimpleNamespace(replicas=replicas), members, 1, {"step": 5, "members": quorum})) is refused
+
+
+@pytest.mark.parametrize(("failure", "refused"), [(None, False), ("SIGKILL", True)])
+def test_late_starter_may_train_alone_unless_it_has_restarted(failure, refused):
+    replicas = [SimpleNamespace(unreachable={}, committed=step, failure=failure) for step in (6, None)]
+    assert bool(outdated(SimpleNamespace(replicas=replicas), {0: "a"}, 1, {"step": 0, "members": ["b"]})) is refused

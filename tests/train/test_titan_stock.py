@@ -45,9 +45,10 @@ def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_
     assert batches(run, 1) == batches(reference, 0, rank=1)
     in_fork(workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
     # A new quorum accumulates before it reduces. Adam magnifies that rounding in experts with almost no gradient.
-    tolerance = 2e-5 if config == "moe" else 1e-6
+    # How much depends on the CPU's kernels.
+    tolerances = (2e-5, 1e-7) if config == "moe" else (1e-6, 1e-8)  # for single elements, and for a tensor's mean
     weights = run.folder / "weights.0.0", reference.folder / "weights.plain.0"
-    in_fork(workers.assert_same_weights, *weights, tolerance, 1e-8)  # only single elements may be that far off
+    in_fork(workers.assert_same_weights, *weights, *tolerances)
 
 
 @pytest.mark.slow

@@ -74,6 +74,27 @@ SLOW = (
 )
 """Tests that only `scripts/test --all` runs. They take long, and quicker tests cover the same features in part."""
 
+EXTENDED = (
+    "cluster/test_frameworks.py::test_weights_are_bit_identical[lightning",
+    "cluster/test_keeper_copies.py::test_without_copies_the_interval_is_lost",
+    "cluster/test_scripts.py::test_configured_signal_warns_the_run_and_kills_no_rank[steps]",
+    "cluster/test_scripts.py::test_head_uses_a_timer_when_slurms_warning_cannot_reach_it[a trap]",
+    "cluster/test_submitit_plugin.py::test_job_is_requeued_without_its_dead_node[1]",
+    "cluster/test_titan_tutorial.py::test_the_tutorial_survives_a_rank_a_node_and_the_job",
+    "cluster/test_training.py::test_titan_survives_rank_and_agent_kills_while_peers_commit",
+    "local/test_bench.py::test_figures_use_runs_with_and_without_faults",
+    "local/test_bench.py::test_quick_goodput_uses_a_short_run",
+    "local/test_training_scripts.py::test_all_ranks_end_with_one_model_after_a_kill_and_a_time_limit[train_ddp",
+    "local/test_unmodified_programs.py::test_torchfts_own_diloco_and_local_sgd_end_with_one_model[diloco-voting",
+    "local/test_unmodified_programs.py::test_torchfts_own_diloco_and_local_sgd_end_with_one_model[local_sgd-reducing",
+    "local/test_unmodified_programs.py::test_torchtitans_own_experiment_ends_with_one_model_after_a_kill[None",
+    "local/test_unmodified_programs.py::test_torchtitans_own_experiment_ends_with_one_model_after_a_kill[local_sgd",
+    "native/test_gpu_check.py::test_every_check_runs_and_is_reported[cuda",
+    "train/test_same_model.py::test_killed_stopped_and_resumed[stream-fsdp]",
+    "train/test_titan.py::test_diloco_killed_between_sync_steps",
+)
+"""Long variants of tests that CI runs, and tests of benchmarks. `scripts/test -m extended` runs them."""
+
 GROUPS = {
     # These create bridges and remove stale ones, which is not safe concurrently.
     "network": ("kubernetes/", "cluster/test_network.py", "cluster/test_keeper_copies.py", "cluster/test_rehearsal.py"),
@@ -82,7 +103,7 @@ GROUPS = {
 }
 """Tests that share one xdist worker, because they conflict or share a build. Other tests are grouped by file."""
 
-ORDER = (*GROUPS, "cluster/", "train/", "local/", "mesh/", "")
+ORDER = (*GROUPS, "frameworks/", "cluster/", "train/", "local/", "mesh/", "")
 """Long groups start first, so that all workers finish at about the same time."""
 
 
@@ -101,4 +122,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         item.add_marker(pytest.mark.xdist_group(group_of(item)))
         if relative_path(item).startswith(SLOW):
             item.add_marker(pytest.mark.slow)
+        if f"{relative_path(item)}::{item.name}".startswith(EXTENDED):
+            item.add_marker(pytest.mark.extended)
     items.sort(key=lambda item: [*map(group_of(item).startswith, ORDER)].index(True))

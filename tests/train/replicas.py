@@ -103,6 +103,7 @@ class Run:
         from torchft.coordination import LighthouseServer
 
         settings = {"min_replicas": 1, "join_timeout_ms": 5000, "quorum_tick_ms": 10, "heartbeat_timeout_ms": 1000}
+        self.environment: dict[str, str] = {}  # further variables for the ranks
         self.lighthouse = LighthouseServer(bind="127.0.0.1:0", **{**settings, **lighthouse})
         port = self.lighthouse.address().rpartition(":")[2]
         self.url = f"http://127.0.0.1:{port}"
@@ -125,7 +126,7 @@ class Run:
         self._attempts[replica] += 1
         port, started = free_port(self._ports), []
         for rank in range(ranks):
-            environment = {
+            environment = self.environment | {
                 "RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(ranks),
                 "LOCAL_WORLD_SIZE": str(ranks), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port),
                 "TORCHFT_LIGHTHOUSE": self.url, "REPLICA_GROUP_ID": str(replica),

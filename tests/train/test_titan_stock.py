@@ -24,8 +24,9 @@ def train(run, *arguments, ranks=1, kill_at=None):
         assert run.join(processes, SECONDS) == [0] * ranks, run.log(0) + run.log(last)
 
 
-def plain(start_run, *arguments):
+def plain(start_run, *arguments, environment=()):
     run = start_run(1)
+    run.environment.update(environment)
     assert run.join(run.start(workers.plain, *arguments, replica=0, ranks=2), SECONDS) == [0, 0], run.log(0)
     return run
 
@@ -39,16 +40,18 @@ def batches(run, replica, rank=0, attempt=None):
 @pytest.mark.parametrize("config", ["llama", "moe"])
 def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_fork, config):
     accumulate = ("--training.global_batch_size", "8", "--training.steps", "4")
-    reference = plain(start_run, config, *accumulate)
+    # The MoE tolerances are close to its rounding error, which is larger with AVX-512 kernels.
+    kernels = {"ATEN_CPU_CAPABILITY": "avx2", "MKL_CBWR": "AVX2"} if config == "moe" else {}
+    reference = plain(start_run, config, *accumulate, environment=kernels)
     run = start_run(2, min_replicas=2)
+    run.environment.update(kernels)
     train(run, config, *PER_STEP, *accumulate, *CHECKPOINTS, kill_at=3)
     assert batches(run, 1) == batches(reference, 0, rank=1)
     in_fork(workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
     # A new quorum accumulates before it reduces. Adam magnifies that rounding in experts with almost no gradient.
-    # How much depends on the CPU's kernels.
-    tolerances = (2e-5, 1e-7) if config == "moe" else (1e-6, 1e-8)  # for single elements, and for a tensor's mean
+    tolerance = 2e-5 if config == "moe" else 1e-6
     weights = run.folder / "weights.0.0", reference.folder / "weights.plain.0"
-    in_fork(workers.assert_same_weights, *weights, *tolerances)
+    in_fork(workers.assert_same_weights, *weights, tolerance, 1e-8)  # only single elements may be that far off
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import sys
 from typing import Any
 
@@ -29,6 +30,13 @@ class _ErrorIgnoringStream:
 
 
 def ignore_stdio_errors() -> None:
-    """Ignores write errors on stdout and stderr, such as a full disk, for the rest of this process."""
+    """Ignores write errors on stdout and stderr, such as a full disk, for the rest of this process.
+
+    Also writes whole lines, because processes share logs. With PYTHONUNBUFFERED, `print` writes the newline separately.
+    """
     protect_output()
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            with contextlib.suppress(OSError):
+                stream.reconfigure(line_buffering=True, write_through=False)
     sys.stdout, sys.stderr = _ErrorIgnoringStream(sys.stdout), _ErrorIgnoringStream(sys.stderr)

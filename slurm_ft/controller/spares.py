@@ -18,7 +18,7 @@ from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.event_log import Clock
 from slurm_ft.launch.base import Allocation, Launcher
 from slurm_ft.launch.health_check import check_host
-from slurm_ft.launch.srun import PROBE_OPTIONS, srun_argv, step_environment
+from slurm_ft.launch.srun import PROBE_OPTIONS, helper_argv, step_environment
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
 from slurm_ft.slurm.hostlist import expand
@@ -152,5 +152,5 @@ def probe_argv(allocation: Allocation | None, host: str) -> list[str]:
     return (
         argv
         if allocation is None
-        else srun_argv(allocation, f"sft-probe-{host}", [host], argv, *PROBE_OPTIONS, IMMEDIATE)
+        else helper_argv(allocation, f"sft-probe-{host}", [host], argv, *PROBE_OPTIONS, IMMEDIATE)
     )

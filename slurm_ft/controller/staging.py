@@ -44,7 +44,8 @@ SLOW_NODE_GRACE = 10.0
 POLL_INTERVAL = 0.1
 CLEANUP_TIMEOUT = 15.0
 """Seconds for a node to delete its copy."""
-RESULT_LINE = re.compile(r"^(\S+): (?:ready|no copy: (.*))$", re.MULTILINE)
+RESULT_LINE = re.compile(r"^(\S+): (?:ready|no copy: (.*))\n", re.MULTILINE)
+"""Matches only complete lines, because the log is read while it is written."""
 
 
 @dataclass(frozen=True)

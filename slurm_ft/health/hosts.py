@@ -20,7 +20,7 @@ from slurm_ft.health.runner import run_checks
 from slurm_ft.health.slingshot import on_slingshot, vni_fault
 from slurm_ft.health.storage import folder_faults, nearest_existing
 from slurm_ft.health.worker import decode_responses
-from slurm_ft.launch.srun import PROBE_OPTIONS, site_allocation, srun_argv, step_environment
+from slurm_ft.launch.srun import PROBE_OPTIONS, helper_argv, site_allocation, step_environment
 
 TOTAL_TIMEOUT = 45.0
 """Seconds for the whole job step: srun's startup, the checks, the shared directory test and the peer probes."""
@@ -99,7 +99,7 @@ def worker_command(
     argv = [sys.executable, "-m", "slurm_ft.health.worker"]
     worker_environ = {**step_environment(environ, ""), env.CHECK: json.dumps(request)}
     allocation = site_allocation(environ)
-    return srun_argv(allocation, "sft-check", hosts, argv, *allocation.gpus, *PROBE_OPTIONS), worker_environ
+    return helper_argv(allocation, "sft-check", hosts, argv, *allocation.gpus, *PROBE_OPTIONS), worker_environ
 
 
 def _run_workers(hosts: Sequence[str], request: Mapping[str, Any]) -> tuple[list[dict[str, Any]], str]:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from slurm_ft.gpu_visibility import VNIS
 from slurm_ft.launch.base import Allocation
-from slurm_ft.launch.srun import PROBE_OPTIONS, srun_argv, step_environment
+from slurm_ft.launch.srun import PROBE_OPTIONS, helper_argv, step_environment
 
 STEP_TIMEOUT = 30.0
 HINT = "add #SBATCH --network=job_vni,single_node_vni, or your site's option for a job-wide VNI"
@@ -38,7 +38,7 @@ def vni_fault(allocation: Allocation, hosts: Sequence[str]) -> str:
     environ = step_environment(os.environ, "")
     steps = {
         host: subprocess.Popen(
-            srun_argv(allocation, "sft-check-vni", [host], ["/bin/sh", "-c", f'echo "${{{VNIS}}}"'], *PROBE_OPTIONS),
+            helper_argv(allocation, "sft-check-vni", [host], ["/bin/sh", "-c", f'echo "${{{VNIS}}}"'], *PROBE_OPTIONS),
             env=environ, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
         )
         for host in hosts[:2]

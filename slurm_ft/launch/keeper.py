@@ -14,7 +14,7 @@ from slurm_ft import env
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Allocation, Ended, Request, StepHandle
 from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
-from slurm_ft.launch.srun import INDEPENDENT_TASKS, SrunStep, StepListing, srun_argv, step_environment, watch_if_same
+from slurm_ft.launch.srun import INDEPENDENT_TASKS, SrunStep, StepListing, helper_argv, step_environment, watch_if_same
 from slurm_ft.paths import RunPaths
 
 KEEPER_MODULE = "slurm_ft.keeper.server"
@@ -55,8 +55,8 @@ def keeper_argv(request: Request, allocation: Allocation, cpus: int = 1) -> list
 
     This job step survives the loss of a node or a task. The keepers' memory is charged to its cgroup.
     """
-    options = ("--gres=none", "--exact", "--no-kill", "--unbuffered", *INDEPENDENT_TASKS)
-    return srun_argv(allocation, request.name, request.hosts, request.agent_argv(), *options, cpus=cpus)
+    options = ("--gres=none", "--exact", "--no-kill", *INDEPENDENT_TASKS)
+    return helper_argv(allocation, request.name, request.hosts, request.agent_argv(), *options, cpus=cpus)
 
 
 def launch_service_step(request: Request, allocation: Allocation, cpus: int = 1) -> list[StepHandle]:

@@ -19,6 +19,7 @@ import re
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from slurm_ft import config, env
@@ -70,6 +71,8 @@ INDEPENDENT_TASKS = ("--kill-on-bad-exit=0", "--wait=0")
 """srun options for a job step whose tasks keep running when another one exits."""
 PROBE_OPTIONS = ("--time=1", *INDEPENDENT_TASKS)
 """srun options for short checks of nodes. The one-minute limit ends the job step even if its caller has died."""
+OUTPUT_OPTIONS = re.compile(r"-[lu]+|-[oe].+|--label|--unbuffered|--(output|error)=.*")
+"""srun options that label, split or redirect the lines that tasks print."""
 
 
 def srun_argv(
@@ -99,6 +102,17 @@ def srun_argv(
         *allocation.options,
         *argv,
     ]
+
+
+def helper_argv(
+    allocation: Allocation, name: str, hosts: Sequence[str], argv: Sequence[str], *options: str, cpus: int = 1
+) -> list[str]:
+    """Returns `srun_argv` for a probe or service whose output slurm-ft parses.
+
+    srun forwards whole, unchanged lines only without OUTPUT_OPTIONS, so these are removed from the site's options.
+    """
+    kept = tuple(option for option in allocation.options if not OUTPUT_OPTIONS.fullmatch(option))
+    return srun_argv(replace(allocation, options=kept), name, hosts, argv, *options, cpus=cpus)
 
 
 def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -> list[str]:
@@ -173,7 +187,7 @@ class SrunLauncher:
 
     def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
         name = f"sft-check-{host}"
-        argv = srun_argv(self.allocation, name, [host], check_argv(command), *self.allocation.gpus, *PROBE_OPTIONS)
+        argv = helper_argv(self.allocation, name, [host], check_argv(command), *self.allocation.gpus, *PROBE_OPTIONS)
         return argv, check_environment(step_environment(os.environ, os.environ.get(env.RUN, "")))
 
     def adopt(self, request: Request, pid: int) -> SrunStep:

@@ -69,6 +69,13 @@ def test_check_hosts_prints_a_line_per_node_and_problem(devcluster: DevCluster, 
     assert list(tmp_path.iterdir()) == []
 
 
+def test_check_hosts_ignores_output_options_of_the_site(devcluster, tmp_path):
+    site = tmp_path / "site.toml"
+    site.write_text('srun_args = ["--label", "--unbuffered"]')
+    healthy = check(devcluster, tmp_path, "--storage", SLURM_FT_SITE=str(site), PYTHONUNBUFFERED="1")
+    assert (healthy.stdout, healthy.stderr, healthy.returncode) == ("", "", 0)
+
+
 def samples(folder: Path) -> Path:
     """Installs the sample scripts below `folder`, logging to a file. The check fails while `folder/ill` exists."""
     share = folder / "share" / "slurm-ft"

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 import sys
 import sysconfig
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -36,10 +36,8 @@ def python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def disk() -> Iterator[Path]:
     """A directory that simulates node-local disks, with a short path like /tmp."""
-    path = Path("/tmp/sft-disk")
-    path.mkdir()
-    yield path
-    shutil.rmtree(path)
+    with tempfile.TemporaryDirectory(prefix="d", dir="/tmp") as path:
+        yield Path(path)
 
 
 def test_spare_starts_from_the_staged_copy_and_copies_are_removed(
@@ -67,3 +65,14 @@ def test_spare_starts_from_the_staged_copy_and_copies_are_removed(
         assert re.search(rf"runs on {disk}/slurm-ft-\d+/python-\w+{python}\n", log), log
     assert "is on the nodes' local disks after" in out
     wait_until(lambda: not [*disk.glob("slurm-ft-*/*"), *disk.glob("*.tar")], 20, "nothing is left")
+
+
+def test_every_node_is_heard_despite_output_options(devcluster, submit, python, disk, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONUNBUFFERED", "1")
+    (tmp_path / "slurm-ft.toml").write_text('srun_args = ["--label", "--unbuffered"]')
+    job = submit("--replicas", "1", "--spares", "2", "--stage", str(disk), "--", str(python), "-c", "pass")
+    job.until(Kind.AGENT_JOINED, 0)
+    assert "no copy" not in job.finish()
+    lines = (job.run / "staging.log").read_text().splitlines()
+    assert sorted(line for line in lines if "ready" in line) == [f"node{number}: ready" for number in (1, 2, 3)]

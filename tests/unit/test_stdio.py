@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 
@@ -23,3 +24,22 @@ def test_full_disk_does_not_change_the_exit_code(mode: str, survives: bool) -> N
         argv = [sys.executable, "-c", PROGRAM, mode]
         code = subprocess.run(argv, stdout=full, stderr=full, timeout=60).returncode
     assert (code == 7) is survives
+
+
+TWO_LINES = """
+import sys
+from slurm_ft.stdio import ignore_stdio_errors
+ignore_stdio_errors()
+print("node1:", "ready")
+print("a", "warning", file=sys.stderr)
+"""
+
+
+@pytest.mark.parametrize("unbuffered", ["1", ""], ids=["unbuffered", "buffered"])
+def test_each_line_is_one_write(monkeypatch, unbuffered):
+    monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)
+    reader, writer = socket.socketpair(type=socket.SOCK_SEQPACKET)  # keeps the boundaries between writes
+    with reader:
+        with writer:
+            subprocess.run([sys.executable, "-c", TWO_LINES], stdout=writer, stderr=writer, check=True)
+        assert list(iter(lambda: reader.recv(1024), b"")) == [b"node1: ready\n", b"a warning\n"]

@@ -235,6 +235,11 @@ def test_system_python_is_skipped_but_module_packages_are_staged(tmp_path: Path)
         pack.find_source(["/bin/true"], {})
 
 
+def test_incomplete_status_line_is_no_result():
+    log = "node1: ready\nnode2: no copy: disk full\nnode3: no copy: "
+    assert staging.RESULT_LINE.findall(log) == [("node1", ""), ("node2", "disk full")]
+
+
 def test_controller_stages_and_removes_the_environment(
     shared: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

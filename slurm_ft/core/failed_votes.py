@@ -20,12 +20,15 @@ ABORTED = "process_group_abort"
 """What torchft logs after any error."""
 TIMEOUT = re.compile(r"timeout|timed out|no progress|stalled", re.IGNORECASE)
 TRANSFER = re.compile(r"transfer|checkpoint|donor|PeerGone", re.IGNORECASE)
+REFUSED = re.compile(r"non-finite|has a newer state")
 CONNECT = re.compile(r"connect(?!ion (closed|reset))|unreachable|no route", re.IGNORECASE)
 
 
 def specificity(error: str) -> int:
-    """Ranks errors as causes. One rank's timeout makes all others report an abort or a closed connection."""
-    return 0 if error in ("", ABORTED) else 1 + bool(TIMEOUT.search(error)) + 2 * bool(TRANSFER.search(error))
+    """Ranks errors as causes. After one rank's timeout or refusal, others report an abort or a closed connection."""
+    if error in ("", ABORTED):
+        return 0
+    return 1 + bool(TIMEOUT.search(error) or REFUSED.search(error)) + 2 * bool(TRANSFER.search(error))
 
 
 def remedy(error: str) -> str:

@@ -47,7 +47,13 @@ def test_quick_retries_are_no_incident():
 
 @pytest.mark.parametrize(
     ("error", "setting"),
-    [(TIMEOUT, "--timeout collective="), ("the transfer stalled", "--timeout transfer="), ("", "min_replica_size")],
+    [
+        (TIMEOUT, "--timeout collective="),
+        ("the transfer stalled", "--timeout transfer="),
+        ("", "min_replica_size"),
+        ("replica 2 has a newer state, and is not in this quorum", "until its replica rejoins"),
+        ("a replica has a non-finite gradient", "learning rate"),
+    ],
 )
 def test_incident_names_the_cause_and_the_setting(error, setting):
     (incident,) = report_after("---", error).incidents

@@ -68,6 +68,8 @@ def test_transfer_may_outlast_the_process_group_timeout(run):
     trace = stop_after_the_heal(run)
     # Only the warm-up step does not commit.
     assert [(row["replica"], row["sync_step"]) for row in trace[before:] if row["kind"] == "failed"] == [(1, 0)]
+    [healed] = rows(run, attempt=2, healed=True)
+    assert healed["overlap"] >= 0.15  # the peers' pass, which the reported pause leaves out
 
 
 def test_all_ranks_heal_from_one_donor_without_a_prefetch(run):

@@ -3,6 +3,7 @@
 import socket
 
 import pytest
+import train_workers as workers
 
 from slurm_ft.train.connections import bytes_moved, open_connections
 
@@ -23,6 +24,15 @@ def test_limit_is_patient_with_a_late_starter_but_not_with_a_restarted_replica()
         assert limit.seconds(step_seconds=5) == seconds
         assert not limit.is_exceeded(seconds / 4, step_seconds=5)
         limit.on_vote(committed=True)
+
+
+def test_first_step_of_a_late_starter_may_outlast_the_timeout(start_run):
+    run = start_run(2)
+    run.start(workers.late_starter, 2.0, 0.0, replica=0)
+    run.agent.wait(lambda event: event["type"] == "compiling")
+    run.start(workers.late_starter, 2.0, 5.0, replica=1)
+    votes = run.agent.wait(lambda event: event["type"] == "voted" and event["members"] == 2, count=2)
+    assert all(vote["committed"] for vote in votes)
 
 
 def test_limit_grows_until_a_slow_collective_commits():

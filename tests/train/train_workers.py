@@ -152,6 +152,21 @@ def ddp(kind: str, victim: bool) -> None:
     manager.shutdown(wait=False)
 
 
+def late_starter(timeout: float, compilation: float) -> None:
+    """Reduces until the test ends. `compilation` delays this replica's first collective."""
+    import torch
+
+    manager = _manager("patched", pg_seconds=timeout)
+    while True:
+        manager.start_quorum()
+        if manager.syncs == 0:
+            send("compiling")
+            _gather(2)  # a replica that arrived after the first vote would compile outside the quorum
+        time.sleep(compilation if manager.syncs == 0 else 0.05)
+        manager.allreduce(torch.ones(4)).wait()
+        send("voted", committed=manager.should_commit(), members=len(manager.members))
+
+
 DILOCO_SYNCS, DILOCO_EVERY = 4, 5
 
 

@@ -91,5 +91,6 @@ for step in range(1, 10**6):
     report(step=step)
     moments = digest(value for state in inner.state.values() for value in state.values())
     kind = "step" if manager.syncs == syncs else "commit" if manager.committed else "failed"
+    trained["overlap"] = transport.overlap
     weights, healed = digest(model.parameters()), manager.heals > heals
     trace(kind, sync_step=manager.current_step(), weights=weights, moments=moments, healed=healed, **trained)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import threading
 import time
 from pathlib import Path
@@ -14,6 +15,7 @@ from slurm_ft import __version__
 from slurm_ft.controller import controller as controllers
 from slurm_ft.controller.agents import Peer
 from slurm_ft.controller.controller import Controller
+from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.history import History
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
@@ -35,11 +37,18 @@ class FakeServer:
         self.sent.append(message["type"])
 
 
-def make_controller(tmp_path: Path, server: FakeServer) -> Controller:
+def make_controller(tmp_path: Path, server: FakeServer, cluster: str = "local") -> Controller:
     paths = RunPaths(tmp_path / "run")
     paths.create()
-    spec = RunSpec("run", ReplicaSpec(("true",)), cluster="local")
+    spec = RunSpec("run", ReplicaSpec(("true",)), cluster=cluster)
     return Controller(paths, spec, LocalLauncher(), server, "session")  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(("cluster", "hurried"), [("local", True), ("slurm", False)])
+def test_sigterm_limits_the_time_to_save_only_without_a_scheduler(tmp_path, cluster, hurried):
+    stopper = make_controller(tmp_path, FakeServer(), cluster).stopper
+    stopper._on_signal(*SIGNALS[signal.SIGTERM])
+    assert stopper.hurried is hurried
 
 
 @pytest.mark.parametrize(("error", "held"), [(None, True), (OSError(28, "No space left on device"), False)])

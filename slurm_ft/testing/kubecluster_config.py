@@ -43,7 +43,12 @@ SYSCTLS = {
 }
 """Sysctls that kubelet would set machine-wide. Nodes see bind-mounted files instead, so the machine is unaffected."""
 
-NODE = """\
+START_CONTAINERD = """\
+containerd --config "$folder/containerd.toml" &
+until ctr --connect-timeout 60s version >/dev/null; do kill -0 $! || exit; sleep 0.1; done"""
+"""ctr waits for a missing socket, but fails at once on one that exists and does not listen yet."""
+
+NODE = f"""\
 set -e
 folder=$1 host=$2 address=$3 mac=$4 gateway=$5
 mount -t proc proc /proc
@@ -61,7 +66,7 @@ ip link set eth0 master cni0
 ip addr add "$address/24" dev cni0
 ip link set cni0 up
 ip route add default via "$gateway"
-containerd --config "$folder/containerd.toml" &
+{START_CONTAINERD}
 ctr --connect-timeout 60s --namespace k8s.io images import "$folder/image.tar"
 exec kubelet --config="$folder/kubelet.json" --kubeconfig="$folder/kubeconfig" --node-ip="$address"
 """

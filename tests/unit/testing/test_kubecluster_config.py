@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -33,3 +34,19 @@ def test_slurm_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "devcluster.json").write_text('{"shape": {}, "ports": []}')
     with pytest.raises(UsageError, match="no Kubernetes in"):
         config.read_shape(tmp_path)
+
+
+FAKE_CTR = """
+containerd() {{ {daemon}; }}
+ctr() {{ echo >>tries; [ "$(wc -l <tries)" -gt 2 ] && {listens} && touch done; }}
+"""
+
+
+@pytest.mark.parametrize(
+    ("daemon", "listens", "boots"),
+    [("until [ -e done ]; do sleep 0.05; done", "true", True), ("exit 1", "false", False)],
+)
+def test_node_waits_for_containerd_to_listen_unless_it_exits(tmp_path, daemon, listens, boots):
+    script = FAKE_CTR.format(daemon=daemon, listens=listens) + config.START_CONTAINERD
+    assert (subprocess.run(["sh", "-ec", script], cwd=tmp_path).returncode == 0) is boots
+    assert (tmp_path / "done").exists() is boots and config.START_CONTAINERD in config.NODE

@@ -12,6 +12,7 @@ from slurm_ft.agent.preload import is_framework_script
 from slurm_ft.cli.common import is_explicit, warn
 from slurm_ft.errors import UsageError
 from slurm_ft.rank_command import detect_launcher, rank_argv
+from slurm_ft.slurm import srun_syntax
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.submit import sbatch_lines, srun_options
 from slurm_ft.submit.wrappers import find_launcher, requested_nodes
@@ -30,7 +31,7 @@ def apply_launch_options(options: dict[str, Any], job_nodes: int | None = None, 
     environ = os.environ if job_nodes else {}
     srun = None
     if detect_launcher(options["command"]) == "srun":
-        srun, options["command"] = srun_options.split(options["command"][1:])
+        srun, options["command"] = srun_syntax.split(options["command"][1:])
         srun_options.check(srun, options["command"])
         listed = {"nodes": str(len(expand(srun["nodelist"])))} if "/" not in srun.get("nodelist", "/") else {}
         nodes, tasks = srun_options.layout(listed | srun, environ, usable)
@@ -80,8 +81,8 @@ def _apply_srun(options: dict[str, Any], srun: dict[str, str], environ: Mapping[
     options["environment"] = [*exported, *options["environment"]]
     options["srun_args"] = []
     for name, value in srun.items():
-        option = srun_options.format_option(name, value)
-        if environ and (name in srun_options.FORWARDED or name not in srun_options.NAMES):
+        option = srun_syntax.format_option(name, value)
+        if environ and (name in srun_options.FORWARDED or name not in srun_syntax.NAMES):
             options["srun_args"].append(option)
         elif not _is_honored(name, value, options, environ):
             warn(f"srun: ignoring {option} ({srun_options.IGNORED.get(name, 'not supported')})")
@@ -129,4 +130,4 @@ def _apply_container(options: dict[str, Any], srun: dict[str, str]) -> None:
     if workdir and Path(workdir) != Path.cwd() and options["command"]:
         options["command"] = ("env", f"--chdir={workdir}", *rank_argv(options["command"], "python3"))
     names = [name for name in srun if "container-" in name]
-    options["container_args"] = [srun_options.format_option(name, srun.pop(name)) for name in names]
+    options["container_args"] = [srun_syntax.format_option(name, srun.pop(name)) for name in names]

@@ -22,6 +22,7 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.paths import RunPaths
 from slurm_ft.rank_command import detect_launcher
+from slurm_ft.slurm import srun_syntax
 from slurm_ft.submit import run_line, sbatch_lines, srun_options
 from slurm_ft.submit import script as scripts
 from slurm_ft.submit.script import Script
@@ -63,7 +64,7 @@ def build_submission(script: Script, options: dict[str, Any]) -> tuple[Submissio
     run_dir = _run_dir(script, options, effective)
     nodes = _nodes(script, effective, bool(typed & SIZE_OPTIONS), (lines | own).get("spares") or 0)
     if detect_launcher(program) == "srun":
-        srun, program = srun_options.split(program[1:], unexpanded=True)
+        srun, program = srun_syntax.split(program[1:], unexpanded=True)
         srun_options.check(srun, program)
         effective.setdefault("ranks_per_node", None)  # srun's task count, which is known only in the job
     requested = {}

@@ -30,6 +30,7 @@ from slurm_ft.launch.base import Allocation, Ended, Request
 from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.health_check import check_argv, check_environment
 from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
+from slurm_ft.slurm import srun_syntax
 from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.commands import SLURM_CONF_VARS, SLURMCTLD_UNREACHABLE
 from slurm_ft.slurm.hostlist import compress
@@ -71,7 +72,7 @@ INDEPENDENT_TASKS = ("--kill-on-bad-exit=0", "--wait=0")
 """srun options for a job step whose tasks keep running when another one exits."""
 PROBE_OPTIONS = ("--time=1", *INDEPENDENT_TASKS)
 """srun options for short checks of nodes. The one-minute limit ends the job step even if its caller has died."""
-OUTPUT_OPTIONS = re.compile(r"-[lu]+|-[oe].+|--label|--unbuffered|--(output|error)=.*")
+OUTPUT_OPTIONS = ("label", "unbuffered", "output", "error")
 """srun options that label, split or redirect the lines that tasks print."""
 
 
@@ -111,7 +112,7 @@ def helper_argv(
 
     srun forwards whole, unchanged lines only without OUTPUT_OPTIONS, so these are removed from the site's options.
     """
-    kept = tuple(option for option in allocation.options if not OUTPUT_OPTIONS.fullmatch(option))
+    kept = srun_syntax.without(allocation.options, OUTPUT_OPTIONS)
     return srun_argv(replace(allocation, options=kept), name, hosts, argv, *options, cpus=cpus)
 
 
@@ -269,7 +270,8 @@ class SrunStep(CoupledStep):
                 errors = await asyncio.wait_for(reader.do(self._errors), LOG_READ_TIMEOUT)
             unanswered = code == EXIT_LAUNCH and any(map(SLURMCTLD_UNREACHABLE.search, errors))
             return Ended(code, ": ".join([f"srun {describe_exit(code)}", *root_cause(errors)]), unanswered)
-        log.info("%s keeps running without its srun client, which %s", self.request.name, describe_exit(code))
+        if not self._ending.is_set():
+            log.info("%s keeps running without its srun client, which %s", self.request.name, describe_exit(code))
         delays = iter(FIRST_POLL_DELAYS)
         while not self._ending.is_set():
             delay = next(delays, POLL_INTERVAL)

@@ -12,8 +12,9 @@ from enum import IntEnum
 from pathlib import PurePath
 
 from slurm_ft.rank_command import SUPPORTED_LAUNCHERS, detect_launcher, is_python
+from slurm_ft.slurm import srun_syntax
+from slurm_ft.slurm.sbatch_syntax import names
 from slurm_ft.submit import run_line, shell, srun_options, wrappers
-from slurm_ft.submit.sbatch_lines import names
 from slurm_ft.submit.shell import Command
 
 UTILITIES = names(
@@ -122,7 +123,7 @@ def hint(chosen: Sequence[Candidate], text: str, options: Mapping[str, str], may
     """
     for item in chosen:
         if item.starter == "srun":
-            srun_options.check(*srun_options.split(item.command.argv[1:], unexpanded=True))
+            srun_options.check(*srun_syntax.split(item.command.argv[1:], unexpanded=True))
         if obstacle := _obstacle(item, len(chosen)):
             return obstacle + _idle_nodes(item, options)
     may_exec = may_exec and not any(command.argv[0] == "trap" for command in shell.commands(text))

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from slurm_ft.errors import UsageError
 from slurm_ft.rank_command import detect_launcher
-from slurm_ft.slurm import job_signals
-from slurm_ft.submit import launch_hint, run_line, sbatch_lines, shell, srun_options, wrappers
+from slurm_ft.slurm import job_signals, srun_syntax
+from slurm_ft.submit import launch_hint, run_line, sbatch_lines, shell, wrappers
 from slurm_ft.submit.script import DIRECTIVE, Script, is_shell_script, options_with
 
 
@@ -113,7 +113,7 @@ def _called_scripts(script: Script, callers: frozenset[Path]) -> Iterator[_Call]
     for command in shell.commands(script.text):
         argv = command.argv
         if detect_launcher(argv) == "srun":
-            _, argv = srun_options.split(argv[1:], unexpanded=True)
+            _, argv = srun_syntax.split(argv[1:], unexpanded=True)
         if argv and (path := wrappers.called_script(argv)):
             text = wrappers.read_script(path)
             if text is None or Path(path).resolve() in callers:

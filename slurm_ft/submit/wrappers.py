@@ -12,8 +12,9 @@ from pathlib import Path, PurePath
 from typing import NamedTuple
 
 from slurm_ft.rank_command import SUPPORTED_LAUNCHERS, detect_launcher, is_python
-from slurm_ft.submit import shell, srun_options
-from slurm_ft.submit.sbatch_lines import names
+from slurm_ft.slurm import srun_syntax
+from slurm_ft.slurm.sbatch_syntax import names
+from slurm_ft.submit import shell
 
 WRAPPERS = names(
     "apptainer singularity podman podman-hpc docker enroot shifter uv poetry pixi pipenv pdm conda mamba micromamba "
@@ -67,7 +68,7 @@ def programs(argv: Sequence[str], variables: Mapping[str, str], depth: int = 0) 
         return
     name = PurePath(argv[0]).name
     if name == "srun":
-        yield from programs(srun_options.split(argv[1:], unexpanded=True)[1], variables, depth)
+        yield from programs(srun_syntax.split(argv[1:], unexpanded=True)[1], variables, depth)
         return
     if name in WRAPPERS and (name not in NEED_SUBCOMMAND or "run" in argv):
         for rest in (argv[index:] for index in range(1, len(argv))):

@@ -71,7 +71,7 @@ def test_check_hosts_prints_a_line_per_node_and_problem(devcluster: DevCluster, 
 
 def test_check_hosts_ignores_output_options_of_the_site(devcluster, tmp_path):
     site = tmp_path / "site.toml"
-    site.write_text('srun_args = ["--label", "--unbuffered"]')
+    site.write_text('srun_args = ["-lu", "--out", "/dev/null"]')
     healthy = check(devcluster, tmp_path, "--storage", SLURM_FT_SITE=str(site), PYTHONUNBUFFERED="1")
     assert (healthy.stdout, healthy.stderr, healthy.returncode) == ("", "", 0)
 

@@ -158,8 +158,8 @@ class Staging:
             text = await asyncio.to_thread(_read_from, log, offset)
             results = dict(RESULT_LINE.findall(text))
             if len(results) >= len(hosts) or ended or time.monotonic() > deadline:
-                timed_out = dict.fromkeys(hosts, "the node did not finish unpacking in time")
-                return {host: why for host, why in (timed_out | results).items() if why}
+                silence = f"staging ended early; see {log}" if ended else "the node did not finish unpacking in time"
+                return {host: why for host, why in (dict.fromkeys(hosts, silence) | results).items() if why}
             if results and deadline == float("inf"):
                 deadline = time.monotonic() + SLOW_NODE_GRACE + time.monotonic() - began
             await asyncio.sleep(POLL_INTERVAL)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 import shutil
 import subprocess
@@ -25,8 +26,8 @@ from slurm_ft.launch.srun import PROBE_OPTIONS, helper_argv, site_allocation, st
 TOTAL_TIMEOUT = 45.0
 """Seconds for the whole job step: srun's startup, the checks, the shared directory test and the peer probes."""
 SEARCH_PATH_VARIABLES = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "MODULEPATH")
-NOISE = "lacks support for cpu binding"
-"""A harmless srun warning at sites without CPU binding."""
+NOISE = re.compile("lacks support for cpu binding|srun --help")
+"""A harmless srun warning at sites without CPU binding, and the line that follows a usage error."""
 NEEDS_FOLDER = frozenset({"network", "storage"})
 
 Fault = tuple[str, str]
@@ -147,6 +148,6 @@ def collect_faults(hosts: Sequence[str], responses: Sequence[Mapping[str, Any]],
 
 
 def _srun_error(stderr: str, host: str) -> str:
-    lines = [line.strip() for line in stderr.splitlines() if line.strip() and NOISE not in line]
+    lines = [line.strip() for line in stderr.splitlines() if line.strip() and not NOISE.search(line)]
     relevant = [line for line in lines if host in line] or [line for line in lines if "error" in line] or lines
     return f": {relevant[-1]}" if relevant else ""

@@ -255,7 +255,7 @@ def start_replicator(paths: RunPaths, store: MemoryStore, host: str) -> Replicat
             spec.replica.hosts > 1,
         )
     except (OSError, UsageError) as error:
-        print(f"slurm-ft keeper: cannot replicate the snapshots of {host}: {error}", file=sys.stderr)
+        print(f"slurm-ft keeper on {host}: cannot replicate snapshots: {error}", file=sys.stderr)
         return None
     replicator.start()
     return replicator
@@ -283,7 +283,7 @@ def main() -> int:
         make_private_directory(path.parent)
         lock = acquire_lock(path.parent)
         if lock is None:
-            print("slurm-ft keeper: another keeper is already running", file=sys.stderr)
+            print(f"slurm-ft keeper on {host}: another keeper is already running", file=sys.stderr)
             return 0
         store = MemoryStore(options.limit or os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
         for number in STOP_SIGNALS:
@@ -295,13 +295,13 @@ def main() -> int:
         paths = RunPaths(options.run_dir)
         server = KeeperServer(path, store, paths.state, options.orphan_timeout)
     except OSError as error:
-        print(f"slurm-ft keeper: cannot listen on {path}: {error.strerror or error}", file=sys.stderr)
+        print(f"slurm-ft keeper on {host}: cannot listen on {path}: {error.strerror or error}", file=sys.stderr)
         return 1
     if options.copies > 1:
         server.replicator = start_replicator(paths, store, host)
     reason = server.run()
     server.close()
-    print(f"slurm-ft keeper: exiting because {reason}", file=sys.stderr, flush=True)
+    print(f"slurm-ft keeper on {host}: exiting because {reason}", file=sys.stderr, flush=True)
     with contextlib.suppress(OSError):
         (path.parent / "lock").unlink()
         path.parent.rmdir()

@@ -31,6 +31,11 @@ def test_faults_are_collected_in_node_order() -> None:
     ]
 
 
+def test_usage_error_of_srun_is_shown():
+    stderr = "srun: unrecognized option '--lable'\nTry \"srun --help\" for more information\n"
+    assert collect_faults(["n1"], [], stderr) == [("n1", "no response: srun: unrecognized option '--lable'")]
+
+
 def test_only_the_skewed_node_is_reported() -> None:
     hosts = ["n1", "n2", "n3", "n4"]
     responses = [

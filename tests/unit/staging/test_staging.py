@@ -252,7 +252,9 @@ def test_controller_stages_and_removes_the_environment(
     spec, notes = RunSpec("r", ReplicaSpec(("python", "x.py"))), list[str]()
 
     async def scenario() -> None:
-        for disk in ("disk", "nowhere"):
+        for disk in ("disk", "nowhere", "crash"):
+            if disk == "crash":
+                monkeypatch.setattr(staging.HoldersRequest, "agent_argv", lambda _: ["false"])
             folder = staging_dir(paths.root, str(tmp_path / disk), {})
             stager = Staging(paths, spec, folder, None, notes.append, lambda: None)
             assert stager.busy
@@ -264,4 +266,7 @@ def test_controller_stages_and_removes_the_environment(
 
     run(scenario())
     assert notes[0].startswith("the Python environment (0.0 GB) is on the nodes' local disks after ")
-    assert notes[1:] == [f"no copy of the Python environment on any node: directory {tmp_path}/nowhere does not exist"]
+    assert notes[1:] == [
+        f"no copy of the Python environment on any node: directory {tmp_path}/nowhere does not exist",
+        f"no copy of the Python environment on any node: staging ended early; see {paths.root}/staging.log",
+    ]

@@ -102,7 +102,9 @@ class Network:
         named = {f"{BLOCK}.{subnet}.1": machine(), **{self.address(subnet, host): host for host in self._hosts}}
         lines = ["127.0.0.1 localhost", *(f"{address} {name}" for address, name in named.items())]
         self.hosts_file.write_text("\n".join(lines) + "\n")
-        _run("ip", "link", "add", self.bridge, "type", "bridge")
+        # A bridge without its own MAC address uses that of a port, and changes it when that port is cut. All other
+        # nodes would then lose this machine until their ARP entries expire.
+        _run("ip", "link", "add", self.bridge, "address", f"02:00:00:00:{subnet:02x}:01", "type", "bridge")
         _run("ip", "link", "set", self.bridge, "alias", str(self._folder)[-255:])
         _run("ip", "addr", "add", f"{BLOCK}.{subnet}.1/24", "dev", self.bridge)
         _run("ip", "link", "set", self.bridge, "up")

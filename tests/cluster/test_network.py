@@ -162,6 +162,20 @@ def test_node_has_its_own_address_and_can_be_cut_healed_and_slowed(cluster: DevC
         cluster.cut("node9")
 
 
+def test_cut_leaves_the_other_nodes_connected_to_slurmctld(cluster: DevCluster) -> None:
+    for victim in cluster.hosts:
+        other = next(host for host in cluster.hosts if host != victim)
+        ping = partial(subprocess.run, cluster.network.inside(other, ["scontrol", "ping"]), capture_output=True)
+        assert b"is UP" in ping(env=cluster.environ, timeout=60).stdout  # fills the node's ARP cache
+        cluster.cut(victim)
+        try:
+            assert b"is UP" in ping(env=cluster.environ, timeout=60).stdout, (
+                f"{other} lost slurmctld when {victim} was cut"
+            )
+        finally:
+            cluster.heal(victim)
+
+
 def test_sweep_removes_only_stale_networks(cluster: DevCluster, tmp_path: Path) -> None:
     left = devcluster_network.Network(tmp_path, ("node1",))
     left.make(left.choose_subnet())

@@ -4,8 +4,9 @@ An agent claims the lease once the controller has been silent for `head_timeout`
 second, has been unchanged for half that time. A partitioned agent never claims it: it either sees the renewals or
 cannot read the lease.
 
-Claims are atomic, so only one agent wins. To avoid contention, agents are staggered by index, with the failed head's
-node last. If the winner fails to start a head, the lease goes stale again and another claim follows.
+Claims are atomic, so only one agent wins. To avoid contention, agents are staggered by index. If the winner fails to
+start a head, the lease goes stale again and another claim follows. The nodes of the failed head and of the previous
+winner claim last, because they may be partitioned.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ class Election:
         unchanged = self._watch.unchanged(now, current)
         if current is None or current.ended is not None or self.tries >= MAX_TRIES:
             return False
-        delay = min(self._index * STAGGER, MAX_STAGGER) + (MAX_STAGGER if current.host == self._host else 0.0)
+        failed_here = self._host in (current.host, current.last_head)
+        delay = min(self._index * STAGGER, MAX_STAGGER) + (MAX_STAGGER if failed_here else 0.0)
         return silence >= self._head_timeout + delay and unchanged >= stale_after(self._head_timeout) + delay
 
 

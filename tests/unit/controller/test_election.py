@@ -43,6 +43,12 @@ def test_failed_head_node_claims_last() -> None:
     assert claim_time(Election(0, "node1", TIMEOUT)) == TIMEOUT + MAX_STAGGER
 
 
+def test_failed_head_node_still_claims_last_after_another_node_failed_to_start_a_head() -> None:
+    pending = Claim(2, "node2", silence=TIMEOUT, before="node1")
+    times = [claim_time(Election(index, f"node{index + 1}", TIMEOUT), pending) for index in range(3)]
+    assert times == [TIMEOUT + MAX_STAGGER, TIMEOUT + STAGGER + MAX_STAGGER, TIMEOUT + 2 * STAGGER]
+
+
 def test_no_claim_if_the_lease_is_renewed_unreadable_or_released() -> None:
     election = Election(0, "node2", TIMEOUT)
     renewed = [election.should_claim(now, now, Claim(1, "node1", beat=now)) for now in range(1, 60)]

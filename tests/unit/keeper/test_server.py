@@ -216,11 +216,11 @@ def test_second_keeper_on_a_node_exits() -> None:
     with running_keeper() as first:
         KeeperClient.connect(first.path, 30.0).close()
         second = Keeper(first.run, "host1")
-        assert "already running" in second.process.communicate(timeout=10)[1]
+        assert "keeper on host1: another keeper is already running" in second.process.communicate(timeout=10)[1]
         assert second.process.returncode == 0
         KeeperClient.connect(first.path, 30.0).close()
         stderr = first.end()
-        assert "received a stop signal" in stderr and first.process.returncode == 0
+        assert "keeper on host1: exiting because it received a stop signal" in stderr and first.process.returncode == 0
         assert not first.path.parent.exists()
 
 

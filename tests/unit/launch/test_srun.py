@@ -83,6 +83,19 @@ def test_detached_step_runs_until_its_agents_exit(tmp_path: Path, monkeypatch: p
     assert "scancel" not in slurm.calls
 
 
+@pytest.mark.parametrize("deliberate", [False, True])
+def test_lost_client_is_logged_unless_the_step_was_killed(tmp_path: Path, monkeypatch, caplog, deliberate) -> None:
+    async def scenario(step: SrunStep, slurm: Slurm) -> None:
+        if not deliberate:
+            await _wait_for_poll(step, slurm)
+        await step.kill()
+
+    with caplog.at_level("INFO", srun.log.name):
+        detached(tmp_path, monkeypatch, LISTED, scenario)
+    lost = "sft-r0-s1 keeps running without its srun client, which was killed by SIGKILL"
+    assert caplog.messages == ([] if deliberate else [lost])
+
+
 def test_unreachable_slurm_does_not_end_the_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(step: SrunStep, slurm: Slurm) -> None:
         await _wait_for_poll(step, slurm)

@@ -16,7 +16,7 @@ from typing import Any
 from slurm_ft.core.events import Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.core.state import FINAL, RANKS_RUN, Divergence, RankId, Replica, RunState, State
+from slurm_ft.core.state import RANKS_RUN, Divergence, RankId, Replica, RunState, State
 from slurm_ft.errors import EXIT_PERMANENT
 
 TOLERANCE = 1e-6
@@ -92,6 +92,22 @@ def _groups(rank_ids: Sequence[RankId], fingerprints: Mapping[RankId, Fingerprin
     return groups
 
 
+def _explains(known: Divergence, result: Divergence, fingerprints: Mapping[RankId, Fingerprint]) -> bool:
+    """Returns whether `result` adds nothing to `known`.
+
+    When healthy replicas leave, the rest can lose the majority against known outliers. They are not to blame for as
+    long as they agree with each other.
+    """
+    if known.covers(result):
+        return True
+    cleared = {
+        rank_id: fingerprint
+        for rank_id, fingerprint in fingerprints.items()
+        if (rank_id not in known.odd if known.within else rank_id[0] not in known.replicas)
+    }
+    return known.clear and not cleared.keys().isdisjoint(result.odd) and compare(result.step, cleared) is None
+
+
 class Comparison:
     """Collects fingerprints and reports when the weights diverge or become equal again.
 
@@ -137,7 +153,7 @@ class Comparison:
                 self.equal_at = key[1]
                 if known and fingerprints.keys() >= set(known.odd):
                     return Divergence(key[1], (), True, False, key[1])
-            elif complete and not (known and known.covers(result)):
+            elif complete and not (known and _explains(known, result, fingerprints)):
                 return replace(result, equal_at=self.equal_at)
             elif known is None:
                 return replace(result, odd=tuple(sorted(fingerprints)), clear=False, equal_at=self.equal_at)
@@ -148,11 +164,11 @@ MAX_NAMES = 4
 
 
 def active_divergence(state: RunState) -> Divergence | None:
-    """Returns the recorded divergence without parked and ended replicas. A restarting replica stays in it until a
-    comparison shows that it has healed."""
+    """Returns the recorded divergence without parked and failed replicas. A restarting replica stays in it until a
+    comparison shows that it has healed. A finished one stays for good, because it may have written the model."""
     if state.divergence is None:
         return None
-    inactive = {r.id for r in state.replicas if r.state in FINAL or r.state is State.PARKED}
+    inactive = {r.id for r in state.replicas if r.state in (State.PARKED, State.FAILED)}
     return replace(
         state.divergence, odd=tuple(rank_id for rank_id in state.divergence.odd if rank_id[0] not in inactive)
     )

@@ -335,6 +335,49 @@ def test_on_divergence_response(tmp_path: Path, wanted: str, values: list[float]
     assert [event.data["then"] for event in events if event.kind is Kind.WEIGHTS] == [then]
 
 
+@pytest.mark.parametrize("ended", [(0,), (0, 1), (0, 2), (0, 1, 2)])
+@pytest.mark.parametrize("state", [State.DONE, State.PENDING])
+def test_healthy_replica_is_not_blamed_when_the_majority_leaves(tmp_path: Path, ended, state: State) -> None:
+    """Replica 0 exits without its last fingerprint, which leaves one healthy replica and the outlier to compare."""
+    controller = make_controller(tmp_path, 3)
+    for replica, value in enumerate([0.0, 0.0, 1.0]):
+        send_weights(controller, replica, value)
+    send_weights(controller, 1, 2.0, step=16)
+    send_weights(controller, 2, 3.0, step=16)
+    before = controller.supervisor.state
+    replicas = tuple(replace(r, state=state) if r.id in ended else r for r in before.replicas)
+    controller.supervisor.state = replace(before, replicas=replicas)
+    controller.failures.divergence.check(math.inf)
+    assert controller.supervisor.state.divergence == before.divergence
+    assert before.divergence.what.startswith("replica 2 on node2 has weights that diverged from the majority")
+    controller.recorder.writer.close()
+
+
+def test_divergence_remains_when_the_outlier_has_finished(tmp_path: Path) -> None:
+    """Its diverged model may be the one that was written."""
+    controller = make_controller(tmp_path, 3)
+    for replica, value in enumerate([0.0, 0.0, 1.0]):
+        send_weights(controller, replica, value)
+    before = controller.supervisor.state
+    finished = replace(before.replicas[2], state=State.DONE)
+    controller.supervisor.state = replace(before, replicas=(*before.replicas[:2], finished))
+    for replica in range(2):
+        send_weights(controller, replica, 2.0, step=16)
+    controller.failures.divergence.check(math.inf)
+    assert controller.failures.divergence.equal_at == 16
+    assert controller.supervisor.state.divergence.odd == ((2, 0),)
+    controller.recorder.writer.close()
+
+
+def test_second_outlier_is_reported_without_a_majority(tmp_path: Path) -> None:
+    controller = make_controller(tmp_path, 3)
+    for step, values in [(8, [0.0, 0.0, 1.0]), (16, [2.0, 3.0, 4.0])]:
+        for replica, value in enumerate(values):
+            send_weights(controller, replica, value, step)
+    assert controller.supervisor.state.divergence.odd == ((0, 0), (1, 0), (2, 0))
+    controller.recorder.writer.close()
+
+
 def weights_event(outliers: list[list[int]], step: int = 8, **more: object) -> dict[str, object]:
     what = "replica 1 on node2 has weights that diverged from the majority at sync step 8"
     return {

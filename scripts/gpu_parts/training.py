@@ -128,11 +128,9 @@ async def fork_ranks(folder: Path, device: str) -> str:
     async def until(predicate: Any) -> None:
         while not predicate():
             changed.clear()
-            with_timeout = asyncio.wait_for(changed.wait(), 0.1)
-            try:
-                await with_timeout
-            except TimeoutError:
-                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.1):
+                    await changed.wait()
 
     def log(rank: int) -> Path:
         return folder / f"{rank}.log"

@@ -36,6 +36,7 @@ from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.save_requests import SaveRequests
 from slurm_ft.agent.stacks import dump_stacks
+from slurm_ft.aio import wait_for
 from slurm_ft.channel import AgentClient
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
@@ -332,7 +333,7 @@ class Agent:
         if rank_exit.code:
             with contextlib.suppress(TimeoutError):
                 read = self._files.do(partial(read_rank_failure, self._paths, self._replica, attempt, rank_exit.rank))
-                details = await asyncio.wait_for(read, POSTMORTEM_TIMEOUT)
+                details = await wait_for(read, POSTMORTEM_TIMEOUT)
         self._report(self._exit_message(rank_exit, attempt, *details))
 
     def _exit_message(self, rank_exit: Exit, attempt: int, message: str, traceback: str) -> RankDone | RankFailed:
@@ -460,7 +461,6 @@ class Agent:
                 self._orphaned = True
                 self._spawn(self._exit_if_orphaned(silence))
             with contextlib.suppress(TimeoutError):
-                # In Python 3.11, wait_for drops a cancellation that coincides with the event, which blocks the exit.
                 async with asyncio.timeout(until_heartbeat(time.time(), self._heartbeat_interval, self._global_index)):
                     await self._heartbeat_due.wait()
 

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from slurm_ft import env, gpus
+from slurm_ft.aio import wait_for
 from slurm_ft.io_thread import IOThread
 from slurm_ft.syscalls import ProcessHandle
 
@@ -187,14 +188,14 @@ class Cleaner:
         attempt_id = AttemptId(str(self._run), self._host, self._replica, attempt)
         with contextlib.suppress(TimeoutError):
             work = self._proc.do(partial(sweep, attempt_id, self._memory, SWEEP_TIMEOUT))
-            result = await asyncio.wait_for(work, 2 * SWEEP_TIMEOUT)
+            result = await wait_for(work, 2 * SWEEP_TIMEOUT)
             held = await _wait_for_gpu_memory(result.killed) if self._has_gpus() and result.killed else ""
             return "; ".join(part for part in (result.summary, held) if part)
         return f"the search for leftover processes timed out after {2 * SWEEP_TIMEOUT:.0f} s"
 
     async def scan_shared_memory(self) -> None:
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._proc.do(partial(self._memory.scan, self._pids())), SWEEP_TIMEOUT)
+            await wait_for(self._proc.do(partial(self._memory.scan, self._pids())), SWEEP_TIMEOUT)
 
     async def watch(self) -> None:
         while True:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from slurm_ft.aio import wait_for
 from slurm_ft.io_thread import IOThread
 from slurm_ft.storage import retry
 
@@ -75,9 +76,7 @@ class LighthouseProxy:
     async def _address(self) -> str:
         with contextlib.suppress(OSError):  # including TimeoutError
             if self._files.busy_for < ADDRESS_READ_TIMEOUT:
-                self._last_address = await asyncio.wait_for(
-                    self._files.do(self._address_file.read_text), ADDRESS_READ_TIMEOUT
-                )
+                self._last_address = await wait_for(self._files.do(self._address_file.read_text), ADDRESS_READ_TIMEOUT)
         return self._last_address.strip()
 
     async def _connect(self, timeout: float = CONNECT_TIMEOUT) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -90,7 +89,8 @@ class LighthouseProxy:
         if (task := asyncio.current_task()) in self._tasks:
             self._tasks[task] = address
         target = urlsplit(address)
-        return await asyncio.wait_for(asyncio.open_connection(target.hostname, target.port), timeout)
+        async with asyncio.timeout(timeout):  # wait_for would leak a connection that opens during a cancellation
+            return await asyncio.open_connection(target.hostname, target.port)
 
     async def is_reachable(self, timeout: float = CONNECT_TIMEOUT) -> bool:
         """Returns whether the Lighthouse's node is reachable. A restarting Lighthouse counts as reachable."""

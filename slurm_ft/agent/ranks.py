@@ -23,6 +23,7 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.zygote_client import ZygoteClient, ZygoteSpec
+from slurm_ft.aio import wait_for
 from slurm_ft.files import write_json
 from slurm_ft.processes import die_with_parent, open_log, signal_main_thread, signal_name
 from slurm_ft.slurm import job_signals
@@ -331,7 +332,7 @@ class Ranks:
         for rank in self._current().values():
             self._terminate(rank)
         try:
-            await asyncio.wait_for(self._empty.wait(), grace)
+            await wait_for(self._empty.wait(), grace)
         except TimeoutError:
             if before_signal:
                 await before_signal()

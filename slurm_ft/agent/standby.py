@@ -14,6 +14,7 @@ import time
 from slurm_ft.agent.agent import Agent
 from slurm_ft.agent.planner import Planner
 from slurm_ft.agent.ranks import Ranks
+from slurm_ft.aio import wait_for
 from slurm_ft.channel import AgentClient
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.files import read_json
@@ -50,7 +51,7 @@ async def stand_by(run_dir: str, hosts: list[str], host: str, standby_id: str) -
             client.send({"type": "ready", "host": host, "number": standby_id})
             last_sent = time.monotonic()
         try:
-            message = await asyncio.wait_for(client.receive(), READY_INTERVAL)
+            message = await wait_for(client.receive(), READY_INTERVAL)
         except TimeoutError:
             continue
         if message is None:

@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 
+from slurm_ft.aio import wait_for
 from slurm_ft.containers import runtimes
 from slurm_ft.containers.process import ContainerProcess
 from slurm_ft.containers.runtimes import Container
@@ -41,7 +42,7 @@ async def probe_container(container: Container, python: str) -> None:
 
     process = ContainerProcess(container, python, None, on_ready, on_error)
     try:
-        reason = await asyncio.wait_for(result, PROBE_TIMEOUT)
+        reason = await wait_for(result, PROBE_TIMEOUT)
     except TimeoutError:
         return
     finally:

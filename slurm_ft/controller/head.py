@@ -18,6 +18,7 @@ from functools import partial
 from urllib.parse import urlsplit
 
 from slurm_ft import lease as leases
+from slurm_ft.aio import wait_for
 from slurm_ft.controller import lighthouse
 from slurm_ft.controller.children import Child, ControllerChild
 from slurm_ft.controller.exits import EXIT_CRASHED, EXIT_DEPOSED, SIGNALS
@@ -155,7 +156,7 @@ class Head:
         """Exchanges a number with the controller. A stalled run folder must not hold up the warning."""
         with contextlib.suppress(OSError):  # including TimeoutError
             if self._files.busy_for < ALARM_POLL_INTERVAL:
-                return await asyncio.wait_for(self._files.do(operation), ALARM_POLL_INTERVAL)
+                return await wait_for(self._files.do(operation), ALARM_POLL_INTERVAL)
         return None
 
     def _on_signal(self, signum: int) -> None:

@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Callable
 
+from slurm_ft.aio import wait_for
 from slurm_ft.controller.notify import FINAL_TIMEOUT
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RunState
@@ -67,7 +68,7 @@ class JobComment:
         """Writes the final comment, which stays in Slurm's accounting."""
         if self._thread is not None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._thread.do(lambda: self._update(text, True)), FINAL_TIMEOUT)
+                await wait_for(self._thread.do(lambda: self._update(text, True)), FINAL_TIMEOUT)
 
     def _update(self, text: str, new: bool) -> None:
         """Refreshes `ends`. Writes `text` over an earlier summary or, if there is a `new` incident, into an empty

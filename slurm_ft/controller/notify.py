@@ -16,6 +16,7 @@ from collections import deque
 from datetime import UTC, datetime
 
 from slurm_ft import env
+from slurm_ft.aio import wait_for
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RunState, State
@@ -136,7 +137,7 @@ class Notifier:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
                 with contextlib.suppress(TimeoutError):  # a process stuck in file system I/O may never exit
-                    await asyncio.wait_for(process.wait(), KILL_TIMEOUT)
+                    await wait_for(process.wait(), KILL_TIMEOUT)
         return f"{describe_exit(code)}{output and ': '}{output}" if code else ""
 
 

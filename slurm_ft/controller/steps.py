@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import NamedTuple
 
+from slurm_ft.aio import wait_for
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.standbys import Standbys, combine_steps
 from slurm_ft.controller.tasks import Spawn
@@ -120,5 +121,5 @@ class Steps:
 
 async def _wait_for_event(seconds: float, done: asyncio.Event) -> bool:
     with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(done.wait(), seconds)
+        await wait_for(done.wait(), seconds)
     return done.is_set()

@@ -14,6 +14,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from slurm_ft.aio import wait_for
+
 RETRY_INTERVAL = 1.0
 KILL_TIMEOUT = 1.0
 ERROR_PREFIX = "ERROR: "
@@ -66,7 +68,7 @@ async def _run_check(argv: Sequence[str], environ: Mapping[str, str], timeout: f
     except OSError as error:
         return f"the check cannot be started: {error.strerror}"
     try:
-        out, _ = await asyncio.wait_for(process.communicate(), timeout)
+        out, _ = await wait_for(process.communicate(), timeout)
     except TimeoutError:
         return None
     finally:
@@ -74,7 +76,7 @@ async def _run_check(argv: Sequence[str], environ: Mapping[str, str], timeout: f
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         with contextlib.suppress(TimeoutError):  # a process stuck on a dead file system cannot be reaped
-            await asyncio.wait_for(process.communicate(), KILL_TIMEOUT)
+            await wait_for(process.communicate(), KILL_TIMEOUT)
     return failure_reason(out.decode("utf-8", errors="replace"), process.returncode or 0)
 
 

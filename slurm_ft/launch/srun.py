@@ -23,6 +23,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from slurm_ft import config, env
+from slurm_ft.aio import wait_for
 from slurm_ft.core.transitions import AGENT_DIED, NODE_FAILURE
 from slurm_ft.errors import EXIT_LAUNCH, LaunchError, SlurmFTError
 from slurm_ft.io_thread import IOThread
@@ -267,7 +268,7 @@ class SrunStep(CoupledStep):
             errors: list[str] = []
             # Read the log in a thread, because the run folder's file system may hang.
             with contextlib.suppress(TimeoutError), contextlib.closing(IOThread("srun log")) as reader:
-                errors = await asyncio.wait_for(reader.do(self._errors), LOG_READ_TIMEOUT)
+                errors = await wait_for(reader.do(self._errors), LOG_READ_TIMEOUT)
             unanswered = code == EXIT_LAUNCH and any(map(SLURMCTLD_UNREACHABLE.search, errors))
             return Ended(code, ": ".join([f"srun {describe_exit(code)}", *root_cause(errors)]), unanswered)
         if not self._ending.is_set():
@@ -276,7 +277,7 @@ class SrunStep(CoupledStep):
         while not self._ending.is_set():
             delay = next(delays, POLL_INTERVAL)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._ending.wait(), delay)
+                await wait_for(self._ending.wait(), delay)
             if await self._listing.ids(self.request.name, max(0.5, delay - 1.0)) == []:
                 return Ended(None, f"Slurm no longer lists the job step, whose srun {describe_exit(code)}")
         if self._killed:

@@ -16,6 +16,7 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
 
+from slurm_ft.aio import wait_for
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Launcher, StepHandle
 from slurm_ft.mesh.decisions import Action, Decision, Loss, decide, decide_from_handler
@@ -394,7 +395,7 @@ async def _run_handler(handler: Handler, failure: MeshFailure) -> object:
 
     threading.Thread(target=run, name="slurm-ft-handler", daemon=True).start()
     try:
-        return await asyncio.wait_for(asyncio.shield(asyncio.wrap_future(future)), HANDLER_TIMEOUT)
+        return await wait_for(asyncio.shield(asyncio.wrap_future(future)), HANDLER_TIMEOUT)
     except TimeoutError:
         log.error("a failure handler did not return within %g s", HANDLER_TIMEOUT)
         return None

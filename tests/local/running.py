@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from slurm_ft.controller.session import open_run
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
@@ -218,7 +220,11 @@ class Run:
 
     def all_gone(self, seconds: float = SECONDS) -> bool:
         """Waits until all processes of the run have exited, and returns True."""
-        wait_until(lambda: not self.ours(), seconds, "no process of the run is left")
+        try:
+            wait_until(lambda: not self.ours(), seconds, "no process of the run is left")
+        except pytest.fail.Exception as failure:
+            commands = subprocess.getoutput(f"ps -ww -o pid,args -p {','.join(str(pid) for pid, _ in self.ours())}")
+            pytest.fail(f"{failure}\n{commands}")
         return True
 
     def close(self) -> list[tuple[int, str]]:

@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 
+from slurm_ft.aio import wait_for
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.base import Ended
 from slurm_ft.launch.coupling import CoupledStep
@@ -135,7 +136,7 @@ class KubernetesStep(CoupledStep):
     async def _pause(self, seconds: float | None) -> None:
         """Sleeps for `seconds`, or until a pod changes or the job step is killed."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._changed.wait(), seconds)
+            await wait_for(self._changed.wait(), seconds)
         self._changed.clear()
 
     def _report(self, message: str) -> None:

@@ -70,6 +70,28 @@ def test_proxy_follows_the_lighthouse_at_a_fixed_address(tmp_path: Path) -> None
     run(scenario())
 
 
+@pytest.mark.parametrize("listening", [True, False])
+def test_probe_can_be_cancelled_at_any_moment(tmp_path: Path, listening: bool) -> None:
+    """An agent cancels its probing loop to exit, and would wait forever if the cancellation were lost."""
+
+    async def scenario() -> None:
+        proxy = LighthouseProxy(tmp_path / "lighthouse")
+        for iterations in range(200):
+            probe = asyncio.ensure_future(proxy.is_reachable(20.0))
+            for _ in range(iterations % 40):
+                await asyncio.sleep(0)
+            if probe.cancel():
+                with pytest.raises(asyncio.CancelledError):
+                    await probe
+
+    with socket.socket() as lighthouse:
+        lighthouse.bind(("127.0.0.1", 0))
+        if listening:
+            lighthouse.listen(256)
+        (tmp_path / "lighthouse").write_text(f"http://127.0.0.1:{lighthouse.getsockname()[1]}")
+        run(scenario())
+
+
 def test_connections_wait_for_a_restarting_lighthouse(tmp_path: Path) -> None:
     async def scenario() -> None:
         file = tmp_path / "lighthouse"

@@ -10,6 +10,8 @@ import pytest
 T = TypeVar("T")
 
 TIMEOUT = 20.0
+STARTUP = 240.0
+"""The timeout for a wait that includes a run's first start. Beside other tests, importing torchtitan can take 90 s."""
 
 
 def wait_until(

@@ -15,7 +15,7 @@ from slurm_ft import event_log
 from slurm_ft.cli.templates import names, text
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.testing.devcluster import DevCluster
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 SMALL = ("--replicas", "2", "--min-replicas", "1", "--time", "5", "--local-run-dir")
@@ -49,7 +49,7 @@ class Folder:
 
     def call(self, *argv: str, code: int = 0) -> str:
         result = subprocess.run(
-            argv, env=self.environ, cwd=self.place, capture_output=True, text=True, errors="replace", timeout=100
+            argv, env=self.environ, cwd=self.place, capture_output=True, text=True, errors="replace", timeout=STARTUP
         )
         job_logs = "\n".join(path.read_text(errors="replace") for path in self.place.glob("slurm-*.out"))
         assert result.returncode == code, result.stdout + result.stderr + job_logs

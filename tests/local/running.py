@@ -22,7 +22,7 @@ from slurm_ft.launch import local
 from slurm_ft.paths import RunPaths
 from slurm_ft.processes import die_with_parent
 from tests.processes import lives
-from tests.waiting import T, wait_until
+from tests.waiting import STARTUP, T, wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 PYTHON = sys.executable
@@ -158,7 +158,8 @@ class Run:
             events = self.events(kind, replica)
             return events if len(events) >= count else []
 
-        return self.wait_until(matching, 2 * SECONDS, f"{count} {kind} of replica {replica}")[count - 1]
+        seconds = STARTUP if kind is Kind.PROGRESSED and count == 1 else 2 * SECONDS
+        return self.wait_until(matching, seconds, f"{count} {kind} of replica {replica}")[count - 1]
 
     def noted(self, *phrases: str) -> str:
         """Waits for a note that contains all the phrases, and returns its text."""

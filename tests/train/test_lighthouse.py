@@ -18,7 +18,7 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse
 from slurm_ft.train.lighthouse import fetch_status
 from tests.local.running import PYTHON, Run, a_run
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 PROGRAM = Path(__file__).parents[1] / "cluster" / "programs" / "user_localsgd.py"
 REPLICAS = 3
@@ -58,7 +58,7 @@ def newest_quorum(run: Run, replica: int) -> int:
 
 def test_restarts_lose_no_replica_and_repeat_no_quorum_id(run: Run) -> None:
     run.start("--replicas", str(REPLICAS), command=(PYTHON, str(PROGRAM), "100000"))
-    run.wait_until(lambda: all(newest_quorum(run, r) for r in range(REPLICAS)), SECONDS, "all train")
+    run.wait_until(lambda: all(newest_quorum(run, r) for r in range(REPLICAS)), STARTUP, "all train")
     address = run.paths.lighthouse.read_text()
     for number in range(RESTARTS):
         before = max(newest_quorum(run, replica) for replica in range(REPLICAS))

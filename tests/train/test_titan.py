@@ -12,6 +12,8 @@ import pytest
 import replicas
 import train_workers as workers
 
+from tests.waiting import STARTUP
+
 STEPS, SYNC = 24, 6
 DILOCO = ("--steps", str(STEPS), "--sync-steps", str(SYNC), "--lr", "2e-3")
 # A killed replica loses at most one interval of one replica's work.
@@ -243,7 +245,7 @@ def test_alone_under_the_bootstrap(tmp_path):
     (tmp_path / "own.txt").write_text(text)
     done = subprocess.run(
         [sys.executable, str(bootstrap), *argv],
-        cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=60,
+        cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=STARTUP,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout
     assert "step:  3" in done.stdout

@@ -13,7 +13,7 @@ from typing import Any
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.event_log import read_expanded
-from tests.waiting import wait_until
+from tests.waiting import STARTUP, wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))
 
@@ -33,6 +33,15 @@ def until(true: Any, process: subprocess.Popen[bytes], seconds: float = 90.0) ->
     return wait_until(true, seconds, exited=lambda: process.poll() is not None)
 
 
+def until_commit(folder: Path, process: subprocess.Popen[bytes], step: int) -> None:
+    """Waits for a new run to commit this sync step."""
+    until(
+        lambda: [e for e in events(folder, Kind.COMMIT) if e.data["committed"] and e.data["step"] >= step],
+        process,
+        STARTUP,
+    )
+
+
 def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
     """No regular sync step is in reach, so each checkpoint needs an early one."""
     folder = tmp_path / "run"
@@ -45,7 +54,9 @@ def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
     )
     first = start(folder, *titan)
     try:
-        until(lambda: [e for e in events(folder, Kind.PROGRESS) if e.replica == 1 and e.data["step"] > 2], first)
+        until(
+            lambda: [e for e in events(folder, Kind.PROGRESS) if e.replica == 1 and e.data["step"] > 2], first, STARTUP
+        )
         first.send_signal(signal.SIGUSR2)
         assert first.wait(60) == 75
     finally:
@@ -60,7 +71,7 @@ def test_resume_after_a_time_limit_warning(tmp_path: Path) -> None:
 
     second = start(folder, *titan)
     try:
-        until(lambda: len(events(folder, Kind.PROGRESSED)) == 4, second)
+        until(lambda: len(events(folder, Kind.PROGRESSED)) == 4, second, STARTUP)
         stop = subprocess.run([SLURM_FT, "stop", str(folder)], capture_output=True, text=True)
         assert second.wait(60) == 143
     finally:
@@ -84,7 +95,7 @@ def test_losing_all_replicas_without_a_checkpoint_skips_no_steps(tmp_path: Path)
     folder = tmp_path / "run"
     run = start(folder, "--steps", "60000", "--sync-steps", "6")
     try:
-        until(lambda: [e for e in events(folder, Kind.COMMIT) if e.data["committed"] and e.data["step"] > 2], run)
+        until_commit(folder, run, 3)
         argv = [SLURM_FT, "inject", str(folder), "--kind", "kill", "--replica"]
         for kill in [subprocess.Popen([*argv, str(replica)], stdout=subprocess.DEVNULL) for replica in range(2)]:
             assert kill.wait(30) == 0
@@ -108,7 +119,7 @@ def test_losing_all_replicas_resumes_from_the_checkpoint(tmp_path: Path) -> None
     folder = tmp_path / "run"
     run = start(folder, "--steps", "60000", "--sync-steps", "6")
     try:
-        until(lambda: [e for e in events(folder, Kind.COMMIT) if e.data["committed"] and e.data["step"] > 5], run)
+        until_commit(folder, run, 6)
         (folder / "save").touch()
         [saved] = until(lambda: events(folder, Kind.SAVE_ENDED), run)
         step = saved.data["step"]

@@ -151,6 +151,24 @@ def test_parked_and_failed_replicas_are_not_outliers(state: State, outliers: tup
     assert result and result.odd == outliers
 
 
+def test_second_shard_of_a_known_outlier_does_not_implicate_its_last_peer() -> None:
+    comparison = Comparison()
+    for replica, fingerprint in ((1, A), (2, B)):
+        shard = vars(replace(fingerprint, whole=False))
+        comparison.add(replica, {"quorum_id": 1, "step": 8, "ranks": {"0": shard, "1": shard}}, 0.0)
+    known = Divergence(4, ((2, 0),), clear=True, within=False)
+    assert comparison.poll([(1, 0), (1, 1), (2, 0), (2, 1)], known, 0.0) is None
+
+
+def test_second_diverged_rank_within_a_replica_is_reported() -> None:
+    comparison = Comparison()
+    ranks = {str(rank): vars(fingerprint) for rank, fingerprint in enumerate((A, B, C))}
+    comparison.add(0, {"quorum_id": 1, "step": 8, "ranks": ranks}, 0.0)
+    running = [(0, 0), (0, 1), (0, 2)]
+    result = comparison.poll(running, Divergence(4, ((0, 2),), clear=True, within=True), 0.0)
+    assert result == Divergence(8, tuple(running), clear=False, within=True)
+
+
 def test_single_fingerprint_is_not_compared() -> None:
     comparison = Comparison()
     comparison.add(0, message(4, A), 0.0)

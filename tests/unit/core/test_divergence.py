@@ -169,6 +169,12 @@ def test_second_diverged_rank_within_a_replica_is_reported() -> None:
     assert result == Divergence(8, tuple(running), clear=False, within=True)
 
 
+def test_known_outlier_does_not_implicate_the_last_rank_of_its_replica() -> None:
+    comparison = Comparison()
+    comparison.add(0, {"quorum_id": 1, "step": 8, "ranks": {"1": vars(A), "2": vars(B)}}, 0.0)
+    assert comparison.poll([], Divergence(4, ((0, 2),), clear=True, within=True), 0.0) is None
+
+
 def test_single_fingerprint_is_not_compared() -> None:
     comparison = Comparison()
     comparison.add(0, message(4, A), 0.0)

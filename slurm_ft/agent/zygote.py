@@ -160,7 +160,9 @@ def _set_up_rank(request: dict[str, Any]) -> None:
     with contextlib.suppress(OSError):
         os.sched_setaffinity(0, request["cpus"])
     os.environ.update(request["environment"])
-    atexit.register(gc.unfreeze)  # otherwise extension modules report false leaks at exit
+    # The globals of __main__ are frozen with the imports. If they stayed so, Python would not finalize them at exit,
+    # and a file that the program has left open would lose its last lines.
+    atexit.register(gc.unfreeze)
 
 
 def _exec_program(command: list[str]) -> None:

@@ -96,6 +96,7 @@ print(type(pickle.loads(pickle.dumps(Thing()))) is Thing, os.getpgid(0) == os.ge
         ("import os; os.abort()", -6, "Fatal Python error"),
         ("import atexit; atexit.register(print, 'last words')", 0, "last words"),
         ("import threading, time; threading.Thread(target=lambda: print('thread done')).start()", 0, "thread done"),
+        ("log = open(1, 'w', closefd=False)\ndef write(): log.write('never flushed')\nwrite()", 0, "never flushed"),
     ],
 )
 def test_forked_rank_exits_like_a_fresh_python(tmp_path: Path, body: str, code: int, output: str) -> None:

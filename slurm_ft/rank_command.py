@@ -17,6 +17,8 @@ BOOTSTRAP = str(Path(__file__).with_name("train") / "bootstrap.py")
 ZYGOTE = str(Path(__file__).with_name("agent") / "zygote.py")
 HOOK_DIR = str(Path(__file__).with_name("agent") / "hook")
 BASH_HOOK = f"{HOOK_DIR}/bash_env.sh"
+IMAGE_PYTHON = "python3"
+"""The interpreter in a container, unless the command names another."""
 
 SUPPORTED_LAUNCHERS = frozenset({"torchrun", "accelerate", "deepspeed"})
 PER_NODE_LAUNCHERS = SUPPORTED_LAUNCHERS | {"composer"}

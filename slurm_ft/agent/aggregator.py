@@ -14,9 +14,9 @@ from statistics import median
 from typing import Any, cast
 
 from slurm_ft.core.commits import UNBATCHED_COMMITS, Commits
-from slurm_ft.core.failed_votes import specificity
-from slurm_ft.core.hangs import STEPLESS_PHASES, StepTimes
-from slurm_ft.core.state import CHECKPOINT, TRAIN
+from slurm_ft.core.phases import CHECKPOINT, STEPLESS_PHASES, TRAIN
+from slurm_ft.core.step_times import StepTimes
+from slurm_ft.core.vote_errors import specificity
 from slurm_ft.protocol import (
     Commit,
     Packet,

@@ -28,7 +28,8 @@ from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
 from slurm_ft.event_log import Clock, EventLog, last_timestamp
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.process import start_detached
-from slurm_ft.launch.srun import detach_srun, head_argv, step_environment
+from slurm_ft.launch.srun import detach_srun
+from slurm_ft.launch.srun_command import head_argv, step_environment
 from slurm_ft.lease import RENEW, Claim, LeaseWatch
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable

@@ -11,7 +11,6 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.keeper.client import KeeperClient
-from slurm_ft.launch.keeper import KeeperRequest, launch_local_keepers
 from slurm_ft.paths import RunPaths
 from slurm_ft.train.keeper_request import START_TIMEOUT
 
@@ -49,6 +48,8 @@ class KeeperRequests:
         if self._spec.cluster != "kubernetes":
             self._send_heartbeat()
             return
+        from slurm_ft.launch.keeper import KeeperRequest, launch_local_keepers  # imports all of the Slurm client
+
         try:  # pods cannot share memory, so each runs its own keeper
             launch_local_keepers(KeeperRequest.of(self._paths, [self._host], 1, self._spec.policy.orphan_timeout))
         except LaunchError:

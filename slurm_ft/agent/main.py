@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+if __name__ == "__main__":
+    from slurm_ft import garbage
+
+    garbage.collect_rarely()
+
 import argparse
 import asyncio
 import os

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from slurm_ft import config, env, lease, topology
 from slurm_ft.affinity import gpu_numbers, rank_cpus
@@ -20,7 +21,6 @@ from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.preload import host_has_gpu, modules_to_preload
 from slurm_ft.agent.zygote_client import ZygoteSpec
 from slurm_ft.containers.environ import drop_host_variables
-from slurm_ft.containers.runtimes import Container, prepare_container
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import RunSpec, parse_cpus
 from slurm_ft.gpu_visibility import apply_visibility, step_mask, visibility
@@ -31,6 +31,9 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.rank_command import HOOK_DIR, detect_launcher, needs_launcher_hook, rank_argv, with_launcher_hook
 from slurm_ft.staging.layout import StagedEnvironment
 from slurm_ft.state_network import StateNetwork
+
+if TYPE_CHECKING:
+    from slurm_ft.containers.runtimes import Container
 
 
 @dataclass(frozen=True)
@@ -85,6 +88,8 @@ class Planner:
     def _container(self) -> Container:
         """Prepares the container. Its name derives from the replica, so that it replaces a stale container of that
         replica. A standby agent has no replica yet and uses its PID."""
+        from slurm_ft.containers.runtimes import prepare_container  # most runs use no container
+
         host = self.hosts[self.index]
         key = f"{self.paths.root}#{host}#{self.replica if self.socket else f'standby {os.getpid()}'}"
         name = f"slurm-ft-{hashlib.sha256(key.encode()).hexdigest()[:12]}"

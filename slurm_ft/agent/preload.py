@@ -13,7 +13,6 @@ from pathlib import Path
 
 from slurm_ft.agent.import_scan import BASE_PACKAGES, FRAMEWORKS, IMPORT_FIRST, ImportScan
 from slurm_ft.rank_command import needs_launcher_hook, program_index, split_program_flag
-from slurm_ft.train import titan
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +38,8 @@ def host_has_gpu() -> bool:
 def modules_to_preload(command: Sequence[str], gpu: bool, environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
     """Returns the steps for the zygote of a command (see preloader.py), or () if a zygote would not help."""
     if command[0] == "titan":
+        from slurm_ft.train import titan
+
         return titan.PRELOAD if gpu else titan.PRELOAD_WITHOUT_GPU
     with warnings.catch_warnings(action="ignore"):  # the program's syntax warnings belong in its own log
         scan = None if needs_launcher_hook(command) else _scan(split_program_flag(command), environ)

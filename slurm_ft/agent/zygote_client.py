@@ -10,15 +10,15 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from slurm_ft.containers import runtimes
-from slurm_ft.containers.environ import split_by_precedence
-from slurm_ft.containers.process import ContainerProcess, ExecRequest
-from slurm_ft.containers.runtimes import Container
 from slurm_ft.processes import die_with_parent, find_host_pid
 from slurm_ft.rank_command import BOOTSTRAP, ZYGOTE, expand_titan, program_index, split_program_flag
 from slurm_ft.slurm import job_signals
+
+if TYPE_CHECKING:
+    from slurm_ft.containers.process import ContainerProcess
+    from slurm_ft.containers.runtimes import Container
 
 PACKET_BYTES = 60_000
 
@@ -60,10 +60,18 @@ class ZygoteClient:
         if spec.container is None:
             self._spawn(spec)
         else:
-            defaults, forced = split_by_precedence(self._environment, spec.overrides)
-            python, argv = runtimes.container_argv(spec.command, spec.modules)
-            request = ExecRequest(argv, defaults, forced)
-            self._process = ContainerProcess(spec.container, python, request, self._on_connected, self._on_start_failed)
+            self._start_container(spec, spec.container)
+
+    def _start_container(self, spec: ZygoteSpec, container: Container) -> None:
+        # Imported here, because most runs use no container.
+        from slurm_ft.containers.environ import split_by_precedence
+        from slurm_ft.containers.process import ContainerProcess, ExecRequest
+        from slurm_ft.containers.runtimes import container_argv
+
+        defaults, forced = split_by_precedence(self._environment, spec.overrides)
+        python, argv = container_argv(spec.command, spec.modules)
+        request = ExecRequest(argv, defaults, forced)
+        self._process = ContainerProcess(container, python, request, self._on_connected, self._on_start_failed)
 
     def _spawn(self, spec: ZygoteSpec) -> None:
         parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -133,10 +141,10 @@ class ZygoteClient:
         message = json.loads(packet)
         if "code" in message:
             self._on_exit(message["rank"], message["code"], message["at"])
-        elif isinstance(self._process, ContainerProcess):
-            self._on_pid(message["rank"], find_host_pid(self._process.pid, message["pid"]))
-        else:
+        elif isinstance(self._process, subprocess.Popen):
             self._on_pid(message["rank"], message["pid"])
+        else:
+            self._on_pid(message["rank"], find_host_pid(self._process.pid, message["pid"]))
 
 
 def zygote_argv(command: Sequence[str], descriptor: int) -> list[str]:

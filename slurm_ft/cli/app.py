@@ -17,7 +17,7 @@ from typing import Any, NoReturn, TextIO
 import click
 from click.shell_completion import CompletionItem
 
-from slurm_ft import __version__, log_level
+from slurm_ft import __version__, garbage, log_level
 from slurm_ft.errors import UsageError
 
 COMMANDS = {
@@ -104,6 +104,7 @@ def cli() -> None:
 
 def main() -> NoReturn:
     """Runs the CLI. Exits with 130 on Ctrl-C, and silently with 141 on a broken pipe (`slurm-ft logs | head`)."""
+    garbage.collect_rarely()
     if any(argument.startswith("--env") for argument in sys.argv):
         from slurm_ft.cli.secrets import hide_secrets
 

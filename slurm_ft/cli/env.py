@@ -54,7 +54,7 @@ def _job(environ: Mapping[str, str]) -> Iterator[VariableRow]:
 
 
 def _step(environ: Mapping[str, str]) -> Iterator[VariableRow]:
-    from slurm_ft.launch.srun import INHERITED_VARIABLES, step_environment
+    from slurm_ft.launch.srun_command import INHERITED_VARIABLES, step_environment
 
     after = step_environment(environ, "")
     dropped = sorted(set(environ) - set(after)) if "SLURM_JOB_ID" in environ else ["SLURM_*", "SRUN_*", "SBATCH_*"]

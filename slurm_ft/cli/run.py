@@ -17,7 +17,6 @@ from slurm_ft.cli.common import Configured, is_explicit
 from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.option_groups import GroupedCommand
 from slurm_ft.cli.spec_options import SETTINGS, check_program, folder_name, make_spec, spec_options
-from slurm_ft.containers.runtimes import PYTHON
 from slurm_ft.controller.head import HeadLocation
 from slurm_ft.controller.requeue import skip_reason
 from slurm_ft.controller.session import open_run, supervise_run
@@ -25,10 +24,10 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.launch.base import StepRequest
 from slurm_ft.launch.layout import assign
-from slurm_ft.launch.srun import allocation_from, step_argv
+from slurm_ft.launch.srun_command import allocation_from, step_argv
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths
-from slurm_ft.rank_command import rank_argv
+from slurm_ft.rank_command import IMAGE_PYTHON, rank_argv
 from slurm_ft.slurm import job_signals
 from slurm_ft.staging.layout import staging_dir, start_argv
 from slurm_ft.submit.batch_step import (
@@ -40,8 +39,7 @@ from slurm_ft.submit.batch_step import (
 )
 from slurm_ft.submit.job_log import stream_to_job_log
 from slurm_ft.submit.job_script import job_script_args, job_script_environ
-from slurm_ft.submit.local_run import new_job_id
-from slurm_ft.submit.placement import allocation_placement, check_gpus, local_placement
+from slurm_ft.submit.placement import allocation_placement, check_gpus, local_placement, new_job_id
 from slurm_ft.submit.script import without_suffix
 from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import time_limit_alarm
@@ -180,7 +178,7 @@ def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: 
 def dry_run(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> str:
     """Returns the command line of each replica's job step."""
     layout = assign(list(location.hosts), spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
-    rank = shlex.join(rank_argv(spec.replica.command, PYTHON if spec.replica.image else sys.executable))
+    rank = shlex.join(rank_argv(spec.replica.command, IMAGE_PYTHON if spec.replica.image else sys.executable))
     image = f", in a container of {spec.replica.image}" if spec.replica.image else ""
     lines = [f"# run folder {paths.root}", f"# each rank{image}: {rank}"]
     local, copy = spec.cluster == "local", staging_dir(paths.root, spec.stage, os.environ)

@@ -21,12 +21,11 @@ PROBE_TIMEOUT = 20.0
 
 
 def check_container(spec: RunSpec, paths: RunPaths, host: str) -> None:
-    """Test-starts the run's container on this node, if it has one. Raises UsageError if ranks cannot run in it."""
-    if spec.replica.image:
-        platform = next((gpu.platform for gpu in all_gpus()), "")
-        container = runtimes.prepare_container(spec, paths, host, f"slurm-ft-probe-{os.getpid()}", platform)
-        python, _ = runtimes.container_argv(spec.replica.command, ())
-        asyncio.run(probe_container(container, python))
+    """Test-starts the run's container on this node. Raises UsageError if ranks cannot run in it."""
+    platform = next((gpu.platform for gpu in all_gpus()), "")
+    container = runtimes.prepare_container(spec, paths, host, f"slurm-ft-probe-{os.getpid()}", platform)
+    python, _ = runtimes.container_argv(spec.replica.command, ())
+    asyncio.run(probe_container(container, python))
 
 
 async def probe_container(container: Container, python: str) -> None:

@@ -21,10 +21,11 @@ from slurm_ft.containers.environ import HOST_ONLY
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
 from slurm_ft.launch.base import Session
-from slurm_ft.launch.srun import INDEPENDENT_TASKS, srun_argv, step_environment
+from slurm_ft.launch.srun_command import INDEPENDENT_TASKS, srun_argv, step_environment
 from slurm_ft.paths import RunPaths
 from slurm_ft.rank_command import (
     BOOTSTRAP,
+    IMAGE_PYTHON,
     ZYGOTE,
     expand_titan,
     is_python,
@@ -37,8 +38,6 @@ PROGRAMS = {"apptainer": ("apptainer", "singularity"), "podman": ("podman",), "p
 """The executables of each runtime, in order of preference."""
 REMOTE = "docker://"
 """Prefix of images that are pulled from a registry if the node does not have them."""
-PYTHON = "python3"
-"""The interpreter to use in the image when the command does not name one."""
 
 FABRIC = "/dev/infiniband"
 GPU_FLAGS = {"rocm": ("--rocm",), "cuda": ("--nv",)}
@@ -185,9 +184,9 @@ def container_argv(command: Sequence[str], modules: Sequence[str]) -> tuple[str,
 
     Without modules to preload, the zygote execs the command for each rank.
     """
-    argv = split_program_flag(expand_titan(command, PYTHON))
-    python = argv[0] if is_python(argv[0]) else PYTHON
+    argv = split_program_flag(expand_titan(command, IMAGE_PYTHON))
+    python = argv[0] if is_python(argv[0]) else IMAGE_PYTHON
     if modules:
         index = program_index(argv)
         return python, [*argv[:index], ZYGOTE, None, BOOTSTRAP, "preload", *argv[index:]]
-    return python, [python, "-I", "-S", ZYGOTE, None, BOOTSTRAP, "", *rank_argv(argv, PYTHON)]
+    return python, [python, "-I", "-S", ZYGOTE, None, BOOTSTRAP, "", *rank_argv(argv, IMAGE_PYTHON)]

@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from slurm_ft.core.hangs import GRACE_FACTOR, STEPLESS_PHASES, StepTimes, hang_timeout
+from slurm_ft.core.hangs import GRACE_FACTOR, hang_timeout
+from slurm_ft.core.phases import AFTER_TRAINING, STEPLESS_PHASES
 from slurm_ft.core.progress import ReplicaProgress, RunProgress
-from slurm_ft.core.state import AFTER_TRAINING, FINAL, Replica, RunState, State
+from slurm_ft.core.state import FINAL, Replica, RunState, State
+from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.timeouts import HANG_AFTER
 
 LOSS_INTERVAL = 600.0

@@ -6,6 +6,11 @@ hundreds of megabytes.
 
 from __future__ import annotations
 
+if __name__ == "__main__":
+    from slurm_ft import garbage
+
+    garbage.collect_rarely()
+
 import argparse
 import contextlib
 import importlib.util

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+if __name__ == "__main__":
+    from slurm_ft import garbage
+
+    garbage.collect_rarely()
+
 import argparse
 import asyncio
 import atexit
@@ -16,7 +21,7 @@ import signal
 import sys
 import threading
 
-from slurm_ft import log_level
+from slurm_ft import garbage, log_level
 from slurm_ft.channel import AgentServer
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.exits import EXIT_CRASHED
@@ -58,7 +63,7 @@ def prepare(hosts: int) -> None:
     raise_open_file_limit(hosts)
     # With a thousand replicas, a full collection pauses the controller for 40 ms and frees almost nothing. The first
     # threshold must exceed the number of temporary objects in one scan of all nodes.
-    gc.set_threshold(700 + 50 * hosts, 10, 500)
+    gc.set_threshold(garbage.YOUNG_OBJECTS + 50 * hosts, 10, 500)
 
 
 def _kubernetes_controller(

@@ -14,7 +14,6 @@ from functools import partial
 from slurm_ft import lease as leases
 from slurm_ft import log_level
 from slurm_ft.channel import make_keys
-from slurm_ft.containers.probe import check_container
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.head import Head, HeadLocation, WarnIn, print_status
 from slurm_ft.controller.requeue import requeue_or_end
@@ -32,7 +31,7 @@ from slurm_ft.files import read_json, write_json
 from slurm_ft.jit_dir import create_jit_directory, delete_jit_checkpoints
 from slurm_ft.launch import local
 from slurm_ft.launch.base import Allocation, Session
-from slurm_ft.launch.srun import allocation_from
+from slurm_ft.launch.srun_command import allocation_from
 from slurm_ft.lease import RENEW, Deposed, Lease, LeaseWatch
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient
@@ -90,7 +89,10 @@ def supervise_run(
     code = EXIT_FAILED
     try:
         create_jit_directory(paths, spec)
-        check_container(spec, paths, location.host)
+        if spec.replica.image:
+            from slurm_ft.containers.probe import check_container  # most runs use no container
+
+            check_container(spec, paths, location.host)
         code = run_head(paths, spec, location, lease, warn_in, warning_signal, slack)
         if spec.cluster == "slurm" and (message := requeue_or_end(paths, session, code, spec.policy.requeue).message):
             print_status(message)

@@ -18,7 +18,7 @@ from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
 from slurm_ft.event_log import Clock
 from slurm_ft.launch.base import Allocation, Launcher
 from slurm_ft.launch.health_check import check_host
-from slurm_ft.launch.srun import PROBE_OPTIONS, helper_argv, step_environment
+from slurm_ft.launch.srun_command import PROBE_OPTIONS, helper_argv, step_environment
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
 from slurm_ft.slurm.hostlist import expand

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError
-from slurm_ft.launch import srun
+from slurm_ft.launch import srun_command
 from slurm_ft.launch.base import Allocation, Ended, StepHandle
 from slurm_ft.launch.keeper import LocalKeeper, launch_service_step
 from slurm_ft.launch.process import WatchedProcess, start_detached
@@ -140,7 +140,7 @@ class Staging:
             missing = await self._collect_errors(self._holders, (LOCAL_HOST,), request.log, offset)
             return dict.fromkeys(hosts, missing[LOCAL_HOST]) if missing else {}  # all nodes are this machine
         sent = broadcast_path(self._copy, secrets.token_hex(16))
-        code, _, stderr = await _run(srun.sbcast_argv(self._allocation, archive.path, sent), os.environ)
+        code, _, stderr = await _run(srun_command.sbcast_argv(self._allocation, archive.path, sent), os.environ)
         if code:
             log.warning("sbcast failed, so nodes read the packed environment from the shared file system: %s", stderr)
         cpus = self._allocation.cpus_per_host

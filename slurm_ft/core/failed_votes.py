@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -10,42 +9,13 @@ from typing import Any
 from slurm_ft.core.commits import Commits, from_event, from_record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import FINAL, RANKS_RUN, RunState, State
+from slurm_ft.core.vote_errors import remedy, specificity
 
 MIN_FAILURES, MIN_SECONDS = 3, 10.0
 """A replica's votes must fail this often and for this long. The death of a peer fails a few in quick succession."""
 RECOVERY_COMMITS = 3
 """Consecutive commits that end a series of failures."""
 SETTLED = RANKS_RUN | FINAL | {State.PARKED}
-ABORTED = "process_group_abort"
-"""What torchft logs after any error."""
-TIMEOUT = re.compile(r"timeout|timed out|no progress|stalled", re.IGNORECASE)
-TRANSFER = re.compile(r"transfer|checkpoint|donor|PeerGone", re.IGNORECASE)
-REFUSED = re.compile(r"non-finite|has a newer state")
-CONNECT = re.compile(r"connect(?!ion (closed|reset))|unreachable|no route", re.IGNORECASE)
-
-
-def specificity(error: str) -> int:
-    """Ranks errors as causes. After one rank's timeout or refusal, others report an abort or a closed connection."""
-    if error in ("", ABORTED):
-        return 0
-    return 1 + bool(TIMEOUT.search(error) or REFUSED.search(error)) + 2 * bool(TRANSFER.search(error))
-
-
-def remedy(error: str) -> str:
-    """Returns advice for votes that fail with this error text, which comes from torch, torchft or the transport."""
-    if not error:
-        return "check that the program's min_replica_size is not above --min-replicas"
-    if "non-finite" in error:
-        return "`slurm-ft report` names the nodes; if it names all, check the data and the learning rate"
-    if "has a newer state" in error:
-        return "this protects that state until its replica rejoins, fails or finishes"
-    if CONNECT.search(error):
-        return "check the network between the replicas, or select another with --state-interface"
-    if TRANSFER.search(error):
-        return "if transfers stall, raise --timeout transfer=DURATION"
-    if TIMEOUT.search(error) or error == ABORTED:
-        return "if a replica is slow, raise --timeout collective=DURATION"
-    return "see the first error in `slurm-ft logs`"
 
 
 @dataclass

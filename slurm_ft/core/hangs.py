@@ -21,13 +21,13 @@ A new controller resets each replica's timer and gets its step time from the age
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
 from statistics import median
 
+from slurm_ft.core.phases import AFTER_TRAINING, STEPLESS_PHASES
 from slurm_ft.core.progress import ReplicaProgress, RunProgress
-from slurm_ft.core.state import AFTER_TRAINING, CHECKPOINT, FINAL, RANKS_RUN, Replica, RunState, State
+from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, RunState, State
+from slurm_ft.core.step_times import StepTimes
 
 FACTOR = 20.0
 """A replica may stall for this many median step times, which is far more than healthy steps vary."""
@@ -35,42 +35,6 @@ GRACE_FACTOR = 10.0
 """Multiplies `hang_after` if no peer moves or the step time is unknown: the replica may be saving a checkpoint."""
 MIN_STARTUP_TIMEOUT = 120.0
 """The minimum time in seconds that a program gets for imports and for loading its data and model."""
-WINDOW = 32
-LONG_PAUSE = 1.0
-"""Pauses shorter than this many seconds are ignored."""
-
-
-@dataclass
-class StepTimes:
-    """The recent intervals between a replica's progress reports in its current attempt, in seconds."""
-
-    moved_at: float
-    steps: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
-    pauses: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=WINDOW))
-    """The end time and duration of each long pause. Startup counts as an infinite pause."""
-
-    def __post_init__(self) -> None:
-        self.pauses.append((self.moved_at, math.inf))
-
-    def moved(self, now: float, steps: int = 1, step_seconds: float = 0.0) -> None:
-        """Records `steps` new steps, of which all but the first took `step_seconds` each."""
-        others = min(steps - 1, WINDOW)
-        first = max(0.0, now - self.moved_at - (steps - 1) * step_seconds)
-        if first >= LONG_PAUSE:
-            self.pauses.append((now - (steps - 1) * step_seconds, first))
-        self.steps.append(first)
-        self.steps.extend([step_seconds] * others)
-        self.moved_at = now
-
-    @property
-    def usual(self) -> list[float]:
-        """The recent step times, without the first one, which includes startup."""
-        return list(self.steps)[1:]
-
-    def moves(self, now: float, span: float) -> bool:
-        """Returns whether the replica kept moving during the last `span` seconds, with no pause as long as `span`."""
-        pauses = ((now, now - self.moved_at), *self.pauses)
-        return all(pause < max(span, LONG_PAUSE) or ended <= now - span for ended, pause in pauses)
 
 
 def hang_timeout(times: StepTimes, peers: Iterable[StepTimes], hang_after: float) -> float:
@@ -144,10 +108,6 @@ def _position(progress: ReplicaProgress) -> str:
     if progress.step is not None:
         return f" at training step {progress.step}"
     return f" after {max(progress.optimizer_steps.values())} optimizer steps" if progress.optimizer_steps else ""
-
-
-STEPLESS_PHASES = frozenset({CHECKPOINT, "eval", "restore"})
-"""Phases without training steps, in which a replica gets a longer hang timeout."""
 
 
 class HangDetector:

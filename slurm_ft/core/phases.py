@@ -1,5 +1,7 @@
-"""Batches phase changes, such as the start of a checkpoint, into one event, because all replicas report them at
-once."""
+"""The phases that ranks report, such as saving a checkpoint.
+
+Phase changes are batched into one event, because all replicas report them at once.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +10,16 @@ from typing import Any
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.ranges import from_ranges, to_ranges
+
+TRAIN = "train"
+CHECKPOINT = "checkpoint"
+"""The phases of a rank that is training or saving; see slurm_ft.train.progress."""
+
+AFTER_TRAINING = "finished"
+"""The phase of a rank whose training loop has returned. The script may continue for hours."""
+
+STEPLESS_PHASES = frozenset({CHECKPOINT, "eval", "restore"})
+"""Phases without training steps, in which a replica gets a longer hang timeout."""
 
 RankPhases = Mapping[tuple[int, int], str]
 """Maps (replica, rank) to the phase that it last reported."""

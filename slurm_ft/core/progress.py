@@ -12,7 +12,8 @@ from typing import Any
 
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number, occurred_at
-from slurm_ft.core.state import AFTER_TRAINING, FINAL, Replica, RunState, State
+from slurm_ft.core.phases import AFTER_TRAINING
+from slurm_ft.core.state import FINAL, Replica, RunState, State
 
 SAMPLE_INTERVAL = 5.0
 """The minimum number of seconds between two logged progress samples of a replica."""

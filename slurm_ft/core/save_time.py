@@ -7,10 +7,11 @@ from itertools import islice
 from statistics import median_low
 
 from slurm_ft.core.checkpoints import Index
-from slurm_ft.core.hangs import STEPLESS_PHASES, StepTimes
+from slurm_ft.core.phases import STEPLESS_PHASES
 from slurm_ft.core.progress import ReplicaProgress
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, RunState, State
+from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.timeouts import HANG_AFTER
 
 STEPS = 4

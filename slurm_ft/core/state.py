@@ -14,6 +14,7 @@ from slurm_ft.core.checkpoints import Writes
 from slurm_ft.core.events import fast_replace
 from slurm_ft.core.jit import JitStatus
 from slurm_ft.core.move_state import Moves
+from slurm_ft.core.phases import CHECKPOINT
 from slurm_ft.core.reasons import Reason
 from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT
 
@@ -43,12 +44,6 @@ STEP_EXISTS = frozenset(State) - FINAL - {State.PENDING, State.PARKED}
 
 ASSUME_PROGRESS_AFTER = 600.0
 """Seconds after which a program that reports nothing is assumed to have made progress."""
-
-CHECKPOINT, TRAIN = "checkpoint", "train"
-"""The phases of a rank that is saving or training; see slurm_ft.train.progress."""
-
-AFTER_TRAINING = "finished"
-"""The phase of a rank whose training loop has returned. The script may continue for hours."""
 
 # Restart levels. Events store them in the field `rung`.
 IN_PLACE = "in place"

@@ -17,6 +17,7 @@ from functools import reduce
 from slurm_ft.core import jit, known_errors, move_transitions, nonfinite, phases, repeated_failures, saves
 from slurm_ft.core.commits import from_record
 from slurm_ft.core.events import Event, Kind, fast_replace, get_int, get_reason, occurred_at
+from slurm_ft.core.phases import TRAIN
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import (
     ASSUME_PROGRESS_AFTER,
@@ -26,7 +27,6 @@ from slurm_ft.core.state import (
     IN_PLACE,
     RANKS_RUN,
     SPARE,
-    TRAIN,
     Divergence,
     Failure,
     LostHost,

@@ -20,7 +20,8 @@ from slurm_ft.launch.base import Launcher
 from slurm_ft.launch.layout import assign
 from slurm_ft.launch.local import LocalLauncher
 from slurm_ft.launch.local import hosts as local_hosts
-from slurm_ft.launch.srun import SrunLauncher, site_allocation
+from slurm_ft.launch.srun import SrunLauncher
+from slurm_ft.launch.srun_command import site_allocation
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.caller import next_id
 from slurm_ft.mesh.errors import MeshFailure

@@ -9,6 +9,11 @@ could wait forever for a message that was lost with the connection.
 
 from __future__ import annotations
 
+if __name__ == "__main__":
+    from slurm_ft import garbage
+
+    garbage.collect_rarely()
+
 import argparse
 import asyncio
 import contextlib

@@ -14,7 +14,8 @@ from slurm_ft.errors import UsageError
 from slurm_ft.launch import local
 from slurm_ft.launch.base import Launcher
 from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.launch.srun import SrunLauncher, site_allocation
+from slurm_ft.launch.srun import SrunLauncher
+from slurm_ft.launch.srun_command import site_allocation
 from slurm_ft.monarch.slots import Slot, Slots
 from slurm_ft.monarch.tls import copy_authority, prepare_client
 from slurm_ft.paths import RunPaths

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import dataclasses
 import glob
-import importlib.metadata
 import itertools
 import os
 import re
@@ -44,6 +43,8 @@ class Choice(NamedTuple):
 
 def choose(commands: Commands) -> Choice:
     """Selects pyslurm if it imports and matches the installed Slurm; its struct layouts fit only one release."""
+    import importlib.metadata  # slow, and most processes never query Slurm
+
     if commands.cluster:
         return Choice(CommandReader(commands), "pyslurm can only query the local cluster")
     try:

@@ -16,7 +16,7 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError, TryAgain
 from slurm_ft.files import read_json
 from slurm_ft.launch.base import Session
-from slurm_ft.launch.srun import array_task
+from slurm_ft.launch.srun_command import array_task
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient

@@ -6,8 +6,12 @@ outlives the terminal. A JSON RunSpec on its standard input replaces the one in 
 
 from __future__ import annotations
 
+if __name__ == "__main__":
+    from slurm_ft import garbage
+
+    garbage.collect_rarely()
+
 import json
-import os
 import subprocess
 import sys
 import tempfile
@@ -23,18 +27,10 @@ from slurm_ft.files import read_json
 from slurm_ft.observe.liveness import session_start
 from slurm_ft.observe.summary import exit_summary
 from slurm_ft.paths import RunPaths
-from slurm_ft.submit.placement import local_placement
+from slurm_ft.submit.placement import local_placement, new_job_id
 from slurm_ft.submit.slurm_job import Submitted
 
 START_TIMEOUT = 120.0
-
-
-def new_job_id(runs: Path, name: str) -> str:
-    """Returns a job ID of the form `L<n>` that no run called `name` uses yet."""
-    number = os.getpid()
-    while (runs / f"{name}-L{number}").exists():
-        number += 1
-    return f"L{number}"
 
 
 def start(spec: RunSpec, submission: Submitted) -> Submitted:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 import socket
 import subprocess
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.agent.network import reachable_address
@@ -18,6 +20,14 @@ from slurm_ft.slurm.commands import command_environment
 from slurm_ft.slurm.hostlist import expand
 
 LOOPBACK = "127.0.0.1"
+
+
+def new_job_id(runs: Path, name: str) -> str:
+    """Returns a job ID of the form `L<n>` that no run called `name` uses yet."""
+    number = os.getpid()
+    while (runs / f"{name}-L{number}").exists():
+        number += 1
+    return f"L{number}"
 
 
 def local_placement(spec: RunSpec, job_id: str) -> HeadLocation:

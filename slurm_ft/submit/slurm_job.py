@@ -18,7 +18,6 @@ from importlib.resources import files
 from pathlib import Path
 
 import click
-import jinja2
 
 from slurm_ft import __version__
 from slurm_ft.config import Settings
@@ -88,6 +87,8 @@ def quote_directive(value: str) -> str:
 
 def render(request: JobRequest, command: str) -> str:
     """Returns the sbatch script that runs `command`."""
+    import jinja2  # slow, and local runs do not need it
+
     environment = jinja2.Environment(
         undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True, keep_trailing_newline=True
     )

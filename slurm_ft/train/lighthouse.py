@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import urllib.request
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -46,6 +45,8 @@ def parse_status(page: str) -> Status:
 
 def fetch_status(url: str, timeout: float = 2.0) -> Status | None:
     """Returns the status of the Lighthouse at `url`, or None if it does not respond within `timeout` seconds."""
+    import urllib.request  # slow, and the head imports this module without ever calling this
+
     # Bypass any HTTP proxy: the Lighthouse is inside the cluster.
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:

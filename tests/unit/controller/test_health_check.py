@@ -16,7 +16,8 @@ from slurm_ft.core.transitions import observe
 from slurm_ft.launch.base import Allocation, Launcher
 from slurm_ft.launch.health_check import check_argv, check_environment, check_host, failure_reason
 from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.launch.srun import SrunLauncher, step_argv
+from slurm_ft.launch.srun import SrunLauncher
+from slurm_ft.launch.srun_command import step_argv
 from slurm_ft.paths import RunPaths
 from tests.processes import lives
 from tests.waiting import wait_until

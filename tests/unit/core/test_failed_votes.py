@@ -3,7 +3,8 @@
 import pytest
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.core.failed_votes import ABORTED, FailedVotes
+from slurm_ft.core.failed_votes import FailedVotes
+from slurm_ft.core.vote_errors import ABORTED
 from slurm_ft.observe import report
 from slurm_ft.observe.ledger import Ledger
 from tests.histories import History

@@ -6,18 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from slurm_ft.core.hangs import (
-    FACTOR,
-    GRACE_FACTOR,
-    HangDetector,
-    StepTimes,
-    hang_timeout,
-    hanging,
-    startup_limit,
-    stuck_at_start,
-)
+from slurm_ft.core.hangs import FACTOR, GRACE_FACTOR, HangDetector, hang_timeout, hanging, startup_limit, stuck_at_start
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import Replica, RunState, State
+from slurm_ft.core.step_times import StepTimes
 
 
 def step_times(*moves: float) -> StepTimes:

@@ -9,7 +9,8 @@ import pytest
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.base import StepRequest
 from slurm_ft.launch.process import describe_exit
-from slurm_ft.launch.srun import Allocation, allocation_from, step_argv, step_environment
+from slurm_ft.launch.srun import Allocation
+from slurm_ft.launch.srun_command import allocation_from, step_argv, step_environment
 from slurm_ft.paths import RunPaths
 
 REQUEST = StepRequest(RunPaths("/runs/my run (v2)"), 3, 2, ("node01", "node02", "node04"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import re
 import subprocess
 from collections.abc import Sequence
@@ -309,10 +310,10 @@ def test_commands_are_used_without_matching_pyslurm(monkeypatch: pytest.MonkeyPa
     def chosen(installed: str | None, slurm: bytes) -> tuple[str, str]:
         def find(name: str) -> str:
             if installed is None:
-                raise client.importlib.metadata.PackageNotFoundError(name)
+                raise importlib.metadata.PackageNotFoundError(name)
             return installed
 
-        monkeypatch.setattr(client.importlib.metadata, "version", find)
+        monkeypatch.setattr(importlib.metadata, "version", find)
         choice = choose(client.Commands(FakeCommands({("squeue",): slurm})))
         return choice.reader.name, choice.why
 

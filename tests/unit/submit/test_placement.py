@@ -12,7 +12,7 @@ from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, TryAgain, UsageError
 from slurm_ft.files import write_json
 from slurm_ft.launch.base import Session
-from slurm_ft.launch.srun import allocation_from
+from slurm_ft.launch.srun_command import allocation_from
 from slurm_ft.paths import RunPaths
 from slurm_ft.submit.batch_step import folder_in_job
 from slurm_ft.submit.placement import allocation_placement, head_address, local_placement

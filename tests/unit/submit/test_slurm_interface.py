@@ -25,7 +25,7 @@ from slurm_ft.gpu_visibility import shared_vni
 from slurm_ft.health.slingshot import compare_vnis
 from slurm_ft.launch.base import Allocation
 from slurm_ft.launch.keeper import KeeperRequest, keeper_argv
-from slurm_ft.launch.srun import head_argv, srun_argv, step_environment
+from slurm_ft.launch.srun_command import head_argv, srun_argv, step_environment
 from slurm_ft.observe import runs
 from slurm_ft.observe.jobs import job_of
 from slurm_ft.observe.status import ReplicaRow, Snapshot

@@ -4,8 +4,6 @@ import json
 import re
 from collections import defaultdict
 
-import pytest
-
 from slurm_ft.core.events import Kind
 from slurm_ft.event_log import read_expanded
 from slurm_ft.paths import RunPaths
@@ -18,7 +16,6 @@ OPTIONS = ("--replicas=2", "--min-replicas=2", "--gpus-per-node=2", "--keeper=bo
 TINY = ("--config=llama3_8b_tiny", "--sync-steps=2", "--seq-len=8", "--metrics.log_freq=1", "--dump_folder=a b")
 
 
-@pytest.mark.slow
 def test_replicas_stay_equal_through_rccl_aborts_and_a_kill(devcluster, tmp_path):
     folder, paths = Folder(devcluster, tmp_path), RunPaths(tmp_path / "run")
     folder.environ |= emulated_gpu("rocm", driver=True) | {"FAULT_EVERY": "10s"}

@@ -12,7 +12,6 @@ FAULTS = f"{NINE_FAULTS} 1:3:forward:wait"
 """The node fails early. Later, the spare would go to the node of rank 0, which fails five times."""
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not importlib.util.find_spec("lightning"), reason="needs the dev extra")
 @pytest.mark.parametrize(("program", "recipe"), [("trainer", {"resumes": True}), ("lightning", {"ema": True})])
 def test_weights_are_bit_identical(devcluster, submit, tmp_path, program, recipe):  # noqa: F811

@@ -25,7 +25,6 @@ def committed(job, attempt):
     return job.until(Kind.COMMIT, 1, lambda e: e.data["committed"] and e.data["attempt"] >= attempt, 180)
 
 
-@pytest.mark.slow
 def test_the_tutorial_survives_a_rank_a_node_and_the_job(submit, devcluster, tmp_path):  # noqa: F811
     job = submit(*documented_command(), "--training.steps", "100000")
     committed(job, 1)

@@ -18,7 +18,6 @@ from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.local.running import a_run
 
 pytestmark = pytest.mark.skipif(not importlib.util.find_spec("lightning"), reason="needs the dev extra")
-slow = pytest.mark.slow
 
 
 @pytest.fixture
@@ -67,7 +66,7 @@ VARIANTS = {
 }
 
 
-@pytest.mark.parametrize("program", ["keep", *(pytest.param(p, marks=slow) for p in ("trainer", "lightning", "trl"))])
+@pytest.mark.parametrize("program", ["keep", "trainer", "lightning", "trl"])
 def test_failures_lose_no_update(run, program):
     output = train(run, program, VARIANTS[program])
     for name, recipe in VARIANTS[program].items():
@@ -75,7 +74,6 @@ def test_failures_lose_no_update(run, program):
     assert "did not resume exactly" not in output
 
 
-@slow
 @pytest.mark.parametrize(
     ("program", "personality", "options"), [("trainer", "rocm", {"fp16": True}), ("lightning", "cuda", {"ema": True})]
 )
@@ -86,7 +84,6 @@ def test_kill_on_the_emulated_gpu(run, program, personality, options):
     assert VIOLATION not in output
 
 
-@slow
 @pytest.mark.parametrize(
     ("program", "recipes"),
     [
@@ -108,7 +105,7 @@ def test_sharded_state_resumes_from_a_snapshot(run, program, recipes):
         assert 1 not in repeated_updates(run.folder / name)
 
 
-@pytest.mark.parametrize("program", ["trainer", pytest.param("lightning", marks=slow)])
+@pytest.mark.parametrize("program", ["trainer", "lightning"])
 def test_stop_and_fallback_use_the_frameworks_checkpoint(run, program):
     """The first recipe fails three times at one step, so it goes back to the checkpoint of step 5."""
     recipes = {"again": {"augment": False, "faults": "1:9:forward:raise " * 3}, "stop": {"faults": "0:1:forward:wait"}}

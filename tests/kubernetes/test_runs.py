@@ -73,7 +73,7 @@ class Job:
 
 @pytest.fixture
 def submit(kubernetes: KubeCluster, tmp_path: Path) -> Iterator[Callable[..., Job]]:
-    """Submits runs. Those of a failed test are copied to `tmp_path` (tests/diagnostics.py)."""
+    """Submits runs. Those of a failed test are copied to `tmp_path` (tests/plugins/diagnostics.py)."""
     jobs: list[Job] = []
 
     def start(*options: str, **more) -> Job:

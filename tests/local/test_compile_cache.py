@@ -29,6 +29,7 @@ with open("cache", "w") as file:
 """
 
 
+@pytest.mark.cold
 def test_triton_kernel_survives_the_loss_of_the_nodes_cache(run):
     for name in ("TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR"):
         run.environment.pop(name, None)

@@ -19,7 +19,7 @@ def test_crash(run):
 
 def test_a_wait_fails_when_the_run_exits_and_the_report_has_the_evidence(tmp_path: Path) -> None:
     (tmp_path / "test_failing.py").write_text(FAILING_TEST)
-    argv = [sys.executable, "-m", "pytest", "-p", "tests.diagnostics", f"--basetemp={tmp_path}/kept"]
+    argv = [sys.executable, "-m", "pytest", "-p", "tests.plugins.diagnostics", f"--basetemp={tmp_path}/kept"]
     argv += ["--config-file=/dev/null", f"--rootdir={tmp_path}", f"--confcutdir={tmp_path}"]
     result = subprocess.run([*argv, tmp_path / "test_failing.py"], cwd=ROOT, capture_output=True, text=True)
 

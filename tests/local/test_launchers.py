@@ -85,12 +85,12 @@ def compare_with_launcher(run, line, nodes=1):
         pytest.param(
             "accelerate launch --config_file fsdp.yaml --main_process_port PORT -m record --lr 1",
             [],
-            marks=[needs("accelerate"), pytest.mark.slow],
+            marks=[needs("accelerate")],
         ),
         pytest.param(
             "deepspeed --num_gpus 2 --enable_each_rank_log logs record.py --deepspeed ds.json",
             ["deepspeed: ignoring --enable_each_rank_log"],
-            marks=[needs("deepspeed"), pytest.mark.slow],
+            marks=[needs("deepspeed")],
         ),
     ],
     ids=["torch", "accelerate", "deepspeed"],

@@ -58,7 +58,6 @@ def test_submit_warns_about_a_path_that_titan_may_not_find(run):
     assert result.returncode == 0 and "'no-such-model' does not exist" in result.stderr
 
 
-@pytest.mark.slow
 def test_check_passes_with_the_installed_versions(run):
     result = run.call("check", "--versions")
     assert result.returncode == 0 and "work with slurm-ft" in result.stdout, result

@@ -48,7 +48,6 @@ def test_plain_torchft_that_stays_nonfinite_fails(start_run):
     assert run.join() == [1] and "FloatingPointError" in run.log(0), run.log(0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "ranks", "faults", "reports"),
     [("per-step", 2, {2: "nan"}, [(1, 2)]), ("diloco", 1, {2: "nan", 3: "weights"}, [(0, 2), (0, 4)])],

@@ -5,7 +5,6 @@ import replicas
 import step_workers as workers
 from titan_workers import assert_same_weights
 
-pytestmark = pytest.mark.slow
 PER_STEP = ("--mode", "per-step", "--fault_tolerance.gather_s", "120")
 PATIENT = {"join_timeout_ms": 120_000, "heartbeat_timeout_ms": 3000}
 

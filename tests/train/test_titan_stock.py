@@ -36,7 +36,6 @@ def batches(run, replica, rank=0, attempt=None):
     return [event["labels"] for event in events if attempt in (None, event["attempt"])]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("config", ["llama", "moe"])
 def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_fork, config):
     accumulate = ("--training.global_batch_size", "8", "--training.steps", "4")
@@ -54,7 +53,6 @@ def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_
     in_fork(workers.assert_same_weights, *weights, tolerance, 1e-8)  # only single elements may be that far off
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "arguments"),
     [
@@ -77,7 +75,6 @@ def test_replicas_end_equal_after_a_kill_and_repeat_no_data(start_run, in_fork, 
     assert later and not any(batch in later for batch in batches(run, 0) + batches(run, 1, attempt=2))
 
 
-@pytest.mark.slow
 def test_torchtitan_checkpoints_resume_diloco_exactly(start_run, in_fork):
     """With one replica, because a checkpoint holds the inner optimizer of its writer only."""
     arguments = ("llama", *DILOCO, *CHECKPOINTS, "--checkpoint.async_mode", "async")
@@ -92,7 +89,6 @@ def test_torchtitan_checkpoints_resume_diloco_exactly(start_run, in_fork):
     in_fork(workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "undisturbed")
 
 
-@pytest.mark.slow
 def test_a_rollback_and_a_data_reset_take_effect_once(start_run):
     arguments = ("llama", *DILOCO, "--checkpoint.enable", "--checkpoint.interval", "2")
     run = start_run(1)
@@ -105,7 +101,6 @@ def test_a_rollback_and_a_data_reset_take_effect_once(start_run):
     assert sorted(path.name for path in abandoned) == ["step-4", "step-6", "step-8"]
 
 
-@pytest.mark.slow
 def test_a_healed_replica_does_not_count_its_donors_work_again(start_run, in_fork):
     """It ends as if it had stayed away. Three replicas, because the mean of two equal updates hides the duplicate."""
     arguments = ("llama", *DILOCO, "--steps", "4")
@@ -117,7 +112,6 @@ def test_a_healed_replica_does_not_count_its_donors_work_again(start_run, in_for
     in_fork(workers.assert_same_weights, healed.folder / "weights.2.0", absent.folder / "weights.0.0", 1e-6)
 
 
-@pytest.mark.slow
 def test_replicas_continue_a_checkpoint_of_plain_torchtitan(start_run, in_fork):
     reference = plain(start_run, "llama", *CHECKPOINTS)
     run = start_run(2, min_replicas=2)
@@ -127,7 +121,6 @@ def test_replicas_continue_a_checkpoint_of_plain_torchtitan(start_run, in_fork):
     in_fork(workers.assert_same_weights, run.folder / "weights.1.0", reference.folder / "weights.plain.0", 1e-6)
 
 
-@pytest.mark.slow
 def test_diloco_starts_from_an_exported_model(start_run, in_fork):
     first, second = start_run(1), start_run(2, min_replicas=2)
     train(first, "llama", "--steps", "2", "--checkpoint.last_save_in_hf")
@@ -137,7 +130,6 @@ def test_diloco_starts_from_an_exported_model(start_run, in_fork):
     in_fork(workers.assert_same_weights, second.folder / "weights.1.0", first.folder / "weights.0.0", 1e-8)
 
 
-@pytest.mark.slow
 def test_another_replica_writes_the_final_model_when_the_writer_dies(start_run, in_fork):
     run = start_run(2, min_replicas=2)
     run.start(workers.titan_killed_while_exporting, "llama", "--steps", "3", replica=0)
@@ -146,7 +138,6 @@ def test_another_replica_writes_the_final_model_when_the_writer_dies(start_run, 
     in_fork(workers.assert_final_model, run.folder / "titan" / "final" / "step-3", run.folder / "weights.1.0")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", [PER_STEP, ("--sync-steps", "50")], ids=["per-step", "diloco"])
 @only_0_3
 def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
@@ -159,7 +150,6 @@ def test_the_end_of_the_data_leaves_a_final_model(start_run, in_fork, mode):
     in_fork(workers.assert_final_model, final, run.folder / "weights.1.0")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("steps", ["4", "6"], ids=["final", "periodic"])
 def test_a_state_with_nan_on_one_rank_is_not_saved(start_run, steps):
     run = start_run(1)

@@ -1,0 +1,89 @@
+"""The CPU budget of each tier, and the table of recorded costs that tests/unit/test_budget.py compares with it.
+
+`--record-costs` updates the table from the figures of cpu_time.py.
+"""
+
+from collections import defaultdict
+from typing import NamedTuple
+
+import pytest
+
+from tests.plugins import cpu_time
+from tests.plugins.tiers import COLLECTED, QUICK_DIRECTORIES, SELECTS, TESTS, file_of, name_of, tier_of
+
+BUDGETS = {"quick": 450, "ci": 2700}
+"""CPU seconds. Two cores give 600 in five minutes and 3,600 in thirty. Lint, the docs and the soak need the rest."""
+TABLE = TESTS / "costs.tsv"
+HEADER = "file\ttier\ttests\tCPU seconds"
+
+
+class Row(NamedTuple):
+    """The tests of one file in one tier."""
+
+    file: str
+    tier: str
+    tests: int
+    seconds: float
+
+
+def read_table(path=TABLE):
+    lines = (line.split("\t") for line in path.read_text().splitlines()[1:])
+    return [Row(file, tier, int(tests), float(seconds)) for file, tier, tests, seconds in lines]
+
+
+def write_table(rows, path=TABLE):
+    lines = (f"{row.file}\t{row.tier}\t{row.tests}\t{row.seconds:.1f}" for row in sorted(rows))
+    path.write_text("\n".join([HEADER, *lines, ""]))
+
+
+def total(rows, tier):
+    return sum(row.seconds for row in rows if row.tier in SELECTS[tier])
+
+
+def names_by_row(items):
+    """Maps (file, tier) to the names of its tests. The long tier has no budget."""
+    names = defaultdict(list)
+    for item in items:
+        if tier_of(item) in BUDGETS:
+            names[file_of(item), tier_of(item)].append(name_of(item))
+    return names
+
+
+def updated(rows, names, seconds):
+    """Returns the table for the tests in `names`. A row changes only if all of its tests have been measured."""
+    old = {(row.file, row.tier): row for row in rows}
+    result = []
+    for (file, tier), tests in names.items():
+        if all(name in seconds for name in tests):
+            result.append(Row(file, tier, len(tests), sum(seconds[name] for name in tests)))
+        elif (file, tier) in old:
+            result.append(old[file, tier])
+    return result
+
+
+def unrecorded(rows, names):
+    """Returns the files whose cost is missing, or that have gained tests with real processes since it was recorded."""
+    counts = {(row.file, row.tier): row.tests for row in rows}
+    files = set()
+    for (file, tier), tests in names.items():
+        may_grow = file.startswith(QUICK_DIRECTORIES) and tier == "quick"  # a unit test costs milliseconds
+        if (file, tier) not in counts or (len(tests) > counts[file, tier] and not may_grow):
+            files.add(f"tests/{file}")
+    return sorted(files)
+
+
+def pytest_addoption(parser):
+    parser.addoption("--record-costs", action="store_true", help=f"update {TABLE.name} from earlier runs; runs no test")
+
+
+def pytest_runtestloop(session):
+    config = session.config
+    if not config.getoption("--record-costs"):
+        return None
+    if session.testsfailed or config.getoption("file_or_dir") or config.getoption("dist", "no") != "no":
+        raise pytest.UsageError("--record-costs must collect all tests: give no paths and no --numprocesses")
+    names = names_by_row(config.stash[COLLECTED])
+    write_table(updated(read_table(), names, config.cache.get(cpu_time.CACHE_KEY, {})))
+    for tier, seconds in BUDGETS.items():
+        print(f"{tier}: {total(read_table(), tier):.0f} of {seconds} CPU seconds")
+    return True

@@ -65,6 +65,13 @@ find_python() {
   return 1
 }
 
+# optimized_python: print the distribution's Python 3.11, if it can create environments and compile extensions. It needs a
+# fifth less CPU time than a default build from source, such as pyenv's.
+optimized_python() {
+  /usr/bin/python3.11 -c 'import ensurepip, venv' 2>/dev/null && [ -f /usr/include/python3.11/Python.h ] &&
+    echo /usr/bin/python3.11
+}
+
 # usage: print the header comment of the calling script.
 usage() { sed -n '2,/^[^#]/{/^#/!d;s/^# \{0,1\}//;p}' "$root/scripts/$(basename "$0")"; }
 
@@ -78,7 +85,9 @@ make_venv() {
   stamp=$venv/.installed-${1//,/-}
   want=$(cat "$root/setup.cfg" "$constraints"; echo "$torch")
   [ "$(cat "$stamp" 2>/dev/null)" != "$want" ] || return 0
-  python=$(find_python) || die "there is no Python 3.11 or newer" "apt-get install python3 python3-venv"
+  # An installed torch belongs to the Python on PATH.
+  [ "$torch" != installed ] && python=$(optimized_python) ||
+    python=$(find_python) || die "there is no Python 3.11 or newer" "apt-get install python3 python3-venv"
   if ! "$python" -c 'import ensurepip, venv' 2>/dev/null; then
     apt_install python3-venv || die "$python cannot create virtual environments"
   fi

@@ -82,8 +82,12 @@ def pytest_runtestloop(session):
         return None
     if session.testsfailed or config.getoption("file_or_dir") or config.getoption("dist", "no") != "no":
         raise pytest.UsageError("--record-costs must collect all tests: give no paths and no --numprocesses")
-    names = names_by_row(config.stash[COLLECTED])
-    write_table(updated(read_table(), names, config.cache.get(cpu_time.CACHE_KEY, {})))
+    items = config.stash[COLLECTED]
+    rows = read_table()
+    # pytest skips a whole file if a package that it needs is not installed here.
+    skipped = {row.file for row in rows if (TESTS / row.file).exists()} - set(map(file_of, items))
+    measured = updated(rows, names_by_row(items), config.cache.get(cpu_time.CACHE_KEY, {}))
+    write_table([*measured, *(row for row in rows if row.file in skipped)])
     for tier, seconds in BUDGETS.items():
         print(f"{tier}: {total(read_table(), tier):.0f} of {seconds} CPU seconds")
     return True

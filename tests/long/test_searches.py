@@ -1,0 +1,43 @@
+"""Checks that are random, follow moving versions or take long, and so cannot gate a change."""
+
+import os
+import random
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+pytestmark = [pytest.mark.tier("long"), pytest.mark.cold, pytest.mark.timeout(1800)]
+needs_slurm = pytest.mark.skipif(not shutil.which("slurmctld"), reason="needs Slurm")
+
+
+def python(*arguments, **variables):
+    """Returns the exit code. pytest shows the output of a failure."""
+    return subprocess.run([sys.executable, *arguments], cwd=ROOT, env=os.environ | variables).returncode
+
+
+@pytest.mark.parametrize("batch", range(5))
+def test_simulations_with_new_seeds(batch, tmp_path):
+    offset = str(random.SystemRandom().randrange(1 << 30))
+    code = python("-m", "pytest", "-q", f"--basetemp={tmp_path}", "tests/stories", SLURM_FT_TEST_SEEDS=offset)
+    assert code == 0, f"replay with SLURM_FT_TEST_SEEDS={offset}"
+
+
+@needs_slurm
+@pytest.mark.serial  # load from other tests would cause incidents of its own
+def test_soak_with_a_new_seed():
+    assert python("scripts/soak_seeds", "--search=1") == 0
+
+
+@needs_slurm
+def test_every_mutation_fails_its_test():
+    assert python("scripts/experiments/without_repairs") == 0
+
+
+@needs_slurm
+def test_slurm_of_debian_sid():
+    assert python("scripts/slurm_matrix", "--versions", "26.05") == 0

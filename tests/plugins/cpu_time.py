@@ -46,8 +46,9 @@ class Meter:
         report = yield
         if call.when == "teardown":
             before = self.ticks
-            self.ticks = max(before, tree_ticks(self.root))
-            report.cpu_seconds = (self.ticks - before) / TICKS_PER_SECOND
+            self.ticks = tree_ticks(self.root)
+            # The total can fall: the kernel discards the times of processes that end with their PID namespace.
+            report.cpu_seconds = max(0, self.ticks - before) / TICKS_PER_SECOND
         return report
 
 

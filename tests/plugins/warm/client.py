@@ -19,12 +19,18 @@ def new_socket():
     return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
+def python_path(programs):
+    """Returns the entries of PYTHONPATH that are, or are not, directories of test programs. These shadow no library."""
+    entries = filter(None, os.environ.get("PYTHONPATH", "").split(":"))
+    return [entry for entry in entries if entry.endswith("/programs") == programs]
+
+
 def surroundings():
     """Returns what a forked process cannot take over. The server refuses a client in which it differs."""
     with open("/proc/self/cgroup") as cgroups:
         return [
             sys.prefix,
-            os.environ.get("PYTHONPATH"),
+            python_path(programs=False),
             cgroups.read(),
             *(os.readlink(f"/proc/self/ns/{name}") for name in ("mnt", "net", "pid", "user", "uts")),
         ]
@@ -42,6 +48,7 @@ def hand_over():
         "argv": sys.orig_argv,
         "environment": dict(os.environ),
         "directory": os.getcwd(),
+        "program_path": python_path(programs=True),
         "cpus": list(os.sched_getaffinity(0)),
         "ignored_signals": [number for number in FORWARDED_SIGNALS if signal.getsignal(number) is signal.SIG_IGN],
         "surroundings": surroundings(),

@@ -22,8 +22,9 @@ import client
 
 AGENT_DIR = Path(__file__).resolve().parents[3] / "slurm_ft" / "agent"
 TORCH = ["torch", "torch._dynamo"]
-SLOW_STEP = re.compile(r"(torch\w*|slurm_ft\.train|datasets|transformers|trl|peft|accelerate|(pytorch_)?lightning)\b")
-NATIVE_VARIABLE = re.compile(r"(OMP|MKL|OPENBLAS|ATEN|ONEDNN|DNNL|LD|MALLOC|RUST|TORCH_CPP)_\w+|PYTHON\w+")
+SHARED_STEP = re.compile(r"\?|(torch\w+|slurm_ft\.train|datasets|transformers|trl|peft|accelerate|\w*lightning)\b")
+"""The steps of a second template: other slow imports, and the conditions (`?`) that the preloader checks for them."""
+NATIVE_VARIABLE = re.compile(r"(OMP|MKL|OPENBLAS|ATEN|ONEDNN|DNNL|LD|MALLOC|RUST|TORCH_CPP)_\w+|PYTHON(?!PATH)\w+")
 """Variables that C code reads when it is loaded, which the preloader cannot observe."""
 IRRELEVANT_VARIABLES = {"PYTEST_CURRENT_TEST", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"}
 """These differ in every run. torch reads the cache directories again when it compiles."""
@@ -61,7 +62,7 @@ class Request:
 
     def can_be_warm(self):
         steps = self.fields["steps"]
-        sets_variables_first = any("=" in step or step.startswith("?") for step in steps)
+        sets_variables_first = any("=" in step for step in steps)
         return (
             TORCH[-1] in steps
             and not sets_variables_first
@@ -71,7 +72,7 @@ class Request:
 
     def stages(self):
         """Returns the imports of each template on the way from the root."""
-        others = [step for step in self.fields["steps"] if SLOW_STEP.match(step) and step not in TORCH]
+        others = [step for step in self.fields["steps"] if SHARED_STEP.match(step)]
         return [TORCH, others] if others else [TORCH]
 
     def values(self, names):
@@ -231,6 +232,7 @@ def become_zygote(request):
     os.chdir(request.fields["directory"])
     request.adopt_environment()
     show_environment_in_proc()
+    sys.path[1:1] = request.fields["program_path"]
     sys.orig_argv = request.fields["argv"]
     sys.orig_argv[2] = str(agent)
     sys.argv = sys.orig_argv[1:]

@@ -12,9 +12,10 @@ torch = pytest.importorskip("torch")
 
 from torch.utils.data import DataLoader  # noqa: E402
 
+from slurm_ft.train import progress  # noqa: E402
 from slurm_ft.train.adapters import checkpoint_files, session  # noqa: E402
 from slurm_ft.train.kept import data_position  # noqa: E402
-from slurm_ft.train.kept.jit import catalog, rank_state, shares  # noqa: E402
+from slurm_ft.train.kept.jit import catalog, rank_state, shares, trigger  # noqa: E402
 from slurm_ft.train.kept.jit.store import JitStore  # noqa: E402
 from slurm_ft.train.kept.memory import InvalidState  # noqa: E402
 from slurm_ft.train.kept.parallelism import find_sources  # noqa: E402
@@ -35,13 +36,15 @@ class Training:
         self.model = torch.nn.Sequential(torch.nn.Conv2d(8, 32, 3), torch.nn.BatchNorm2d(32))
         self.model.to(memory_format=torch.channels_last)
         self.optimizer, self.large = torch.optim.AdamW(self.model.parameters()), torch.nn.Linear(513, 512)
-        sources = find_sources([self.model], [self.optimizer], {"large": self.large})
-        self.store = JitStore(sources, catalog.Catalog(folder), [], strict=True)
+        self.schedule = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 / (1 + step))
+        self.sources = find_sources([self.model], [self.optimizer], {"large": self.large, "schedule": self.schedule})
+        self.store = JitStore(self.sources, catalog.Catalog(folder), [], strict=True)
 
     def step(self, number):
         self.model(torch.randn(2, 8, 4, 4)).exp().sum().backward()
         with self.store.update(number):
             self.optimizer.step()
+            self.schedule.step()
         self.optimizer.zero_grad()
 
     def write(self):
@@ -73,6 +76,45 @@ def test_tensors_that_span_shares_are_restored(trainings):
         torch.testing.assert_close(
             getattr(second, name).state_dict(), getattr(first, name).state_dict(), rtol=0, atol=0
         )
+
+
+def test_schedule_and_data_position_are_restored(trainings):
+    first, second = trainings
+    position = first.sources.position
+    position.start_epoch([range(10)], fetched=4)
+    position.fetch(lambda: 4)
+    first.step(2)
+    first.write()
+    second.restore()
+    assert second.schedule.last_epoch == 2
+    assert second.sources.position.restored.get("fetched") == 5
+
+
+@pytest.mark.parametrize(("ordinary_step", "expected"), [(0, 10), (10, 10), (11, None)])
+def test_newest_complete_checkpoint_is_chosen_unless_an_ordinary_one_is_newer(tmp_path, ordinary_step, expected):
+    checkpoints = catalog.Catalog(tmp_path)
+    for step in (9, 10):
+        checkpoints.complete(checkpoints.create(step, 0, "layout"), ranks=1)
+    checkpoints.create(12, 0, "layout")  # its writers have died
+    chosen = checkpoints.choose(ordinary_step)
+    assert (chosen and chosen.step) == expected
+
+
+def test_command_of_the_agent_writes_the_checkpoint_once(monkeypatch):
+    monkeypatch.setattr(trigger, "_result", {})
+    monkeypatch.setattr(progress, "COMMANDS", {})
+    stops = []
+
+    def write(tick, stop):
+        stops.append(stop)
+
+    trigger.arm(write)
+    try:
+        for _ in range(2):
+            progress.COMMANDS["jit"]({})
+    finally:
+        trigger.disarm(write)
+    assert len(stops) == 1
 
 
 def test_corrupt_checkpoint_is_set_aside(trainings, tmp_path):

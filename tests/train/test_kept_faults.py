@@ -307,3 +307,39 @@ def test_state_is_inconsistent_during_an_all_reduce(keeper: Keeper) -> None:
     _, _, again = started("both", sync=sync)
     restored = again.restore()
     assert (restored.source, restored.step) == ("snapshot", 1)
+
+
+class Script:
+    """A training whose weights depend on its optimizer state, schedule, data order and random numbers."""
+
+    def __init__(self, mode: str, seed: int) -> None:
+        keeping._in_use.clear()
+        torch.manual_seed(seed)
+        self.model = torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(4, 4))
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.1)
+        self.schedule = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 / (1 + step))
+        extra = {"schedule": self.schedule}
+        self.kept = keep(self.model, self.optimizer, extra, mode=mode, every=1, environ={env.KEEPER: "there"})
+        self.restored = self.kept.restore()
+
+    def train(self, until: int) -> dict[str, torch.Tensor]:
+        loader = torch.utils.data.DataLoader(torch.arange(64.0).reshape(16, 4), batch_size=2, shuffle=True)
+        for batch in self.kept.batches(loader):
+            self.optimizer.zero_grad()
+            (self.model(batch) - torch.rand(4)).square().sum().backward()
+            with self.kept.step():
+                self.optimizer.step()
+                self.schedule.step()
+            if self.kept.count == until:
+                break
+        self.kept.close(drop=False)
+        return self.model.state_dict()
+
+
+@pytest.mark.parametrize("mode", ["live", "snapshot"])
+def test_resumed_training_ends_with_the_undisturbed_weights(keeper: Keeper, mode: str) -> None:
+    expected = Script("off", seed=1).train(until=6)
+    Script(mode, seed=1).train(until=3)
+    restarted = Script(mode, seed=2)
+    assert restarted.restored[:2] == (mode, 3)
+    torch.testing.assert_close(restarted.train(until=6), expected, rtol=0, atol=0)

@@ -139,10 +139,10 @@ def test_restarted_lighthouse_reuses_its_port_if_free(tmp_path: Path, taken: boo
                 "--quorum-tick-ms=10", "--heartbeat-timeout-ms=1000"]  # fmt: skip
         with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as process:
             try:
-                assert process.stdout is not None
-                assert "continues from quorum ID 107; the last one was 7" in process.stdout.readline()
                 wait_until(address.read_text, SECONDS, exited=lambda: process.poll() is not None)
                 assert (address.read_text() == f"http://127.0.0.1:{port}\n") == (not taken)
             finally:
                 process.terminate()
+            output, _ = process.communicate()
+        assert "continues from quorum ID 107; the last one was 7" in output
         assert process.returncode == 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 
 import pytest
@@ -100,3 +101,32 @@ def load_after_backward(folder):
 def test_load_after_a_backward_pass_restores_the_optimizer(start_run, tmp_path):
     run = start_run(1)
     assert run.join(run.start(load_after_backward, tmp_path, replica=0)) == [0], run.log(0)
+
+
+def train_one_step(net, optimizer, loader):
+    """Returns the examples of the step, and a random number from the pass of each, as dropout would draw it."""
+    numbers = []
+    for x in loader:
+        numbers.append(torch.rand(()).item())
+        net(x).sum().backward()
+    assert optimizer.step()
+    return loader.trained, numbers
+
+
+def resume_with_a_larger_batch():
+    net, optimizer = linear()
+    data = torch.ones(16, 1)
+    loader = GlobalBatchLoader(data, 1, optimizer, 2, shuffle=False)
+    train_one_step(net, optimizer, loader)
+    checkpoint = copy.deepcopy(optimizer.state_dict())
+    _, numbers = train_one_step(net, optimizer, loader)
+    optimizer.load_state_dict(checkpoint)
+    larger = GlobalBatchLoader(data, 1, optimizer, 4, shuffle=False)
+    examples, repeated_numbers = train_one_step(net, optimizer, larger)
+    assert examples == [2, 3, 4, 5], examples
+    assert repeated_numbers[:2] == numbers
+
+
+def test_resume_with_a_larger_batch_continues_at_the_next_example(start_run):
+    run = start_run(1)
+    assert run.join(run.start(resume_with_a_larger_batch, replica=0)) == [0], run.log(0)

@@ -18,6 +18,18 @@ def test_peer_state_loads_in_place(in_fork):
     in_fork(workers.peer_states)
 
 
+def test_heal_transfers_the_schedule_and_the_step(in_fork):
+    in_fork(workers.peer_progress)
+
+
+def test_kept_state_has_the_uncommitted_data_position(in_fork):
+    in_fork(workers.kept_position)
+
+
+def test_random_numbers_of_a_slot_do_not_depend_on_who_computes_it(in_fork):
+    in_fork(workers.slot_seeds)
+
+
 def test_batches_depend_on_the_step_alone(in_fork, tmp_path):
     (tmp_path / "a.txt").write_text("abcdefghij" * 30)
     (tmp_path / "b.jsonl").write_text('{"text": "xyz"}\n\n')

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from slurm_ft.train.connections import open_connections, shut_down
@@ -528,8 +529,6 @@ def end_without_a_disk(folder: str) -> None:
 
 def steps_are_counted() -> None:
     """Checks the step count after all replicas have restarted, and for a late replica in the first interval."""
-    from types import SimpleNamespace
-
     from slurm_ft.train.titan.trainer import Trainer
 
     def trainer(step: int, synchronised: int, first: int) -> Any:
@@ -560,8 +559,6 @@ class Vote(NamedTuple):
 def scripted(votes: list[Vote], interval: int = 6, delay: int = 0, kind: str = "diloco") -> Any:
     """Returns a trainer without a model. `trained` lists its steps, and `history` its step and scheduler step after
     each vote."""
-    from types import SimpleNamespace
-
     from slurm_ft.train.titan.trainer import Trainer
 
     class Scripted(Trainer):
@@ -689,8 +686,6 @@ def all_restart_with_a_delay() -> None:
 
 def disk_steps() -> None:
     """A checkpoint of a step that is no boundary any more, since the interval or the delay was changed."""
-    from types import SimpleNamespace
-
     for loaded, ends in ((12, 8), (10, 10), (16, 16)):
         trainer = scripted([Vote(True)], interval=8, delay=4)
 
@@ -750,8 +745,6 @@ def rank_info() -> None:
 
 def starts() -> None:
     """A member of the last quorum counts as training only after a new heartbeat."""
-    from types import SimpleNamespace
-
     from slurm_ft.train import lighthouse
     from slurm_ft.train.titan import trainer as titan_trainer
 
@@ -812,3 +805,64 @@ def former_modules() -> None:
 
     config = config_registry.llama3_debugmodel()
     assert isinstance(config, titan_ft.Trainer.Config) and isinstance(config.dataloader, titan_parts.TextLoader.Config)
+
+
+def peer_progress() -> None:
+    """A heal transfers the learning rate schedule and the trainer's counters."""
+    import torch
+
+    from slurm_ft.train.titan.state import PeerState
+
+    def create(steps: int) -> Any:
+        model = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=1.0)
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step))
+        for _ in range(steps):
+            model(torch.ones(2)).sum().backward()
+            optimizer.step()
+            schedule.step()
+        counters = {"step": steps}
+        trainer = SimpleNamespace(state_dict=counters.copy, load_state_dict=counters.update)
+        return PeerState([model], [optimizer], schedule, trainer), schedule, counters
+
+    donor, _, _ = create(steps=6)
+    healed, schedule, counters = create(steps=1)
+    healed.load_state_dict(donor.state_dict())
+    schedule.step()
+    assert schedule.get_last_lr() == [1 / 8], schedule.get_last_lr()
+    assert counters == {"step": 6}
+
+
+def kept_position() -> None:
+    """A restart from the keeper continues behind the batches that were trained since the last commit."""
+    from slurm_ft.train.titan.kept_state import _TrainerPart
+    from tests.unit.train.test_titan_data import commit, start, take
+
+    before = SimpleNamespace(step=5, ntokens_seen=50, committed_step=3, step_offset=0, dataloader=start(0, 1))
+    take(before.dataloader, 3)
+    commit({0: before.dataloader})
+    take(before.dataloader, 2)
+    after = SimpleNamespace(dataloader=start(0, 1))
+    _TrainerPart(after).load_state_dict(_TrainerPart(before).state_dict())
+    assert (after.step, after.committed_step, after.ntokens_seen) == (5, 3, 50)
+    batches = take(after.dataloader, 2)
+    assert batches == [(0, 5), (0, 6)], batches
+
+
+def slot_seeds() -> None:
+    """With a constant batch, the random numbers of a pass depend only on its step and slot."""
+    import torch
+
+    from slurm_ft.train.patches.titan import upstream
+    from slurm_ft.train.titan.constant_batch import ConstantBatchStep
+
+    def draw(step: int, slot: int) -> float:
+        trainer = SimpleNamespace(step=step, device=torch.device("cpu"))
+        replica = SimpleNamespace(_trainer=trainer, _seed=42, _weight=0.0, _slot_tokens=8)
+        ConstantBatchStep._prepare(replica, slot, dict.fromkeys(upstream.TOKEN_COUNTS, torch.tensor(8)))
+        return torch.rand(()).item()
+
+    passes = [(1, 0), (1, 1), (2, 0)]
+    numbers = {key: draw(*key) for key in passes}
+    assert {key: draw(*key) for key in reversed(passes)} == numbers
+    assert len(set(numbers.values())) == len(passes)

@@ -11,11 +11,14 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from slurm_ft.agent.agent import Agent
 from slurm_ft.agent.network import PORTS
+from slurm_ft.agent.ranks import Exit
 from slurm_ft.channel import Server, make_keys
 from slurm_ft.core.spec import HostSpec, Policy, ReplicaSpec, RunSpec
 from slurm_ft.files import write_json
@@ -159,6 +162,16 @@ def test_rank_exits_are_reported_with_details(tmp_path: Path) -> None:
         assert 0 <= failed["age"] < 5
 
     with_agent(tmp_path, scenario, ("sh", "-c", script), ranks=2)
+
+
+@pytest.mark.parametrize(("code", "oom"), [(-signal.SIGKILL, True), (128 + signal.SIGKILL, True), (1, False)])
+def test_killed_rank_is_reported_as_out_of_memory_after_an_oom_kill(tmp_path: Path, code: int, oom: bool) -> None:
+    agent = SimpleNamespace(_paths=RunPaths(tmp_path), _replica=0, _host="here", _injected=set(), _gpus=())
+    agent._aggregator = SimpleNamespace(first_rank=0)
+    agent._oom = SimpleNamespace(describe_kill=lambda: "by the OOM killer")
+    report = Agent._exit_message(agent, Exit(0, code, time.monotonic()), 1, "", "")
+    assert report.get("oom", False) is oom
+    assert ("by the OOM killer" in report["what"]) is oom
 
 
 COMMITS = """

@@ -16,6 +16,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.lease import Claim, Lease
 from slurm_ft.paths import RunPaths
+from tests.waiting import until
 
 STALE = 0.3
 
@@ -32,6 +33,21 @@ def paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunPaths:
 def make_failover(paths: RunPaths) -> HeadFailover:
     spec = RunSpec("r", ReplicaSpec(("true",)), 1, cluster="local", policy=Policy(head_timeout=STALE))
     return HeadFailover(paths, spec, 0, "here", lambda: 900.0, lambda: "127.0.0.1", lambda _: None)
+
+
+def test_agent_claims_the_lease_of_a_silent_head(paths: RunPaths) -> None:
+    def no_address() -> str:
+        raise OSError("this test starts no head")
+
+    async def scenario() -> None:
+        subject = make_failover(paths)
+        subject._address = no_address
+        watching = asyncio.ensure_future(subject.watch())
+        await until(lambda: leases.newest(paths.lease).host == "here", what="the agent has claimed the lease")
+        watching.cancel()
+
+    asyncio.run(scenario())
+    assert leases.newest(paths.lease).epoch == 5
 
 
 def test_abandoned_run_is_ended_once(paths: RunPaths) -> None:

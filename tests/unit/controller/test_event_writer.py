@@ -81,6 +81,9 @@ def test_stalled_write_does_not_block_or_lose_events(tmp_path: Path, disk: Disk)
     assert log.close()
     assert log.backlog is None
     assert numbers(tmp_path / "e") == list(range(50))
+    cleared = log.pop_cleared_backlog()
+    assert cleared is not None and "is not responding" in cleared.what
+    assert log.pop_cleared_backlog() is None
 
 
 def test_partial_write_on_a_full_disk_loses_nothing(tmp_path: Path, disk: Disk) -> None:

@@ -49,6 +49,25 @@ def test_lighthouse_restart_clears_the_address_and_reuses_the_port(
     assert (paths.lighthouse.read_text(), subject._lighthouse_address) == ("", "")
 
 
+def test_lighthouse_is_restarted_until_the_head_is_deposed(paths: RunPaths, monkeypatch: pytest.MonkeyPatch) -> None:
+    starts = list[int]()
+
+    def argv(*_: object) -> list[str]:
+        starts.append(len(starts))
+        if len(starts) == 3:
+            assert take(paths.lease, Claim(2, "node2"))
+        return ["true"]
+
+    async def scenario() -> None:
+        subject = new_head(paths)
+        subject._start_lighthouse()
+        await subject._supervise_lighthouse()
+
+    monkeypatch.setattr(head, "_lighthouse_argv", argv)
+    asyncio.run(scenario())
+    assert len(starts) == 3
+
+
 def test_deposed_head_does_not_clear_the_lighthouse_address(paths: RunPaths) -> None:
     subject = new_head(paths)
     paths.lighthouse.write_text(ADDRESS)
@@ -135,6 +154,12 @@ def test_startup_error_ends_the_run_with_its_code(paths: RunPaths, controllers: 
 def test_a_run_may_end_with_any_code(paths: RunPaths, controllers: list[str], code: int) -> None:
     controllers += [f"printf {code} > /proc/self/fd/{{fd}}; exit {code}"]
     assert asyncio.run(new_head(paths)._supervise_controller()) == code
+
+
+def test_deposed_controller_does_not_end_the_run(paths: RunPaths, controllers: list[str]) -> None:
+    controllers += [f"exit {head.EXIT_DEPOSED}"]
+    with pytest.raises(Deposed):
+        asyncio.run(new_head(paths)._supervise_controller())
 
 
 def test_controller_crash_loop_fails_the_run(paths: RunPaths, controllers: list[str]) -> None:

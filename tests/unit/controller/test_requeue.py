@@ -209,6 +209,14 @@ def test_idle_option_requeues_without_progress(paths: RunPaths) -> None:
     assert client.done == ["requeue 12"]
 
 
+def test_next_job_of_a_chain_resumes_instead_of_a_requeue(paths: RunPaths) -> None:
+    client = Client(Done())
+    write_json(paths.chain, {"links": ["12", "13"]})
+    write_events(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))
+    done = requeue.requeue_or_end(paths, SESSION, 75, True, client)  # type: ignore[arg-type]
+    assert (done.next, client.done) == ("13", [])
+
+
 def test_only_the_array_task_is_requeued(paths: RunPaths) -> None:
     client = Client(Done())
     write_events(paths, event(Kind.RUN_STARTED), event(Kind.PROGRESSED))

@@ -117,14 +117,14 @@ def resume_with_a_larger_batch():
     net, optimizer = linear()
     data = torch.ones(16, 1)
     loader = GlobalBatchLoader(data, 1, optimizer, 2, shuffle=False)
-    train_one_step(net, optimizer, loader)
+    _, first_numbers = train_one_step(net, optimizer, loader)
     checkpoint = copy.deepcopy(optimizer.state_dict())
     _, numbers = train_one_step(net, optimizer, loader)
     optimizer.load_state_dict(checkpoint)
     larger = GlobalBatchLoader(data, 1, optimizer, 4, shuffle=False)
     examples, repeated_numbers = train_one_step(net, optimizer, larger)
     assert examples == [2, 3, 4, 5], examples
-    assert repeated_numbers[:2] == numbers
+    assert repeated_numbers[:2] == numbers != first_numbers, (repeated_numbers, numbers, first_numbers)
 
 
 def test_resume_with_a_larger_batch_continues_at_the_next_example(start_run):

@@ -28,6 +28,7 @@ from slurm_ft.files import write_atomic
 from slurm_ft.paths import RunPaths
 from slurm_ft.protocol import VERSION, AgentMessage, Command, Disconnected
 from slurm_ft.storage import retry
+from slurm_ft.truncation import fit_json
 
 HEARTBEAT = 1.0
 """Seconds between an agent's heartbeats."""
@@ -156,7 +157,9 @@ KEEPALIVE = {
 RECEIVE_BATCH = 100
 """Messages to receive before yielding to the event loop."""
 MAX_MESSAGE_BYTES = 16 << 20
-"""The size limit. An agent's largest message is a traceback."""
+"""The size limit. ZeroMQ closes the connection of a peer that exceeds it."""
+ENVELOPE_BYTES = 1024
+"""Room for the encryption's overhead."""
 
 
 class Server(Generic[Incoming, Outgoing]):
@@ -283,8 +286,11 @@ class Client(Generic[Incoming, Outgoing]):
         self._endpoint = endpoint
 
     def send(self, message: Outgoing) -> None:
-        """Queues a message, which is sent as soon as the controller is reachable."""
-        self._waiting.append(_encode(message))
+        """Queues a message, which is sent as soon as the controller is reachable. Drops one that it would refuse."""
+        encoded = fit_json(_encode(message), MAX_MESSAGE_BYTES - ENVELOPE_BYTES)
+        if encoded is None:
+            return
+        self._waiting.append(encoded)
         if not self.batching:
             self._flush()
         elif len(self._waiting) == 1:

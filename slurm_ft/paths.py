@@ -5,6 +5,7 @@ events.jsonl                the append-only event log, written by the controller
 state.json                  a snapshot of the run's state, replaced at most once per second
 lease/                      the head's lease, one file per epoch (slurm_ft/lease.py)
 session.json                the allocation details that a new head needs after a failover
+job_log.json, job_log.writer    how far the job log is written, and by which head after a failover
 controller.log, head.log, keeper.log, staging.log    output of slurm-ft's own processes
 secret/                     mode 0700: CURVE keys, the controller's address, caches of the event log and of compilers
 control/                    requests from `inject` and `stop`, one file each
@@ -55,6 +56,8 @@ class RunPaths:
         self.jit = self.root / "jit"
         self.controller_log = self.root / "controller.log"
         self.head_log = self.root / "head.log"
+        self.job_log = self.root / "job_log.json"
+        self.job_log_writer = self.root / "job_log.writer"
         self.secret = self.root / "secret"
         self.endpoint = self.secret / "endpoint"
         self.lighthouse = self.secret / "lighthouse"

@@ -7,20 +7,40 @@ import os
 from pathlib import Path
 
 from slurm_ft.paths import RunPaths
+from slurm_ft.truncation import truncate
 
 TAIL_BYTES = 4000
+MAX_MESSAGE_LENGTH = 2000
+MAX_ERROR_FILE_BYTES = 64 << 20
+"""Parsing a larger error file would delay the recovery, so the end of the log stands in for it."""
 
 
 def read_error(path: Path) -> tuple[str, str]:
-    """Returns (message, traceback) from a torchelastic error file, or empty strings if it is missing or invalid."""
+    """Returns (message, traceback) from a torchelastic error file, or empty strings if it is missing or invalid.
+
+    Both are truncated and are valid Unicode.
+    """
     try:
-        message = json.loads(path.read_text(encoding="utf-8"))["message"]
-    except (OSError, ValueError, KeyError, TypeError):
+        if path.stat().st_size > MAX_ERROR_FILE_BYTES:
+            return "", ""
+        error = json.loads(path.read_text(encoding="utf-8", errors="replace"))["message"]
+    except (OSError, ValueError, KeyError, TypeError, RecursionError):
         return "", ""
-    if not isinstance(message, dict):
-        return str(message or ""), ""
-    extra = message.get("extraInfo") or {}
-    return str(message.get("message", "")), str(extra.get("py_callstack", ""))[-TAIL_BYTES:]
+    if not isinstance(error, dict):
+        error = {"message": error or ""}
+    message = str(error.get("message", ""))
+    short_message = truncate(message, MAX_MESSAGE_LENGTH)
+    extra = error.get("extraInfo")
+    traceback = str(extra.get("py_callstack", "")) if isinstance(extra, dict) else ""
+    if short_message != message:  # the traceback ends with the message, which must not push the frames out
+        text = message.partition(": ")[2] or message  # the traceback may qualify the exception's name
+        traceback = traceback.replace(text, truncate(text, MAX_MESSAGE_LENGTH))
+    return _valid_unicode(short_message), _valid_unicode(traceback[-TAIL_BYTES:])
+
+
+def _valid_unicode(text: str) -> str:
+    """Replaces lone surrogates, which stand for undecodable bytes and cannot be printed."""
+    return text.encode(errors="replace").decode()
 
 
 def tail(path: Path) -> str:

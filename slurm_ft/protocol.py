@@ -375,6 +375,9 @@ class Progress(_Message):
     step: int | None
     loss: float | None
     tokens: int | None
+    total_steps: NotRequired[int]
+    first_step: NotRequired[int]  # the first step that the rank has reported in this attempt
+    stride: NotRequired[int]  # steps between its last two reports
 
 
 class Unhealthy(AgentIdentity):

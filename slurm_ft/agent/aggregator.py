@@ -29,15 +29,19 @@ from slurm_ft.protocol import (
     Transfer,
     Weights,
 )
+from slurm_ft.truncation import truncate
 
 Send = Callable[[Report | Progress], None]
 HEARTBEATS_PER_WEIGHT_REPORT = 3
 """Approximate number of heartbeats between two reports of weight checksums."""
+MAX_PHASE_LENGTH = 100
 
 
 @dataclass
 class _RankState:
     step: int | None = None
+    first_step: int | None = None
+    stride: int | None = None  # steps between the last two reports
     loss: float | None = None
     tokens: int | None = None
     phase: str | None = None
@@ -92,6 +96,8 @@ class ReportAggregator:
     _warned: set[str] = field(default_factory=set)
     _first_vote: float = 0.0
     _samples: int = 0
+    _total_steps: int | None = None
+    _total_is_unsent: bool = False
     _progress_in_commits: bool = False
     _phase: str | None = None
     _error: TorchftError | None = None
@@ -215,10 +221,10 @@ class ReportAggregator:
         return 1 << (max(1, round(steps)) - 1).bit_length()
 
     def _on_progress(self, state: _RankState, packet: Packet, origin: RankOrigin) -> None:
-        phase = packet.get("phase")
+        phase = truncate(str(packet.get("phase") or ""), MAX_PHASE_LENGTH)
         source = packet.get("source")
         if phase and source:
-            state.phase = self._phase = str(phase)
+            state.phase = self._phase = phase
             report: Phase = {
                 "type": "phase",
                 "phase": state.phase,
@@ -234,7 +240,7 @@ class ReportAggregator:
             state.unhealed, state.stale_loss = False, source == "peer" and packet.get("source_step") != 0
             self.send(report)
         elif phase:
-            state.phase = str(phase)
+            state.phase = phase
             if self._update_host_phase(state):
                 self.send(
                     {
@@ -245,9 +251,17 @@ class ReportAggregator:
                         "age": origin["age"],
                     }
                 )
+        total_steps = packet.get("total_steps")
+        if isinstance(total_steps, int) and total_steps > 0 and total_steps != self._total_steps:
+            self._total_steps = total_steps
+            self._total_is_unsent = True
         step = packet.get("step")
         if isinstance(step, int):
             if step != state.step:
+                if state.step is None:
+                    state.first_step = step
+                else:
+                    state.stride = step - state.step
                 state.steps_since_commit += 1
                 state.record_step(time.monotonic() - origin["age"])
             state.step, state.at = step, time.monotonic() - origin["age"]
@@ -341,20 +355,11 @@ class ReportAggregator:
             error, self._error = self._error, None
             self.send(error)
         pending = [(rank, state) for rank, state in self._ranks.items() if not state.reported]
-        if pending and (last or not self._progress_in_commits):
+        if pending and (last or self._total_is_unsent or not self._progress_in_commits):
             self._samples += 1
             rank, newest = max(pending, key=lambda item: (item[1].step, item[1].at))
-            self.send(
-                {
-                    "type": "progress",
-                    "attempt": self.attempt,
-                    "rank": rank,
-                    "age": time.monotonic() - newest.at,
-                    "step": newest.step,
-                    "loss": self._metric("loss", newest),
-                    "tokens": self._metric("tokens", newest),
-                }
-            )
+            self._total_is_unsent = False
+            self.send(self._sample(rank, newest))
             for _, state in pending:
                 state.reported = True
         self._progress_in_commits = False
@@ -363,6 +368,24 @@ class ReportAggregator:
             self.send(
                 {"type": "weights", "attempt": self.attempt, "quorum_id": quorum_id, "step": step, "ranks": ranks}
             )
+
+    def _sample(self, rank: int, state: _RankState) -> Progress:
+        sample: Progress = {
+            "type": "progress",
+            "attempt": self.attempt,
+            "rank": rank,
+            "age": time.monotonic() - state.at,
+            "step": state.step,
+            "loss": self._metric("loss", state),
+            "tokens": self._metric("tokens", state),
+        }
+        if self._total_steps is not None:
+            sample["total_steps"] = self._total_steps
+        if state.first_step is not None:
+            sample["first_step"] = state.first_step
+        if state.stride is not None:
+            sample["stride"] = state.stride
+        return sample
 
 
 def _select(packet: Packet, *names: str) -> Packet:

@@ -10,16 +10,22 @@ Consecutive commits are batched (core/commits.py) until the next heartbeat or th
 
 from __future__ import annotations
 
+import json
+import sys
 import time
 from collections import deque
 from collections.abc import Callable
 from typing import cast
 
+from slurm_ft.channel import MAX_MESSAGE_BYTES
 from slurm_ft.core.commits import Commits
 from slurm_ft.protocol import CommitRange, Report
+from slurm_ft.truncation import truncate_strings
 
 MAX_MESSAGES = 100_000
 """Maximum number of unacknowledged messages. Beyond this, the oldest are dropped."""
+MAX_REPORT_BYTES = MAX_MESSAGE_BYTES // 2
+"""Leaves ample room for the fields that are added on the way."""
 
 
 class Outbox:
@@ -66,9 +72,14 @@ class Outbox:
             )
 
     def send(self, message: Report) -> None:
+        """Sends a report with its text truncated. Drops one that is still too large before it gets a number, because
+        all later reports would wait for it forever."""
         self.flush()
+        numbered: Report = truncate_strings(message)
+        if len(json.dumps(numbered)) > MAX_REPORT_BYTES:
+            print(f"slurm-ft agent: dropped a `{message['type']}` report: it is too large", file=sys.stderr, flush=True)
+            return
         self.last += 1
-        numbered = message.copy()
         numbered["n"] = self.last
         self.lost += len(self._unacknowledged) == self._unacknowledged.maxlen
         self._unacknowledged.append((time.monotonic(), numbered))

@@ -16,6 +16,7 @@ from typing import cast
 
 from slurm_ft.protocol import LaunchRequest, Packet, RankCommand
 from slurm_ft.train.progress import MAX_QUEUED_PACKETS, PACKET_BYTES
+from slurm_ft.truncation import MAX_FIELD_LENGTH, truncate_strings
 
 
 class RankSocket:
@@ -53,14 +54,18 @@ class RankSocket:
 
     def _read(self, connection: socket.socket, sender: dict[str, int]) -> None:
         try:
-            data = connection.recv(PACKET_BYTES)
-            packet = json.loads(data) if data else None
+            data = connection.recv(PACKET_BYTES + 1)
+            if len(data) > PACKET_BYTES:  # the rest is lost, but the rank still needs its connection
+                return
+            packet = json.loads(data.decode(errors="replace")) if data else None
+            if len(data) > MAX_FIELD_LENGTH:
+                packet = truncate_strings(packet)
         except BlockingIOError:
             return
         except ConnectionResetError:  # reported once, ahead of the packets that are still queued
             self._read(connection, sender)
             return
-        except (OSError, ValueError):
+        except (OSError, ValueError, RecursionError):
             packet = None
         hello = isinstance(packet, dict) and packet.get("type") == "hello"
         if not isinstance(packet, dict) or (hello and not isinstance(packet.get("rank"), int)):

@@ -8,6 +8,7 @@ import click
 
 from slurm_ft.cli import common
 from slurm_ft.observe import explain, liveness, runs, status
+from slurm_ft.observe import policy as policy_view
 from slurm_ft.observe.explain import unhealthy_node_lines
 from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.ledger import ledger_of
@@ -20,7 +21,7 @@ from slurm_ft.observe.ledger import ledger_of
 def explain_command(run: str | None, replicas: str | None, runs_folder: str, as_json: bool) -> None:
     """Explain each replica's state, its first failure and what happens next.
 
-    Also shows the restart budgets and timeouts, and warns if a timeout that you set conflicts with another.
+    Also shows the restart budgets and timeouts that apply to the run, and warns if two timeouts conflict.
     """
     run, replicas = runs.split_arguments(run, replicas, runs_folder)
     paths = runs.find(run, runs_folder)
@@ -32,15 +33,16 @@ def explain_command(run: str | None, replicas: str | None, runs_folder: str, as_
     alive = liveness.is_alive(paths, reading.snapshot, now)
     moment = snapshot.t if alive is False and snapshot.t is not None else now  # a dead run's clock stops
     explained = explain.explain(snapshot, ledger, moment, policy, alive)
+    used = policy_view.features_of_run(paths, ledger)
     if as_json:
         summary = status.to_json(snapshot, now, alive, str(paths.root))
-        details = {**explain.to_json(explained, policy), **explain.timeouts_json(policy, ledger)}
+        details = {**explain.to_json(explained, ledger.state.lost), **policy_view.to_json(policy, ledger, used)}
         common.print_json({"schema": summary["schema"], "run": summary["run"], **details})
         return
     click.echo(status.headline(reading.snapshot, now, alive))
     queue = "" if snapshot.started is not None else describe_job(paths, snapshot)
-    shown = explain.lines(explained, reading.snapshot, policy, alive, queue) + unhealthy_node_lines(
+    shown = explain.lines(explained, reading.snapshot, alive, queue) + unhealthy_node_lines(
         ledger.state.unhealthy_nodes, reading.snapshot.cluster
     )
-    for line in (*shown, *explain.lost_host_lines(ledger.state.lost), *explain.timeout_lines(policy, ledger)):
+    for line in (*shown, *explain.lost_host_lines(ledger.state.lost), "", *policy_view.lines(policy, ledger, used)):
         click.echo(line)

@@ -131,7 +131,7 @@ _OPTIONS = (
     click.option("--env", "environment", multiple=True, metavar="NAME=VALUE", help="Set an environment variable in "
                                                                                    "every rank. Repeatable."),
     click.option("--tail", default="", metavar="REPLICA[/RANK]",
-                 help="Copy this rank's output to the job's log."),
+                 help="Copy this rank's output to the job's log instead of the first rank's."),
     click.option("--verbose", "-v", is_flag=True, help=VERBOSE_HELP),
     click.option("--dry-run", is_flag=True, help=DRY_RUN_HELP),
     click.argument("command", nargs=-1, type=click.UNPROCESSED),

@@ -8,8 +8,9 @@ import time
 import click
 
 from slurm_ft.cli import common
-from slurm_ft.observe import liveness, runs, status, text
+from slurm_ft.observe import liveness, runs, status, text, training
 from slurm_ft.observe.jobs import describe_job
+from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.live import follow
 from slurm_ft.paths import RunPaths
 
@@ -58,13 +59,17 @@ def _print(paths: RunPaths, replicas: str | None, columns: str | None, noheader:
     common.warn(*reading.warnings, liveness.stale_warning(paths, reading.snapshot, now, alive))
     snapshot = status.select(reading.snapshot, replicas)
     if as_json:
-        common.print_json(status.to_json(snapshot, now, alive, str(paths.root)))
+        summary = training.summarize(ledger_of(paths), reading.snapshot, alive)
+        common.print_json(
+            status.to_json(snapshot, now, alive, str(paths.root)) | {"training": training.to_json(summary)}
+        )
         return
     lines = status.table(snapshot.replicas, now, text.pick(status.COLUMNS, columns), not noheader)
     if not noheader:
         top = status.headline(reading.snapshot, now, alive)
         click.echo(text.paint(top, status.color(snapshot.state(alive)), common.use_color()))
-        lines = status.note_lines(reading.snapshot) + lines
+        summary = training.summarize(ledger_of(paths), reading.snapshot, alive)
+        lines = training.lines(summary) + status.note_lines(reading.snapshot) + lines
         queue = "" if snapshot.started is not None else describe_job(paths, snapshot)
         if queue:
             click.echo(f"the run has not started: {queue}")

@@ -18,6 +18,8 @@ from slurm_ft.core.state import FINAL, Replica, RunState, State
 SAMPLE_INTERVAL = 5.0
 """The minimum number of seconds between two logged progress samples of a replica."""
 PROGRESS_EVENTS = (Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS)
+STEP_FACTS = ("total_steps", "first_step", "stride")
+"""The optional fields of `protocol.Progress`, which each logged sample repeats."""
 LONGEST_INTERVAL = 60.0
 MIN_RECORDED_AGE = 0.5
 """A sample older than this many seconds is logged with its age. A hung replica's last sample is logged much later."""
@@ -64,6 +66,8 @@ class ReplicaProgress:
     step: int | None = None
     loss: float | None = None
     tokens: int | None = None
+    step_facts: dict[str, int] = field(default_factory=dict)
+    """The values of STEP_FACTS that this attempt has reported."""
     member: str | None = None  # this attempt's replica ID in torchft
     quorum_id: int | None = None
     timeouts: dict[str, float] = field(default_factory=dict)
@@ -182,6 +186,7 @@ class RunProgress:
         entry = self.of(replica)
         entry.attempt, entry.unrecorded, entry.member = attempt, False, None
         entry.optimizer_steps.clear()
+        entry.step_facts.clear()
 
     @property
     def members(self) -> dict[int, str]:
@@ -203,6 +208,9 @@ class RunProgress:
         for name, read in (("step", get_int), ("loss", get_float), ("tokens", get_int)):
             if (value := read(message, name)) is not None:
                 setattr(entry, name, value)
+        for name in STEP_FACTS:
+            if (fact := get_int(message, name)) is not None:
+                entry.step_facts[name] = fact
         entry.unrecorded = entry.step is not None  # a program that reports no steps has nothing to sample
 
     def commit(self, replica: int, message: Mapping[str, Any], t: float = 0.0) -> None:
@@ -234,4 +242,4 @@ class RunProgress:
         entry.unrecorded, entry.recorded_at = False, now
         age = now - entry.made_at if entry.made_at else 0.0
         sample = {"attempt": entry.attempt, "step": entry.step, "loss": entry.loss, "tokens": entry.tokens}
-        return sample | ({"age": round(age, 3)} if age >= MIN_RECORDED_AGE else {})
+        return sample | entry.step_facts | ({"age": round(age, 3)} if age >= MIN_RECORDED_AGE else {})

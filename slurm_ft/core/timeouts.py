@@ -16,6 +16,7 @@ from math import ceil
 from typing import NamedTuple
 
 from slurm_ft.core.spec import Policy
+from slurm_ft.timeout_settings import SETTINGS
 
 HANG_AFTER = 300.0
 """Used instead of `hang_after` to derive other timeouts when hang detection is disabled."""
@@ -55,12 +56,15 @@ def until_heartbeat(now: float, every: float, index: int) -> float:
 
 
 class Timeout(NamedTuple):
-    """One timeout. `setting` names the option that sets it, and `description` says what happens when it expires."""
+    """The effective value of a timeout. `name` is its key in `SETTINGS`, and so its name for `--timeout`."""
 
     name: str
     seconds: float
-    setting: str
-    description: str
+
+    @property
+    def setting(self) -> str:
+        """What else sets it: an option, a field of the policy or an argument in the program."""
+        return SETTINGS[self.name].source or SETTINGS[self.name].field
 
 
 def torchft_defaults(policy: Policy) -> dict[str, float]:
@@ -114,21 +118,18 @@ def hierarchy(policy: Policy, own: Mapping[str, float] | None = None, in_a_job: 
     torchft = {**torchft_defaults(policy), **(own or {})}
     torchft["process_group"] = policy.collective_timeout or torchft["process_group"]
     server = policy.lighthouse
+    with_orphan = in_a_job and not _longest_pause(policy)  # a paused run has a controller, so nobody is orphaned
     timeouts = [
-        Timeout("heartbeat", server.heartbeat_timeout_ms / 1000, "lighthouse.heartbeat_timeout_ms",
-             "the Lighthouse drops a replica that sends no heartbeat"),
-        Timeout("join", server.join_timeout_ms / 1000, "lighthouse.join_timeout_ms",
-             "a quorum stops waiting for a late replica; grows with the step time"),
-        Timeout("connect", torchft["connect_timeout"], "connect_timeout", "a connection attempt fails"),
-        Timeout("process group", torchft["process_group"], "the process group's timeout",
-             "a collective with a hung peer fails"),
-        Timeout("vote", torchft["timeout"], "timeout", "a rank stops waiting for a commit vote or a peer's state"),
-        Timeout("hang", policy.hang_after, "--hang-after", "a replica that makes no progress is restarted"),
-        Timeout("quorum", torchft["quorum_timeout"], "quorum_timeout", "a rank that gets no quorum exits"),
-        Timeout("step", policy.orphan_timeout, "orphan_timeout", "an agent without a controller stops its ranks"),
-    ]  # fmt: skip
-    with_step = in_a_job and not _longest_pause(policy)  # a paused run has a controller, so nobody is orphaned
-    return [timeout for timeout in timeouts if timeout.seconds > 0 and (with_step or timeout.name != "step")]
+        Timeout("heartbeat", server.heartbeat_timeout_ms / 1000),
+        Timeout("join", server.join_timeout_ms / 1000),
+        Timeout("connect", torchft["connect_timeout"]),
+        Timeout("collective", torchft["process_group"]),
+        Timeout("manager", torchft["timeout"]),
+        Timeout("hang", policy.hang_after),
+        Timeout("quorum", torchft["quorum_timeout"]),
+        Timeout("orphan", policy.orphan_timeout if with_orphan else 0),
+    ]
+    return [timeout for timeout in timeouts if timeout.seconds > 0]
 
 
 def order_warnings(timeouts: list[Timeout]) -> list[str]:
@@ -136,21 +137,10 @@ def order_warnings(timeouts: list[Timeout]) -> list[str]:
     pairs = itertools.pairwise(timeouts)
     return [
         f"{low.name} ({low.setting}) is {low.seconds:g} s and {high.name} ({high.setting}) {high.seconds:g} s: "
-        f"the first must be shorter, or {CONSEQUENCES[high.name]}"
+        f"the first must be shorter, or {SETTINGS[high.name].if_too_short}"
         for low, high in pairs
         if low.seconds >= high.seconds
     ]
-
-
-CONSEQUENCES = {
-    "join": "a quorum cannot tell a late replica from a dead one",
-    "connect": "a connection times out while the peer is still joining",
-    "process group": "a collective times out while it is still connecting to its peers",
-    "vote": "a healthy rank times out while another rank of its replica is still in a collective",
-    "hang": "a replica is restarted for a failure that torchft would have recovered from",
-    "quorum": "a healthy rank times out while it waits for a hung or restarting peer",
-    "step": "ranks are stopped while they may still get a quorum",
-}
 
 
 def encode(defaults: Mapping[str, float]) -> str:

@@ -6,13 +6,14 @@ With DiLoCo or LocalSGD, one sync step covers many training steps.
 
 from __future__ import annotations
 
+import copy
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.divergence import describe_separate
-from slurm_ft.core.events import Event, Kind, get_number
+from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import BY_STEP, FREE, SPARE, State, with_node_names
 from slurm_ft.errors import (
@@ -20,7 +21,9 @@ from slurm_ft.errors import (
 )
 from slurm_ft.faults.kinds import FAULTS, Target
 from slurm_ft.observe import moves
-from slurm_ft.observe.text import clean, exit_meaning, format_bytes, hostlist, pad, plural, short
+from slurm_ft.observe.lost_updates import LostUpdateCounter, LostUpdates
+from slurm_ft.observe.pace import Pace
+from slurm_ft.observe.text import clean, exit_meaning, format_bytes, hostlist, pad, plural, short, span
 
 REPEAT_INTERVAL = 10.0
 
@@ -50,16 +53,26 @@ class EventFormatter:
         self._nodes: dict[str, str] = {}
         self._committed: set[tuple[int | None, Any]] = set()
         self._heals: dict[int | None, tuple[Any, set[str]]] = {}
+        self._pace = Pace()
+        self._lost_updates = LostUpdateCounter()
+        self._has_failed = False
 
     def resume(self, start: float, committed: Iterable[tuple[int, int]]) -> None:
         """Starts mid-job, given the job's start time and the (replica, attempt) pairs that are already under way."""
         self.start = start
         self._committed.update(committed)
 
+    def count_from(self, lost_updates: LostUpdateCounter) -> None:
+        """Continues the count of lost updates from that of the earlier events."""
+        self._lost_updates = copy.deepcopy(lost_updates)
+
     def line(self, event: Event) -> str | None:
         """Returns the line for an event, or None if the event is not shown."""
         if self.start is None or event.kind is Kind.RUN_STARTED:
             self.start = event.t
+        self._pace.observe(event)
+        self._lost_updates.observe(event)
+        self._has_failed = self._has_failed or event.kind in (Kind.RANK_FAILED, Kind.AGENT_LOST)
         message = self._message(event)
         if event.kind is Kind.STEP_ENDING:
             self._stopping.add(event.replica)
@@ -158,9 +171,28 @@ class EventFormatter:
     def _progress(self, event: Event) -> str | None:
         if not self._is_due(event, event.replica if self._verbose else None):
             return None
-        loss = event.data.get("loss")
-        tail = f", loss {loss:.4f}" if isinstance(loss, int | float) else ""
-        return f"training step {event.data.get('step', '?')}{tail}"
+        step = get_int(event.data, "step")
+        total_steps = self._pace.total_steps
+        eta = self._pace.seconds_left(step, total_steps)
+        lost = self._lost_updates.total
+        shown_lost = lost if self._has_failed or lost.at_least else None
+        return describe_progress(step, total_steps, eta, get_float(event.data, "loss"), shown_lost)
+
+
+def describe_progress(
+    step: int | None, total_steps: int | None, eta: float | None, loss: float | None, lost: LostUpdates | None
+) -> str:
+    """Returns a line such as `training step 20 of 100, ETA 3 min, loss 2.3100`, without the parts that are None."""
+    parts = []
+    if step is not None:
+        parts.append(f"training step {step}" + (f" of {total_steps}" if total_steps else ""))
+    if eta is not None:
+        parts.append(f"ETA {span(eta)}")
+    if loss is not None:
+        parts.append(f"loss {loss:.4f}")
+    if lost is not None:
+        parts.append(lost.describe())
+    return ", ".join(parts)
 
 
 def _not_committed(replicas: Sequence[int], commits: Commits) -> str:

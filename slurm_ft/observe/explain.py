@@ -1,4 +1,4 @@
-"""`slurm-ft explain`: why each replica is in its state, what happens next, and what the policy allows.
+"""`slurm-ft explain`: why each replica is in its state, and what happens next.
 
 Reasons come from `state.json`, or else from running the controller's `decide` on the state in the event log.
 """
@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from slurm_ft.core import timeouts
 from slurm_ft.core.events import Event
 from slurm_ft.core.restart_policy import used
 from slurm_ft.core.spec import Policy
@@ -19,15 +18,8 @@ from slurm_ft.observe import jit, text
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import Snapshot, explain_all, note_lines
 from slurm_ft.observe.text import exit_meaning
-from slurm_ft.timeout_settings import SETTINGS
 
 TRACEBACK_LINES = 40
-
-TIMES = {
-    setting.field: setting.meaning + (f"; 0 is {setting.zero}" if setting.zero else "")
-    for setting in SETTINGS.values()
-    if hasattr(Policy, setting.field)
-}
 
 
 @dataclass(frozen=True)
@@ -107,9 +99,7 @@ def failure_lines(replica: int, failure: Failure) -> list[str]:
     return lines + ["  " + text.clean(line.replace("\t", "    ")) for line in traceback[-TRACEBACK_LINES:]]
 
 
-def lines(
-    explained: list[Explained], snapshot: Snapshot, policy: Policy, alive: bool | None = None, queue: str = ""
-) -> list[str]:
+def lines(explained: list[Explained], snapshot: Snapshot, alive: bool | None = None, queue: str = "") -> list[str]:
     """Formats the explanation below the headline. `queue` describes the Slurm state of a job that has not started."""
     output = note_lines(snapshot)
     if snapshot.started is None:
@@ -128,36 +118,7 @@ def lines(
             output += ["", *failure_lines(item.replica, item.failure)]
     if snapshot.ended is not None:
         output += ["", f"exit code {snapshot.ended}: {exit_meaning(snapshot.ended)}"]
-    return [*output, "", *policy_lines(policy)]
-
-
-def policy_lines(policy: Policy) -> list[str]:
-    in_place, step = policy.in_place, policy.step
-    return [
-        "policy:",
-        f"  min_replicas    {policy.min_replicas}: with fewer replicas, the run pauses, then saves and ends",
-        f"  in_place        {in_place.restarts} in {in_place.seconds:g} s: in-place restarts per replica",
-        f"  step            {step.restarts} in {step.seconds:g} s: restarts in a new job step per replica",
-        *(f"  {name:<15} {getattr(policy, name):g} s: {description}" for name, description in TIMES.items()),
-    ]
-
-
-def ordered_timeouts(policy: Policy, ledger: Ledger) -> tuple[list[timeouts.Timeout], list[str]]:
-    """Returns the timeouts in the order in which they must expire, and a warning for each violation of that order.
-
-    Values that the program reported override the defaults. All replicas run the same program, so any replica's will do.
-    """
-    reported = next((progress.timeouts for progress in ledger.training.replicas.values() if progress.timeouts), None)
-    ordered = timeouts.hierarchy(policy, reported, in_a_job=ledger.run_info.get("cluster") != "local")
-    return ordered, timeouts.order_warnings(ordered)
-
-
-def timeout_lines(policy: Policy, ledger: Ledger) -> list[str]:
-    ordered, warnings = ordered_timeouts(policy, ledger)
-    output = [
-        f"  {timeout.name:<15} {timeout.seconds:g} s: {timeout.description} ({timeout.setting})" for timeout in ordered
-    ]
-    return ["timeouts, each shorter than the next:", *output, *(f"warning: {warning}" for warning in warnings)]
+    return output
 
 
 def lost_host_lines(lost: Mapping[str, LostHost]) -> list[str]:
@@ -170,8 +131,8 @@ def lost_host_lines(lost: Mapping[str, LostHost]) -> list[str]:
     ]
 
 
-def to_json(explained: list[Explained], policy: Policy) -> dict[str, Any]:
-    """Returns the `replicas` and `policy` keys of `slurm-ft explain --json`."""
+def to_json(explained: list[Explained], lost: Mapping[str, LostHost]) -> dict[str, Any]:
+    """Returns the `replicas` and `lost_hosts` keys of `slurm-ft explain --json`."""
     return {
         "replicas": [
             {
@@ -184,22 +145,7 @@ def to_json(explained: list[Explained], policy: Policy) -> dict[str, Any]:
             }
             for item in explained
         ],
-        "policy": {
-            "min_replicas": policy.min_replicas,
-            "in_place": vars(policy.in_place),
-            "step": vars(policy.step),
-            **{name: getattr(policy, name) for name in TIMES},
-        },
-    }
-
-
-def timeouts_json(policy: Policy, ledger: Ledger) -> dict[str, Any]:
-    """Returns the timeouts and lost nodes for `slurm-ft explain --json`."""
-    ordered, warnings = ordered_timeouts(policy, ledger)
-    return {
-        "timeouts": [{"name": r.name, "seconds": r.seconds, "setting": r.setting} for r in ordered],
-        "warnings": warnings,
-        "lost_hosts": {host: {"since": text.iso(x.t), "why": x.why} for host, x in ledger.state.lost.items()},
+        "lost_hosts": {host: {"since": text.iso(x.t), "why": x.why} for host, x in lost.items()},
     }
 
 

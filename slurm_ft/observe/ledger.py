@@ -21,6 +21,8 @@ from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.core.transitions import observe
 from slurm_ft.event_log import Follower, fold_cached
 from slurm_ft.observe.incidents import IncidentTracker, Vote
+from slurm_ft.observe.lost_updates import LostUpdateCounter
+from slurm_ft.observe.pace import Pace
 from slurm_ft.observe.transfers import Transfers
 from slurm_ft.paths import RunPaths
 
@@ -92,6 +94,8 @@ class Ledger:
         self.tokens: dict[int, int] = {}
         self.incidents = IncidentTracker()
         self.loss = LossCurve()
+        self.pace = Pace()
+        self.lost_updates = LostUpdateCounter()
         self.checkpoints = Index()
         self.jit = JitIndex()
         self.last_save: Event | None = None
@@ -107,9 +111,14 @@ class Ledger:
 
     def take(self, events: Iterable[Event]) -> None:
         """Applies events in order, merging consecutive commits."""
-        # The loss curve must see events before merging, which reduces a week without failures to one mean.
-        for event in join_records(join_commits(map(self.loss.observe, events))):
+        for event in join_records(join_commits(map(self._observe_unmerged, events))):
             self.add(event)
+
+    def _observe_unmerged(self, event: Event) -> Event:
+        """Feeds the parts that must see events before merging, which reduces a week without failures to one event."""
+        self.pace.observe(event)
+        self.lost_updates.observe(event)
+        return self.loss.observe(event)
 
     def attempts_before(self, t: float) -> list[tuple[int, int]]:
         """Returns (replica, attempt) for each attempt of the latest session that started before `t`."""

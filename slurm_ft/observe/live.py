@@ -16,7 +16,7 @@ from typing import TextIO
 from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.spec import Policy
 from slurm_ft.event_log import Follower, read_before
-from slurm_ft.observe import text
+from slurm_ft.observe import text, training
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger, read
 from slurm_ft.observe.status import COLUMNS, ReplicaRow, Snapshot, color, from_ledger, headline, table, with_newest
@@ -44,14 +44,17 @@ def follow(
     policy: Policy | None = None,
     since: int = 0,
     verbose: bool = False,
+    mid_job: bool = False,
 ) -> int | None:
     """Prints a run's events until it ends, and returns its exit code. Returns None if `until` returns True first.
 
     Waits for the event log if it does not exist yet. `history` limits the number of lines for past events; None prints
     all. Events before byte `since` belong to earlier jobs and are skipped. `verbose` adds routine events to the
-    milestones and incidents.
+    milestones and incidents. With `mid_job`, the events before `since` belong to this job and were printed elsewhere.
     """
     view = View(paths, out, is_tty, now, size, policy, verbose)
+    if since:
+        view.skip_history(mid_job)
     source = Follower(paths.events, since) if history is None or since else view.catch_up(history)
     while True:
         # Check before reading, so that no final event is missed.
@@ -86,11 +89,24 @@ class View:
         """Prints the last `history` lines for past events, and returns a follower positioned after them."""
         self._ledger, source = read(self._paths)
         recent = read_before(self._paths.events, source.position)
-        if recent and self._ledger.sessions:
-            self._formatter.resume(self._ledger.sessions[-1].started, self._ledger.attempts_before(recent[0].t))
+        if recent:
+            self._resume(self._ledger, recent[0].t)
         lines = self._lines(recent)
+        self._formatter.count_from(self._ledger.lost_updates)
         self._print(lines[-history:] if history else [], bool(recent))
         return source
+
+    def skip_history(self, mid_job: bool) -> None:
+        """Takes over what the events so far mean for later lines, without printing them."""
+        ledger, _ = read(self._paths)
+        self._formatter.count_from(ledger.lost_updates)
+        if mid_job:
+            self._resume(ledger, self._now())
+
+    def _resume(self, ledger: Ledger, t: float) -> None:
+        """Prepares for printing the events from time `t` of the latest job in `ledger`."""
+        if ledger.sessions:
+            self._formatter.resume(ledger.sessions[-1].started, ledger.attempts_before(t))
 
     def show(self, events: Sequence[Event]) -> None:
         """Prints events. Redraws the table if there are any, or after REDRAW_SECONDS."""
@@ -125,11 +141,12 @@ class View:
         self._drawn = len(drawing)
 
     def _table(self, now: float, columns: int, rows: int) -> list[str]:
-        """Returns a blank line, the headline and as many replica rows as fit."""
+        """Returns a blank line, the headline, the training's summary and as many replica rows as fit."""
         snapshot = with_newest(from_ledger(self._ledger, now, self._policy), self._paths)
         if not snapshot.replicas:
             return [text.fit("waiting for the run to start", columns - 1)]
-        shown = choose(snapshot, max(1, rows - 5))
+        summary = training.lines(training.summarize(self._ledger, snapshot))
+        shown = choose(snapshot, max(1, rows - 5 - len(summary)))
         lines = table(shown, now, COLUMNS)
         top = text.paint(text.fit(headline(snapshot, now), columns - 1), color(snapshot.state()), self._use_color)
         body = [
@@ -140,7 +157,7 @@ class View:
             counts = sorted(Counter(row.state for row in snapshot.replicas).items())
             rest = f"and {hidden} more; total: " + ", ".join(f"{count} {state}" for state, count in counts)
             body.append(text.fit(rest, columns - 1))
-        return ["", top, *body]
+        return ["", top, *(text.fit(line, columns - 1) for line in summary), *body]
 
 
 def choose(snapshot: Snapshot, room: int) -> list[ReplicaRow]:

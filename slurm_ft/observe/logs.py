@@ -34,6 +34,10 @@ class LogTarget:
     rank: int | None = None
     attempt: int | None = None
 
+    @property
+    def is_one_rank(self) -> bool:
+        return self.rank is not None and self.replicas is not None and len(self.replicas) == 1
+
     @staticmethod
     def parse(text: str | None, attempt: int | None = None) -> LogTarget:
         """Parses `2`, `2/0`, `1,3-5` or `1-3/0`. Raises UsageError for anything else."""
@@ -60,10 +64,13 @@ class Log:
         return f"{self.replica}/{self.rank} | ".encode()
 
 
-def available(paths: RunPaths) -> list[Log]:
-    """Returns all rank logs of a run, sorted by replica, attempt and rank."""
+def available(paths: RunPaths, target: LogTarget | None = None) -> list[Log]:
+    """Returns the logs of all attempts, sorted by replica, attempt and rank. `target` limits the replicas and ranks."""
+    target = target or LogTarget()
+    replicas = ["*"] if target.replicas is None else target.replicas
+    patterns = (f"{replica}/attempt_*/{'*' if target.rank is None else target.rank}.log" for replica in replicas)
     logs = []
-    for path in (paths.root / "replicas").glob("*/attempt_*/*.log"):
+    for path in (path for pattern in patterns for path in (paths.root / "replicas").glob(pattern)):
         replica, attempt, rank = path.parent.parent.name, path.parent.name.removeprefix("attempt_"), path.stem
         if replica.isdigit() and attempt.isdigit() and rank.isdigit():
             logs.append(Log(int(replica), int(attempt), int(rank), path))
@@ -174,7 +181,8 @@ def show(logs: list[Log], out: BinaryIO, lines: int | None = None) -> None:
     out.flush()
 
 
-def _resolved(log: Log) -> Log:
+def resolved(log: Log) -> Log:
+    """Returns the log with the path that its name links to, if it is a link."""
     try:
         return replace(log, path=log.path.parent / log.path.readlink())
     except OSError:  # not a link
@@ -198,12 +206,12 @@ def follow(
     the start, since more logs may appear later, unless `labels` is False.
     """
     readers: dict[Path, LogReader] = {}
-    labeled = labels and (target.rank is None or target.replicas is None or len(target.replicas) != 1)
+    labeled = labels and not target.is_one_rank
     first = True
     while True:
         last = until()
         # A wrapper script's log is linked under another rank number once its launcher starts.
-        chosen = [_resolved(log) for log in choose(available(paths), target)]
+        chosen = [resolved(log) for log in choose(available(paths), target)]
         for log in chosen:
             if log.path not in readers:
                 readers[log.path] = LogReader(log, lines if first else None)

@@ -15,7 +15,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from slurm_ft.observe import liveness, report, results, text
+from slurm_ft.observe import liveness, report, results, text, training
 from slurm_ft.observe.incidents import FAILOVER_STAGES, OUTCOMES, STAGES, Incident
 from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.ledger import Ledger, read
@@ -145,21 +145,22 @@ def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[s
         data = replace(data, snapshot=with_newest(data.snapshot, paths))
     alive, snapshot = liveness.is_alive(paths, data.snapshot, now), data.snapshot
     job_state = "" if snapshot.started is not None else describe_job(paths, snapshot)
+    data = replace(data, training=training.summarize(ledger, snapshot, alive))
     axis = Axis(ledger.began or 0.0, max(snapshot.t or 0.0, ledger.began or 0.0))
     changes = participants(ledger)
     rows = bars(data, axis)
     failures = Counter(incident.replica for incident in data.incidents)
+    answers = [health(data, alive, now, job_state)]
+    if data.training.has_failed:
+        answers += [last_failure(data, alive), failure_cost(data)]
     return {
         "report": data,
         "snapshot": snapshot,
         "state": snapshot.state(alive),
         "about": _subtitle(snapshot, now, alive),
         "results": results.lines(data.checkpoints),
-        "answers": [
-            health(data, alive, now, job_state),
-            last_failure(data, alive),
-            failure_cost(data),
-        ],
+        "training": training.lines(data.training),
+        "answers": answers,
         "axis": axis,
         "participants": participants_chart(changes, axis, max([1, *(session.replicas for session in ledger.sessions)]))
         if changes
@@ -187,7 +188,6 @@ def _subtitle(snapshot: Snapshot, now: float, alive: bool | None) -> str:
         parts.append(f"{text.plural(len(snapshot.replicas), 'replica')} on {text.plural(hosts, 'node')}")
     if snapshot.started is not None:
         parts += [f"started {utc_time(snapshot.started)}", f"elapsed {span(snapshot.elapsed(now, alive) or 0.0)}"]
-    parts.append("" if snapshot.step is None else f"training step {snapshot.step}")
     return " · ".join(filter(None, parts))
 
 
@@ -203,7 +203,7 @@ def _legend(incidents: Iterable[Incident]) -> list[tuple[int, str]]:
 def _shares(data: Report) -> list[tuple[str, float, str, str]]:
     """Returns (name, percent, duration, description) for each goodput category."""
     goodput = data.goodput
-    if goodput.percent is None:
+    if goodput.percent is None or not data.was_interrupted:
         return []
     parts = ((name, getattr(goodput, name)) for name in report.SHARES)
     return [(name, 100 * value / goodput.possible, span(value), PARTS[name]) for name, value in parts]

@@ -1,4 +1,4 @@
-"""The three cards at the top of the report page: health, last failure and cost of failures."""
+"""The cards at the top of the report page: health and, after a failure, the last one and the cost of all."""
 
 from __future__ import annotations
 
@@ -75,7 +75,9 @@ def last_failure(data: Report, alive: bool | None) -> Answer:
             question, "The run's controller", "it was killed or lost its node, and no other node took over", "bad"
         )
     if not data.incidents:
-        return Answer(question, "Nothing", "no replica has failed" if data.snapshot.replicas else "", "")
+        return Answer(
+            question, "An earlier job", "it ended without saving its last updates, or without a record of its end"
+        )
     last = max(data.incidents, key=lambda incident: incident.failed)
     prefix = "" if last.replica < 0 else f"Replica {last.replica}: "
     where = f"on {last.host}, " if last.host and last.host not in last.what else ""
@@ -96,9 +98,6 @@ def failure_cost(data: Report) -> Answer:
     question, goodput = "What did failures cost?", data.goodput
     if goodput.percent is None:
         return Answer(question, "Not known yet", "training has not started")
-    per_replica = goodput.possible / max(1, len(data.snapshot.replicas))
-    if data.snapshot.ended is None and not data.incidents and per_replica < WARMUP_SECONDS:
-        return Answer(question, "Not known yet", "training has just started")
     lost = {name: getattr(goodput, name) for name in report.SHARES if name != "useful"}
     cost, total, largest = 100 - goodput.percent, sum(lost.values()), max(lost, key=lost.__getitem__)
     headline = f"{cost:.1f} % of the training time" if cost >= 0.05 else "Almost nothing"
@@ -110,8 +109,6 @@ def failure_cost(data: Report) -> Answer:
     return Answer(question, headline, detail)
 
 
-WARMUP_SECONDS = 60.0
-"""In the first seconds of training, differences in startup time dominate goodput."""
 PARTS = {
     "useful": "training steps that were kept",
     "waiting": "healthy replicas that waited",

@@ -16,7 +16,7 @@ from slurm_ft.core.events import Event
 from slurm_ft.core.progress import CommittedSteps
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Failure, NonFinite, State
-from slurm_ft.observe import jit, ledger, moves, results, runs, text, transfers
+from slurm_ft.observe import jit, ledger, moves, results, runs, text, training, transfers
 from slurm_ft.observe.advice import advise
 from slurm_ft.observe.explain import failure_json, failure_lines, unhealthy_node_lines
 from slurm_ft.observe.goodput import Goodput, measure
@@ -25,6 +25,7 @@ from slurm_ft.observe.ledger import Ledger, SessionLedger
 from slurm_ft.observe.skipped import Skipped, count_skipped
 from slurm_ft.observe.status import RIGHT, Snapshot, from_ledger, headline, note_lines, row_json, values
 from slurm_ft.observe.text import exit_meaning
+from slurm_ft.observe.training import Training
 from slurm_ft.observe.transfers import Transfer
 from slurm_ft.paths import RunPaths
 
@@ -75,6 +76,7 @@ class Report:
         skipped: The batches that failures kept from being trained, or None without torchft.
         jit_checkpoints: The `jit_ended` event of each just-in-time checkpoint.
         moves: The `move_ended` event of each completed move to a spare node. Planned moves are not incidents.
+        training: The step, the remaining time, the loss and the lost updates.
     """
 
     snapshot: Snapshot
@@ -97,6 +99,12 @@ class Report:
     skipped: Skipped | None = None
     jit_checkpoints: tuple[Event, ...] = ()
     moves: tuple[Event, ...] = ()
+    training: Training = field(default_factory=Training)
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether a failure, a move or a new job has interrupted the training. Only then is goodput worth showing."""
+        return self.training.has_failed or bool(self.moves) or self.sessions > 1
 
     @property
     def unhealthy(self) -> Mapping[str, str]:
@@ -150,6 +158,7 @@ def compute(ledger: Ledger, policy: Policy | None = None) -> Report:
             (session.job_id, tuple(session.resume_notes)) for session in ledger.sessions if session.resume_notes
         ),
         moves=tuple(ledger.moves),
+        training=training.summarize(ledger, snapshot),
         transfers=tuple(ledger.transfers.all),
         jit_checkpoints=tuple(ledger.jit.all),
         slow_before=tuple(host.description for host in ledger.state.slow.values() if host.until is not None),
@@ -183,7 +192,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     """Formats the report as text. See `Snapshot.state` for `alive`."""
     snapshot = report.snapshot
     now = snapshot.t or 0.0
-    output = [headline(snapshot, now, alive)]
+    output = [headline(snapshot, now, alive), *training.lines(_training(report, alive))]
     if snapshot.ended is not None:
         why = f": {report.end_reason}" if report.end_reason else ""
         output.append(text.clean(f"exit code {snapshot.ended}, {exit_meaning(snapshot.ended)}{why}"))
@@ -202,7 +211,7 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     output += moves.lines(report.moves)
     output += transfers.lines(report.transfers)
     output += jit.lines(report.jit_checkpoints)
-    output += [_goodput_line(report), *_time_lines(report.goodput, report.sessions)]
+    output += filter(None, [_goodput_line(report), *_time_lines(report)])
     if report.skipped and report.skipped.total:
         output.append(report.skipped.describe())
     for replica, failure in report.failures:
@@ -216,6 +225,10 @@ def lines(report: Report, alive: bool | None = None) -> list[str]:
     if report.advice:
         output += ["", *(f"advice: {text.clean(message)}" for message in report.advice)]
     return output
+
+
+def _training(report: Report, alive: bool | None) -> Training:
+    return training.of_dead_run(report.training) if report.snapshot.state(alive) == "DEAD" else report.training
 
 
 def incident_lines(incident: Incident, survivors: bool) -> list[str]:
@@ -243,7 +256,9 @@ def incident_lines(incident: Incident, survivors: bool) -> list[str]:
 
 def _goodput_line(report: Report) -> str:
     percent = report.goodput.percent
-    parts = ["goodput: not measured" if percent is None else f"goodput: {percent:.1f} %"]
+    parts = []
+    if report.was_interrupted:
+        parts.append("goodput: not measured" if percent is None else f"goodput: {percent:.1f} %")
     if report.tokens:
         parts.append(f"tokens {report.tokens}")
     if report.steps is not None:
@@ -252,7 +267,8 @@ def _goodput_line(report: Report) -> str:
     return "   ".join(parts)
 
 
-def _time_lines(goodput: Goodput, sessions: int) -> list[str]:
+def _time_lines(report: Report) -> list[str]:
+    goodput = report.goodput
     if goodput.percent is None:
         return []
     shares = ((getattr(goodput, name), name) for name in SHARES)
@@ -262,9 +278,9 @@ def _time_lines(goodput: Goodput, sessions: int) -> list[str]:
         for name, seconds in (("startup", goodput.startup), ("shutdown", goodput.shutdown))
         if seconds is not None
     ]
-    if sessions > 1:
-        overheads.append(f"sessions {sessions}")
-    return [f"replica-seconds: {spent}", "  ".join(overheads)]
+    if report.sessions > 1:
+        overheads.append(f"sessions {report.sessions}")
+    return [f"replica-seconds: {spent}" if report.was_interrupted else "", "  ".join(overheads)]
 
 
 def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
@@ -287,6 +303,7 @@ def to_json(report: Report, alive: bool | None = None) -> dict[str, Any]:
             "final_model": report.final_model,
             "checkpoints": results.to_json(report.checkpoints),
         },
+        "training": training.to_json(_training(report, alive)),
         "replicas": [
             {name: row[name] for name in REPLICA_KEYS}
             | {"first_failure": failure_json(dict(report.failures).get(row["replica"]))}

@@ -21,7 +21,7 @@ from textual.screen import Screen
 from textual.widgets import DataTable, Footer, Log, Static
 
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.observe import logs, status, text
+from slurm_ft.observe import logs, status, text, training
 from slurm_ft.observe.incidents import OUTCOMES, Incident
 from slurm_ft.observe.stacks import NO_STACKS, newest_stacks
 from slurm_ft.observe.top_data import MAX_HISTORY, View, Watch
@@ -65,10 +65,9 @@ def count(value: float) -> str:
 
 
 def stats_line(view: View) -> str:
-    """Returns the line with goodput, training step, throughput and remaining time. Unknown values are omitted."""
-    snapshot, speed = view.snapshot, view.steps_per_second
+    """Returns the line with goodput, throughput and the job's remaining time. Unknown values are omitted."""
+    speed = view.steps_per_second
     parts = [] if view.goodput is None else [f"goodput {view.goodput:.1f} %"]
-    parts += [] if snapshot.step is None else [f"training step {snapshot.step}"]
     if speed:
         parts.append(f"{speed:.1f} steps/s" if speed >= 1 else f"{1 / speed:.1f} s/step")
     parts += [f"{count(view.tokens_per_second)} tokens/s"] if view.tokens_per_second else []
@@ -210,6 +209,7 @@ class Top(App[None]):
 
     def compose(self) -> ComposeResult:
         yield Static("reading the run", id="headline", classes="title", markup=False)
+        yield Static(id="training", markup=False)
         yield Static(id="figures", markup=False)
         yield Static(id="loss", markup=False)
         yield Replicas(cursor_type="row")
@@ -247,6 +247,7 @@ class Top(App[None]):
         top.highlight_words([state], COLORS[status.color(state)])
         lines = {
             "headline": top,
+            "training": Text("\n".join(text.fit(line, cells) for line in training.lines(view.training))),
             "figures": Text(text.fit(stats_line(view), cells)),
             "loss": Text(loss_line(view, cells)),
             "incidents": Text("\n".join(text.fit(line, cells) for line in footer_lines(view)), no_wrap=True),

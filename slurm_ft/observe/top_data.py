@@ -7,20 +7,21 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 
 from slurm_ft import event_log
-from slurm_ft.core.commits import from_record
-from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
+from slurm_ft.core.events import Event
 from slurm_ft.errors import RunFolderError
 from slurm_ft.files import read_json
-from slurm_ft.observe import explain, ledger, liveness, runs, status
+from slurm_ft.observe import explain, ledger, liveness, policy, runs, status, training
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.jobs import describe_job, job_of
+from slurm_ft.observe.pace import samples
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.observe.step_creation import with_srun_reasons
+from slurm_ft.observe.training import Training
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient, cluster_of
 
@@ -48,7 +49,7 @@ class Trend:
 
     def take(self, events: Iterable[Event]) -> None:
         for event in events:
-            for replicas, t, step, loss, tokens in _samples(event):
+            for replicas, t, step, loss, tokens in samples(event):
                 self.add(t, step, loss, dict.fromkeys(replicas, tokens))
 
     def add(self, t: float, step: int | None, loss: float | None, tokens: Mapping[int, int | None]) -> None:
@@ -67,19 +68,6 @@ class Trend:
         for series in (self.steps, self.tokens, self._losses):
             if len(series) > MAX_HISTORY:
                 del series[next(iter(series))]
-
-
-def _samples(event: Event) -> Iterator[tuple[tuple[int, ...], float, int | None, float | None, int | None]]:
-    """Yields (replicas, time, training step, loss, tokens) for each progress sample in an event."""
-    data = event.data
-    if event.kind is Kind.COMMITS:
-        for replicas, commits in from_record(event):
-            first, last = commits.train or (None, None)
-            yield replicas, commits.began, first, None, None
-            yield replicas, commits.ended, last, commits.loss, commits.tokens
-    elif event.kind in (Kind.COMMIT, Kind.PROGRESS) and event.replica is not None:
-        step = get_int(data, "train_step" if event.kind is Kind.COMMIT else "step")
-        yield (event.replica,), occurred_at(event), step, get_number(data, "loss"), get_int(data, "tokens")
 
 
 def rate(points: Mapping[int, float]) -> float | None:
@@ -103,6 +91,7 @@ class View:
     losses: tuple[tuple[int, float], ...] = ()
     incidents: tuple[Incident, ...] = ()
     notes: tuple[str, ...] = ()
+    training: Training = field(default_factory=Training)
 
 
 class Watch:
@@ -124,12 +113,14 @@ class Watch:
             alive = liveness.is_alive(self.paths, snapshot, now)
             self._query_slurm(snapshot, now)
             stale = liveness.stale_warning(self.paths, snapshot, now, alive)
+            summary = training.summarize(self._ledger, snapshot, alive)
             return View(
                 now=now,
                 snapshot=snapshot,
                 alive=alive,
                 time_left=self._ends - now if snapshot.ended is None and self._ends < math.inf else None,
-                goodput=measure(self._ledger).percent,
+                training=summary,
+                goodput=measure(self._ledger).percent if summary.has_failed else None,
                 steps_per_second=rate(self._trend.steps),
                 tokens_per_second=rate(self._trend.tokens),
                 losses=self._trend.losses,
@@ -178,4 +169,5 @@ class Watch:
             alive = liveness.is_alive(self.paths, snapshot, now)
             selected = status.select(snapshot, str(replica))
             explained = explain.explain(selected, self._ledger, now, self._policy, alive)
-            return explain.lines(explained, selected, self._policy, alive)
+            used = policy.features_of_run(self.paths, self._ledger)
+            return [*explain.lines(explained, selected, alive), "", *policy.lines(self._policy, self._ledger, used)]

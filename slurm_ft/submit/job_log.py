@@ -1,7 +1,7 @@
-"""Streams a run's events into the Slurm job log, where users follow them with `tail -f`.
+"""Streams a run's events and its first rank's output into the Slurm job log, where users follow them with `tail -f`.
 
-Background threads read the events from the run folder. If the log or the run folder is unavailable, lines are lost but
-the run never blocks.
+Background threads read both from the run folder. If the log or the run folder is unavailable, lines are lost but the
+run never blocks. The head records what it has copied, so that the next head continues from there after a failover.
 """
 
 from __future__ import annotations
@@ -9,74 +9,231 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import secrets
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from typing import BinaryIO, Literal, cast
+from dataclasses import asdict, dataclass, replace
+from typing import Any, BinaryIO, Literal, cast
 
+from slurm_ft.core.state import State
+from slurm_ft.errors import RunFolderError
 from slurm_ft.event_log import SNAPSHOT_INTERVAL, log_size
-from slurm_ft.observe import live, logs
+from slurm_ft.files import read_json, write_atomic, write_json
+from slurm_ft.observe import live, status
 from slurm_ft.observe.ledger import ledger_of
+from slurm_ft.observe.logs import LogTarget
+from slurm_ft.observe.rank_output import Position, RankOutput, end_of_output
 from slurm_ft.paths import RunPaths
 
 POLL_INTERVAL = 1.0
 FLUSH_TIMEOUT = 5.0
-Output = Literal["", "plain", "labeled"]
+Output = Literal["", "plain", "labeled", "none"]
+"""Whose output goes to stdout: the first rank's (""), or that of all ranks of a replica as under srun, or nobody's."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """What the job log shows, and the files behind the first head's streams ("" for a pipe or a terminal).
+
+    Attributes:
+        ranks: The selector of the ranks whose output is copied, or "".
+        may_switch: Whether another replica takes the place of the selected one when that is out of the run.
+    """
+
+    ranks: str
+    may_switch: bool
+    labels: bool
+    verbose: bool
+    output_file: str
+    events_file: str
 
 
 @contextlib.contextmanager
 def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False, output: Output = "") -> Iterator[None]:
-    """Writes the run's new events, and the output of `rank`, to stderr while the context is active.
+    """Writes the run's new events to stderr, and the ranks' new output to stdout, while the context is active.
 
-    `rank` is a selector as in `slurm-ft logs`; an invalid one raises UsageError. Another thread periodically refreshes
-    the event log's cached summary, which keeps `slurm-ft status` fast.
-
-    With `output`, the ranks' output goes to stdout as under srun, by default that of all ranks of replica 0.
+    `rank` selects other ranks, as in `slurm-ft logs`; an invalid selector raises UsageError. Unless the command has a
+    launcher, their output goes to stderr.
     """
-    # Use a separate descriptor, so that a thread stuck in a write does not hold the lock of sys.stderr.
-    raw = io.FileIO(os.dup(sys.stderr.fileno()), "w")
-    out = io.TextIOWrapper(cast(BinaryIO, raw), errors="replace", write_through=True)
-    stopped = threading.Event()
-    initial_offset = [log_size(paths.events)]
-
-    def pause(seconds: float) -> None:
-        stopped.wait(max(seconds, POLL_INTERVAL))
-
-    def follow_events() -> None:
-        since = initial_offset.pop() if initial_offset else log_size(paths.events)
-        live.follow(paths, out, False, stopped.is_set, wait=pause, since=since, verbose=verbose)
-
-    workers = [follow_events]
-    if rank or output:
-        target, labels = logs.LogTarget.parse(rank or "0"), output != "plain"
-        sink = cast(BinaryIO, io.FileIO(sys.stdout.fileno(), "w", closefd=False) if output else raw)
-        workers.append(lambda: logs.follow(paths, target, sink, stopped.is_set, lines=0, wait=pause, labels=labels))
-
-    def refresh_cache() -> None:
-        while not stopped.wait(SNAPSHOT_INTERVAL):
-            ledger_of(paths)
-
-    workers.append(refresh_cache)
-    threads = [
-        threading.Thread(target=_retry_on_io_error, args=(worker, stopped), name="job log", daemon=True)
-        for worker in workers
-    ]
-    for thread in threads:
-        thread.start()
-    try:
+    has_launcher = output in ("plain", "labeled")
+    default = "0" if has_launcher else "" if output == "none" else "0/0"
+    events = sys.stderr.fileno()
+    ranks = events if rank and not has_launcher else sys.stdout.fileno()
+    settings = Settings(rank or default, not rank, output != "plain", verbose, _file_of(ranks), _file_of(events))
+    position = end_of_output(paths, LogTarget.parse(settings.ranks)) if settings.ranks else Position()
+    # Use separate descriptors, so that a thread stuck in a write does not hold the lock of sys.stderr.
+    with _JobLog(paths, settings, position, os.dup(ranks), os.dup(events), is_failover=False).streaming():
         yield
-    finally:
-        stopped.set()
+
+
+@contextlib.contextmanager
+def continue_job_log(paths: RunPaths) -> Iterator[None]:
+    """Appends to the job log from where the previous head stopped. Does nothing if this node cannot open the log."""
+    job_log = None
+    with contextlib.suppress(OSError, RunFolderError, KeyError, TypeError):
+        job_log = _take_over(paths)
+    with job_log.streaming() if job_log else contextlib.nullcontext():
+        yield
+
+
+def _take_over(paths: RunPaths) -> _JobLog | None:
+    record = read_json(paths.job_log)
+    if record["session"] != _session_id(paths):
+        return None
+    settings = Settings(**record["settings"])
+    position = Position(**record["position"])
+    with contextlib.ExitStack() as files:
+        descriptors = []
+        for file in (settings.output_file, settings.events_file):
+            descriptors.append(os.open(file, os.O_WRONLY | os.O_APPEND))
+            files.callback(os.close, descriptors[-1])
+        write_atomic(paths.job_log_writer, secrets.token_hex(8))
+        files.pop_all()
+    return _JobLog(paths, settings, position, descriptors[0], descriptors[1], is_failover=True)
+
+
+class _JobLog:
+    """One head's writing of the job log. It owns the two descriptors."""
+
+    def __init__(
+        self, paths: RunPaths, settings: Settings, position: Position, output: int, events: int, is_failover: bool
+    ) -> None:
+        self._paths = paths
+        self._is_failover = is_failover
+        self._output = io.FileIO(output, "w")
+        self._events = io.TextIOWrapper(cast(BinaryIO, io.FileIO(events, "w")), errors="replace", write_through=True)
+        self._stopped = threading.Event()
+        self._events_offset: int | None = log_size(paths.events)
+        self._writer = _read_writer(paths)
+        self._earlier_session = None if is_failover else _session_id(paths)
+        self._session = ""
+        self._recorded: dict[str, Any] = {}
+        self._select(settings, position)
+
+    def _select(self, settings: Settings, position: Position) -> None:
+        self._settings = settings
+        self._ranks = RankOutput(self._paths, LogTarget.parse(settings.ranks or None), position, settings.labels)
+
+    @contextlib.contextmanager
+    def streaming(self) -> Iterator[None]:
+        workers = [self._copy_events, self._refresh_cache, *([self._copy_output] if self._settings.ranks else [])]
+        threads = [threading.Thread(target=self._retry, args=(work,), name="job log", daemon=True) for work in workers]
         for thread in threads:
-            thread.join(FLUSH_TIMEOUT)
-        if not any(thread.is_alive() for thread in threads):
-            out.close()
+            thread.start()
+        try:
+            yield
+        finally:
+            self._stopped.set()
+            for thread in threads:
+                thread.join(FLUSH_TIMEOUT)
+            if not any(thread.is_alive() for thread in threads):
+                self._events.close()
+                self._output.close()
 
+    def _retry(self, work: Callable[[], None]) -> None:
+        while True:
+            with contextlib.suppress(OSError):
+                work()
+                return
+            if self._stopped.wait(POLL_INTERVAL):
+                return
 
-def _retry_on_io_error(work: Callable[[], None], stopped: threading.Event) -> None:
-    while True:
+    def _pause(self, seconds: float = 0.0) -> None:
+        """Waits for the next poll. Ends the calling thread if a later head writes the log: this one was only paused."""
+        self._stopped.wait(max(seconds, POLL_INTERVAL))
+        if _read_writer(self._paths) not in (self._writer, None):
+            raise SystemExit
+
+    def _copy_events(self) -> None:
+        since = log_size(self._paths.events) if self._events_offset is None else self._events_offset
+        self._events_offset = None  # a retry must not repeat lines
+        live.follow(
+            self._paths,
+            self._events,
+            False,
+            self._stopped.is_set,
+            wait=self._pause,
+            since=since,
+            verbose=self._settings.verbose,
+            mid_job=self._is_failover,
+        )
+
+    def _copy_output(self) -> None:
+        while True:
+            last = self._stopped.is_set()
+            is_quiet = True
+            for line in self._ranks.poll(last):
+                self._write(line)
+                is_quiet = False
+            if self._has_own_session():
+                self._record()
+                if is_quiet and self._settings.may_switch:
+                    self._switch_if_replica_is_out()
+            if last:
+                return
+            self._pause()
+
+    def _write(self, line: bytes) -> None:
         with contextlib.suppress(OSError):
-            work()
+            while line:
+                line = line[os.write(self._output.fileno(), line) :]
+
+    def _has_own_session(self) -> bool:
+        """Returns False until this head has the lease. Until then the run folder may belong to another job."""
+        if not self._session and (session := _session_id(self._paths)) != self._earlier_session:
+            self._session = session
+        return bool(self._session)
+
+    def _record(self) -> None:
+        if not (self._settings.output_file and self._settings.events_file):
             return
-        if stopped.wait(POLL_INTERVAL):
+        record = {
+            "session": self._session,
+            "settings": asdict(self._settings),
+            "position": asdict(self._ranks.position),
+        }
+        if record != self._recorded:
+            write_json(self._paths.job_log, record, indent=None)
+            self._recorded = record
+
+    def _switch_if_replica_is_out(self) -> None:
+        """Continues with a training replica's output if the selected one has been given up or has no node."""
+        try:
+            state = read_json(self._paths.state)
+        except RunFolderError:
             return
+        rows = status.from_state(state).replicas if state.get("session") == self._session else ()
+        replica, slash, rank = self._settings.ranks.partition("/")
+        is_out = any(row.id == int(replica) and row.state in (State.FAILED, State.PARKED) for row in rows)
+        successor = next((row.id for row in rows if row.state in (State.TRAINING, State.RUNNING)), None)
+        if is_out and successor is not None:
+            ranks = f"{successor}{slash}{rank}"
+            self._select(replace(self._settings, ranks=ranks), end_of_output(self._paths, LogTarget.parse(ranks)))
+            self._write(f"slurm-ft: replica {replica} is down; the output of replica {successor} follows\n".encode())
+
+    def _refresh_cache(self) -> None:
+        """Keeps the event log's cached summary up to date, which keeps `slurm-ft status` fast."""
+        while not self._stopped.wait(SNAPSHOT_INTERVAL):
+            ledger_of(self._paths)
+
+
+def _file_of(descriptor: int) -> str:
+    """Returns the path of the regular file behind a descriptor, or ""."""
+    path = os.path.realpath(f"/proc/self/fd/{descriptor}")
+    return path if os.path.isfile(path) else ""
+
+
+def _session_id(paths: RunPaths) -> str:
+    try:
+        return str(read_json(paths.session).get("id", ""))
+    except RunFolderError:
+        return ""
+
+
+def _read_writer(paths: RunPaths) -> str | None:
+    """Returns the token of the last head that has taken the job log over, or None."""
+    try:
+        return paths.job_log_writer.read_text()
+    except OSError:
+        return None

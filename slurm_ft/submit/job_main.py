@@ -30,7 +30,7 @@ class SuperviseRun:
         spec: The RunSpec as JSON.
         run_dir: The run folder. `%j` stands for the job ID.
         signal: The user's own sbatch --signal value, or ''.
-        tail: The rank whose output is copied to the job log, or ''.
+        tail: The rank whose output is copied to the job log, or '' for the first.
         verbose: Whether the job log shows all events.
     """
 

@@ -56,7 +56,7 @@ def main() -> None:
                 (paths.secret / name).symlink_to(Path(KEYS_DIR, name))  # keeps the keys off the shared volume
         node = os.environ.get(NODE_NAME, "head")
         location = HeadLocation(run, tuple(hosts(spec.hosts)), node, os.environ[env.ADDRESS])
-        with stream_to_job_log(paths, tail, verbose):
+        with stream_to_job_log(paths, tail, verbose, output="none"):
             if failover:
                 code = _take_over(paths, location, spec, int(failover[0]))
             else:

@@ -27,6 +27,7 @@ from slurm_ft.processes import open_log
 from slurm_ft.slurm.client import SlurmClient, Unreachable
 from slurm_ft.stdio import ignore_stdio_errors
 from slurm_ft.storage import retry
+from slurm_ft.submit.job_log import continue_job_log
 from slurm_ft.submit.time_limit import seconds_until_warning, warning_seconds
 
 BATCH_EXIT_GRACE = 4.0
@@ -70,7 +71,8 @@ def take_over(paths: RunPaths, epoch: int, host: str, address: str) -> int:
     placement = HeadLocation(session.job_id, session.hosts, host, address)
     try:
         warn_in = partial(seconds_until_warning, session.allocation.slurm_id, warning_seconds(spec.policy))
-        code = run_head(paths, spec, placement, lease, warn_in if on_slurm else lambda: None)
+        with continue_job_log(paths):
+            code = run_head(paths, spec, placement, lease, warn_in if on_slurm else lambda: None)
     except Deposed:
         return 0
     release_run(paths, spec, lease, code)

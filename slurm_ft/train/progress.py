@@ -25,6 +25,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from slurm_ft.truncation import fit_json
+
 STACKS_SIGNAL = signal.SIGRTMIN + 5
 """Makes a rank write the stacks of all its threads to its log. Programs use SIGUSR1 and SIGUSR2 themselves."""
 PACKET_BYTES = 60_000
@@ -56,12 +58,13 @@ class Channel:
             self.send("hello", rank=int(os.environ.get("RANK", "0")), pid=os.getpid())
 
     def send(self, kind: str, **fields: Any) -> None:
-        """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`."""
+        """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`. Truncates text that does not fit."""
         if self._socket is None:
             return
-        packet = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()
+        encoded = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()
+        packet = fit_json(encoded, PACKET_BYTES)
         with self._lock:
-            if self._socket is None or len(packet) > PACKET_BYTES:  # the agent could not parse a truncated packet
+            if self._socket is None or packet is None:
                 return
             self._queue.append(packet)
             self._send_queued()
@@ -138,7 +141,12 @@ os.register_at_fork(after_in_child=_forget_after_fork)
 
 
 def report(
-    step: int | None = None, loss: float | None = None, tokens: int | None = None, phase: str | None = None
+    step: int | None = None,
+    loss: float | None = None,
+    tokens: int | None = None,
+    phase: str | None = None,
+    *,
+    total_steps: int | None = None,
 ) -> None:
     """Reports training progress to slurm-ft.
 
@@ -150,13 +158,14 @@ def report(
         loss: The loss of that step.
         tokens: The number of tokens that this replica has trained on so far.
         phase: What the rank is doing; see `report_phase`.
+        total_steps: The step at which the training ends. With it, the views show the remaining time.
     """
     agent = channel()
     if agent is not None:
         for name, value in (("step", step), ("loss", loss)):
             if value is not None:
                 latest[name] = value if isinstance(value, (int, float)) else _to_scalar(value)
-        agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase)
+        agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase, total_steps=total_steps)
         if at_step is not None and step is not None:
             at_step(step)
 

@@ -448,7 +448,8 @@ class Trainer(upstream.Trainer):  # type: ignore[misc]
     def train_step(self, data_iterator: Any) -> None:
         """Runs and reports one training step, including its sync step if one is due."""
         self._last_loss = None
-        report(self.step)  # attributes the next commit to this training step
+        # Attributes the next commit to this training step.
+        report(self.step, total_steps=self.config.training.steps)
         self._early, began = None, time.monotonic()
         self._run_step(data_iterator)
         self._sync_if_last()

@@ -14,7 +14,7 @@ from slurm_ft.core.spec import Lighthouse, Policy
 from slurm_ft.train import survivors
 
 IN_A_JOB = Policy()
-NAMES = ["heartbeat", "join", "connect", "process group", "vote", "hang", "quorum", "step"]
+NAMES = ["heartbeat", "join", "connect", "collective", "manager", "hang", "quorum", "orphan"]
 
 
 def test_the_default_policy_is_in_order() -> None:
@@ -40,7 +40,7 @@ def test_disabling_hang_detection_keeps_the_other_timeouts() -> None:
 
 WRONG = {
     # A vote that times out before the process group kills healthy ranks.
-    "process group": ({"process_group": 150, "timeout": 90}, "process group (the process group's timeout) is 150 s"),
+    "process group": ({"process_group": 150, "timeout": 90}, "collective (the process group's timeout) is 150 s"),
     # All are too long, so hang detection fires before torchft can recover.
     "manager": (
         {"timeout": 2400, "quorum_timeout": 4800, "connect_timeout": 1500},

@@ -65,7 +65,7 @@ def test_ended_run_has_reasons_but_no_next_action() -> None:
 def test_first_failure_has_its_log_and_traceback() -> None:
     ledger = Ledger(failed_run())
     snapshot = from_ledger(ledger, T0 + 20)
-    lines = explain.lines(explain.explain(snapshot, ledger, T0 + 20, Policy()), snapshot, Policy())
+    lines = explain.lines(explain.explain(snapshot, ledger, T0 + 20, Policy()), snapshot)
     assert "first failure of replica 1: rank 0 ended with exit code 1 on node2, attempt 1" in lines
     assert "  log: replicas/1/attempt_1/0.log" in lines
     assert [line[2:] for line in lines if line.startswith("  ") and line[2:] in TRACEBACK][-1] == "ValueError: no"
@@ -96,10 +96,10 @@ def test_dead_run_has_no_next_action() -> None:
     snapshot = from_ledger(ledger, T0 + 20)
     result = explain.explain(snapshot, ledger, T0 + 20, Policy(), alive=False)
     assert [item.next for item in result] == ["", "", ""]
-    assert "the run is dead" in explain.lines(result, snapshot, Policy(), alive=False)[0]
+    assert "the run is dead" in explain.lines(result, snapshot, alive=False)[0]
 
 
 def test_pending_run_shows_its_slurm_state() -> None:
     ledger = Ledger()
-    lines = explain.lines([], from_ledger(ledger, T0), Policy(), None, "its job 12: waiting for nodes (Priority)")
+    lines = explain.lines([], from_ledger(ledger, T0), None, "its job 12: waiting for nodes (Priority)")
     assert lines[0] == "the run has not started yet: its job 12: waiting for nodes (Priority)"

@@ -1,0 +1,150 @@
+"""Counts the updates that restarts have undone: the step reached before each, less the step that it resumed from.
+
+Both steps must have been observed. If one was not, the count is only a lower bound.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from slurm_ft.core.commits import Commits, from_event, from_record
+from slurm_ft.core.events import Event, Kind, get_int
+
+
+class LostUpdates(NamedTuple):
+    """A number of lost updates. Unless it is `exact`, more may have been lost."""
+
+    at_least: int = 0
+    exact: bool = True
+
+    def describe(self) -> str:
+        if self.exact:
+            return f"updates lost: {self.at_least}"
+        return f"updates lost: at least {self.at_least}" if self.at_least else "updates lost: unknown"
+
+
+@dataclass
+class _Attempt:
+    """The training steps of one attempt of a program without torchft."""
+
+    number: int | None
+    resumed: int | None = None
+    """The step that it has reported to have restored."""
+    first: int | None = None
+    last: int | None = None
+    stride: int | None = None
+    """The steps between its last two reports."""
+    trained: bool = False
+    exited: bool = False
+    """A rank's exit was reported, and with it the last step. A lost node takes its last reports with it."""
+    saved_at_end: bool = False
+
+    def lost_after(self, before: _Attempt) -> LostUpdates:
+        """Returns the updates of `before` that this attempt does not start with."""
+        if self.resumed is None and self.first is None:
+            return LostUpdates(exact=False)
+        reached = before.resumed if before.last is None else before.last
+        if reached is None:
+            return LostUpdates(exact=before.exited and not before.trained)
+        reports_every_step = before.stride == 1
+        knows_end = before.saved_at_end or (before.exited and (reports_every_step or not before.trained))
+        if self.resumed is not None:
+            return LostUpdates(max(0, reached - self.resumed), knows_end)
+        assert self.first is not None
+        return LostUpdates(max(0, reached - self.first + 1), knows_end and reports_every_step)
+
+
+class LostUpdateCounter:
+    """Observes all of a run's events, before commits are merged."""
+
+    def __init__(self) -> None:
+        self._settled = LostUpdates()
+        self._current: dict[int, _Attempt] = {}
+        self._previous: dict[int, _Attempt] = {}
+        self._newest_commit: Commits | None = None
+        self._commit_before_start: dict[tuple[int, int | None], Commits] = {}  # by replica and attempt
+        self._rolled_back = 0
+
+    @property
+    def total(self) -> LostUpdates:
+        if self._newest_commit is not None:  # with torchft, all replicas share the committed updates
+            return LostUpdates(self._rolled_back)
+        latest = (self._current[replica].lost_after(before) for replica, before in self._previous.items())
+        return _sum(self._settled, *latest)
+
+    def observe(self, event: Event) -> None:
+        if event.kind is Kind.COMMITS:
+            for _, commits in from_record(event):
+                self._advance(commits)
+        elif event.replica is None:
+            return
+        elif event.kind is Kind.RANKS_STARTED:
+            self._start(event.replica, get_int(event.data, "attempt"))
+        elif event.kind is Kind.COMMIT:
+            self._commit(event.replica, event)
+        elif attempt := self._current.get(event.replica):
+            if event.data.get("attempt", attempt.number) == attempt.number:
+                _update(attempt, event)
+
+    def _start(self, replica: int, number: int | None) -> None:
+        if replica in self._current and (number or 0) <= (self._current[replica].number or 0):
+            return  # a follower may see events again that its initial count includes
+        if self._newest_commit is not None:
+            self._commit_before_start[replica, number] = self._newest_commit
+        ended = self._current.get(replica)
+        self._current[replica] = _Attempt(number)
+        if ended is None:
+            return
+        if before := self._previous.get(replica):
+            if not ended.trained and ended.resumed is None:
+                return  # it has changed nothing, so the new attempt is compared with the one before
+            self._settled = _sum(self._settled, ended.lost_after(before))
+        self._previous[replica] = ended
+
+    def _commit(self, replica: int, event: Event) -> None:
+        """An attempt's first commit shows a rollback if its sync step was committed before the attempt started."""
+        commit = from_event(event)
+        if not commit.committed:
+            return
+        before = self._commit_before_start.pop((replica, get_int(event.data, "attempt")), None)
+        if before is not None and commit.first <= before.last:
+            if before.train and commit.train:
+                resumed = commit.train[0] - max(1, commit.lost)  # `lost` is the training steps that a vote covers
+                self._rolled_back += max(0, before.train[1] - resumed)
+            else:
+                self._rolled_back += before.last - commit.first + 1
+            self._commit_before_start.clear()  # the other replicas repeat the same steps
+            self._newest_commit = commit
+        self._advance(commit)
+
+    def _advance(self, commits: Commits) -> None:
+        if commits.committed and (self._newest_commit is None or commits.last > self._newest_commit.last):
+            self._newest_commit = commits
+
+
+def _update(attempt: _Attempt, event: Event) -> None:
+    data = event.data
+    match event.kind:
+        case Kind.PHASE if data.get("source"):
+            attempt.resumed = get_int(data, "source_step")
+        case Kind.PROGRESSED:
+            attempt.trained = True
+        case Kind.PROGRESS if (step := get_int(data, "step")) is not None:
+            attempt.trained = True
+            attempt.last = max(step, attempt.last or 0) if attempt.saved_at_end else step
+            attempt.first = get_int(data, "first_step")
+            attempt.stride = get_int(data, "stride")
+        case Kind.RANK_DONE:
+            attempt.exited = True
+        case Kind.RANK_FAILED if "code" in data:  # the controller's own verdicts, such as a hang, have no exit code
+            attempt.exited = True
+        case Kind.RANK_FAILED if data.get("hung"):  # the last step is long past, so it has been reported
+            attempt.exited = True
+        case Kind.JIT_ENDED if data.get("complete") and (step := get_int(data, "step")) is not None:
+            attempt.last = max(step, attempt.last or 0)
+            attempt.saved_at_end = True
+
+
+def _sum(*counts: LostUpdates) -> LostUpdates:
+    return LostUpdates(sum(count.at_least for count in counts), all(count.exact for count in counts))

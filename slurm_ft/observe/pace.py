@@ -1,0 +1,72 @@
+"""Measures the recent time per training step from a run's events, to estimate when the training ends."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+
+from slurm_ft.core.commits import from_record
+from slurm_ft.core.events import Event, Kind, get_int, get_number, occurred_at
+
+WINDOW_SECONDS = 1800.0
+"""Long enough to include the evaluations and checkpoints that recur during the training."""
+MAX_POINTS = 1000
+
+
+class Pace:
+    """Follows the highest training step. Restarts and the time between jobs do not count as step time.
+
+    Attributes:
+        step_seconds: The mean time per training step, or None until two steps have been seen.
+        total_steps: The step at which the program has said that it ends, or None.
+    """
+
+    def __init__(self) -> None:
+        self.step_seconds: float | None = None
+        self.total_steps: int | None = None
+        self._points: deque[tuple[float, int]] = deque(maxlen=MAX_POINTS)
+        self._has_first_step = True
+
+    def observe(self, event: Event) -> None:
+        if event.kind is Kind.RUN_STARTED:
+            self.total_steps = None  # the new job may have other arguments
+        if event.kind in (Kind.RUN_STARTED, Kind.RANKS_STARTED):
+            self._points.clear()
+            self._has_first_step = True
+        elif event.kind is Kind.PROGRESS:
+            self.total_steps = get_int(event.data, "total_steps") or self.total_steps
+        for _, t, step, _, _ in samples(event):
+            if step is not None:
+                self._add(t, step)
+
+    def _add(self, t: float, step: int) -> None:
+        points = self._points
+        if points and (t <= points[-1][0] or step <= points[-1][1]):
+            return
+        points.append((t, step))
+        if self._has_first_step and len(points) > 2:  # the first step may include minutes of compilation
+            self._has_first_step = False
+            points.popleft()
+        while len(points) > 2 and t - points[1][0] >= WINDOW_SECONDS:
+            points.popleft()
+        if len(points) > 1:
+            self.step_seconds = (t - points[0][0]) / (step - points[0][1])
+
+    def seconds_left(self, step: int | None, total_steps: int | None) -> float | None:
+        """Returns the training time from `step` to `total_steps`, or None if it is unknown or over."""
+        if step is None or total_steps is None or self.step_seconds is None or step >= total_steps:
+            return None
+        return (total_steps - step) * self.step_seconds
+
+
+def samples(event: Event) -> Iterator[tuple[tuple[int, ...], float, int | None, float | None, int | None]]:
+    """Yields (replicas, time, training step, loss, tokens) for each progress sample in an event."""
+    data = event.data
+    if event.kind is Kind.COMMITS:
+        for replicas, commits in from_record(event):
+            first, last = commits.train or (None, None)
+            yield replicas, commits.began, first, None, None
+            yield replicas, commits.ended, last, commits.loss, commits.tokens
+    elif event.kind in (Kind.COMMIT, Kind.PROGRESS) and event.replica is not None:
+        step = get_int(data, "train_step" if event.kind is Kind.COMMIT else "step")
+        yield (event.replica,), occurred_at(event), step, get_number(data, "loss"), get_int(data, "tokens")

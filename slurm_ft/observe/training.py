@@ -1,0 +1,96 @@
+"""The summary of the user's training, with which all views of a run begin."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+from slurm_ft.core.state import State
+from slurm_ft.observe import text
+from slurm_ft.observe.event_text import describe_progress
+from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.lost_updates import LostUpdates
+from slurm_ft.observe.status import Snapshot
+
+NOT_RESUMED = ("open", "given up", "stopped", "interrupted")
+"""The outcomes of an incident after which the replica has not trained again."""
+
+
+@dataclass(frozen=True)
+class Training:
+    """The progress of a run's training. Unknown values are None.
+
+    Attributes:
+        step: The highest training step of any replica.
+        total_steps: The step at which the training ends.
+        loss: The mean loss of the replicas that are at `step`.
+        eta: The seconds of training that remain at the recent pace. None unless the run is active.
+        lost: The updates that restarts have undone.
+        has_failed: Whether the run has had a failure or has lost updates. If not, views show no cost of failures.
+    """
+
+    step: int | None = None
+    total_steps: int | None = None
+    loss: float | None = None
+    eta: float | None = None
+    lost: LostUpdates = LostUpdates()
+    has_failed: bool = False
+
+
+def summarize(ledger: Ledger, snapshot: Snapshot, alive: bool | None = None) -> Training:
+    """Combines the history in `ledger` with the latest values in `snapshot`. See `Snapshot.state` for `alive`."""
+    step = snapshot.step
+    total_steps = ledger.pace.total_steps
+    rows = [row for row in snapshot.replicas if row.loss is not None]
+    rows = [row for row in rows if row.state not in (State.FAILED, State.PARKED)] or rows
+    newest = max((row.step or 0 for row in rows), default=0)
+    losses = [row.loss for row in rows if row.loss is not None and (row.step or 0) == newest]
+    lost = ledger.lost_updates.total
+    has_lost_job = any(session.ended is None for session in ledger.sessions[:-1])
+    has_failed = bool(ledger.incidents.all or lost.at_least or has_lost_job)
+    if _awaits_resume(ledger):
+        lost = lost._replace(exact=False)
+    training = Training(
+        step=step,
+        total_steps=total_steps,
+        loss=sum(losses) / len(losses) if losses else None,
+        eta=ledger.pace.seconds_left(step, total_steps) if snapshot.ended is None else None,
+        lost=lost,
+        has_failed=has_failed,
+    )
+    return of_dead_run(training) if snapshot.state(alive) == "DEAD" else training
+
+
+def of_dead_run(training: Training) -> Training:
+    """Returns the summary for a run that has lost its job. What that costs shows only when it resumes."""
+    return replace(training, eta=None, lost=training.lost._replace(exact=False), has_failed=True)
+
+
+def _awaits_resume(ledger: Ledger) -> bool:
+    """Returns whether the latest job has a failure after which no replica has shown where the training continues."""
+    return any(
+        incident.replica >= 0
+        and incident.failed >= ledger.sessions[-1].started
+        and incident.outcome in NOT_RESUMED
+        and not incident.survivor_commits
+        for incident in ledger.incidents.all
+    )
+
+
+def lines(training: Training) -> list[str]:
+    """Returns the leading block of `status`, `report`, `top` and the report page."""
+    lost = training.lost if training.has_failed else None
+    progress = describe_progress(training.step, training.total_steps, training.eta, training.loss, lost)
+    return [progress] if progress else []
+
+
+def to_json(training: Training) -> dict[str, Any]:
+    """Returns the `training` key of `status --json` and `report --json`."""
+    return {
+        "step": training.step,
+        "total_steps": training.total_steps,
+        "eta": text.rounded(training.eta),
+        "loss": text.finite(training.loss),
+        "updates_lost": training.lost.at_least if training.lost.exact else None,
+        "updates_lost_at_least": training.lost.at_least,
+    }

@@ -83,7 +83,8 @@ class LostUpdateCounter:
             self._start(event.replica, get_int(event.data, "attempt"))
         elif event.kind is Kind.COMMIT:
             self._commit(event.replica, event)
-        elif attempt := self._current.get(event.replica):
+        elif event.replica in self._current:
+            attempt = self._current[event.replica]
             if event.data.get("attempt", attempt.number) == attempt.number:
                 _update(attempt, event)
 
@@ -137,9 +138,7 @@ def _update(attempt: _Attempt, event: Event) -> None:
             attempt.stride = get_int(data, "stride")
         case Kind.RANK_DONE:
             attempt.exited = True
-        case Kind.RANK_FAILED if "code" in data:  # the controller's own verdicts, such as a hang, have no exit code
-            attempt.exited = True
-        case Kind.RANK_FAILED if data.get("hung"):  # the last step is long past, so it has been reported
+        case Kind.RANK_FAILED if "code" in data or data.get("hung"):  # a hung rank has long reported its last step
             attempt.exited = True
         case Kind.JIT_ENDED if data.get("complete") and (step := get_int(data, "step")) is not None:
             attempt.last = max(step, attempt.last or 0)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from slurm_ft.core.state import State
@@ -33,7 +33,7 @@ class Training:
     total_steps: int | None = None
     loss: float | None = None
     eta: float | None = None
-    lost: LostUpdates = LostUpdates()
+    lost: LostUpdates = field(default_factory=LostUpdates)
     has_failed: bool = False
 
 

@@ -93,6 +93,10 @@ def _take_over(paths: RunPaths) -> _JobLog | None:
     return _JobLog(paths, settings, position, descriptors[0], descriptors[1], is_failover=True)
 
 
+class _Replaced(Exception):
+    """A later head writes the job log. This one was only paused or cut off."""
+
+
 class _JobLog:
     """One head's writing of the job log. It owns the two descriptors."""
 
@@ -134,16 +138,17 @@ class _JobLog:
     def _retry(self, work: Callable[[], None]) -> None:
         while True:
             with contextlib.suppress(OSError):
-                work()
+                with contextlib.suppress(_Replaced):
+                    work()
                 return
             if self._stopped.wait(POLL_INTERVAL):
                 return
 
     def _pause(self, seconds: float = 0.0) -> None:
-        """Waits for the next poll. Ends the calling thread if a later head writes the log: this one was only paused."""
+        """Waits for the next poll. Raises _Replaced."""
         self._stopped.wait(max(seconds, POLL_INTERVAL))
         if _read_writer(self._paths) not in (self._writer, None):
-            raise SystemExit
+            raise _Replaced
 
     def _copy_events(self) -> None:
         since = log_size(self._paths.events) if self._events_offset is None else self._events_offset

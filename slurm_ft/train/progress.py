@@ -58,7 +58,7 @@ class Channel:
             self.send("hello", rank=int(os.environ.get("RANK", "0")), pid=os.getpid())
 
     def send(self, kind: str, **fields: Any) -> None:
-        """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`. Truncates text that does not fit."""
+        """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`. Long text is truncated."""
         if self._socket is None:
             return
         encoded = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()

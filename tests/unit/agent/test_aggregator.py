@@ -35,7 +35,18 @@ def test_flush_sends_only_the_latest_progress() -> None:
     aggregator.flush()
     aggregator.flush()
     assert 0.0 <= sent[0].pop("age") < 60.0, "how old it is"
-    assert sent == [{"type": "progress", "attempt": 3, "rank": 1, "step": 99, "loss": 1.0, "tokens": 990}]
+    steps = {"step": 99, "first_step": 0, "stride": 1}
+    assert sent == [{"type": "progress", "attempt": 3, "rank": 1, "loss": 1.0, "tokens": 990, **steps}]
+
+
+def test_total_steps_is_kept_and_a_phase_is_truncated() -> None:
+    aggregator, sent = make_aggregator()
+    aggregator.handle_packet(0, packet("progress", step=10, total_steps=500, phase="x" * 4000))
+    aggregator.handle_packet(0, packet("progress", step=20, total_steps="many"))
+    aggregator.flush()
+    phase, sample = sent
+    assert len(phase["phase"]) == module.MAX_PHASE_LENGTH
+    assert (sample["total_steps"], sample["first_step"], sample["stride"]) == (500, 10, 10)
 
 
 def test_loss_without_a_step_applies_to_the_last_step() -> None:

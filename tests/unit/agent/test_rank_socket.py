@@ -108,14 +108,19 @@ def test_tensors_are_serialized_without_raising(
     with_socket(scenario)
 
 
-def test_oversized_packet_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_text_is_truncated_and_the_connection_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(ranks: RankSocket, packets: Packets) -> None:
         monkeypatch.setenv("RANK", "0")
         channel = progress.Channel(ranks.name)
         channel.send("saved", error="x" * (progress.PACKET_BYTES + 1))
+        channel.send("saved", files=["x"] * progress.PACKET_BYTES)  # cannot be made to fit
+        channel._socket.send(b"[" * (progress.PACKET_BYTES + 1))  # type: ignore[union-attr]
+        channel._socket.send(b'{"type": "warning", "text": "\xff"}')  # type: ignore[union-attr]
         channel.send("progress", step=3)
-        await until(lambda: packets)
-        assert packets[0][1]["step"] == 3
+        await until(lambda: len(packets) == 3)
+        saved, warning, step = (packet for _, packet in packets)
+        assert len(saved["error"]) == 4096 and "truncated from 60001 characters" in saved["error"]
+        assert (warning["text"], step["step"]) == ("\ufffd", 3)
         channel._socket.shutdown(socket.SHUT_RDWR)  # type: ignore[union-attr]
         channel._socket.close()  # type: ignore[union-attr]
 

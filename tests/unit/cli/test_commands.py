@@ -151,7 +151,7 @@ def test_report_warns_if_the_run_has_not_started(tmp_path: Path) -> None:
     result = call(tmp_path, "report")
     assert result.exit_code == 0
     assert "has not started" in result.stderr
-    assert "goodput: not measured" in result.stdout
+    assert "incidents: 0" in result.stdout and "goodput" not in result.stdout
 
 
 # --- what changes something ------------------------------------------------------------------------------------

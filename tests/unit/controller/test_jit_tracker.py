@@ -145,6 +145,6 @@ def test_a_checkpoint_at_a_stop_counts_as_saved():
     assert requeue.ending(2 * world.recorded, 75).idle == 0
     assert not ledger.checkpoints.results()
     snapshot = status.from_ledger(ledger, world.now)
-    explained = explain.lines(explain.explain(snapshot, ledger, world.now, world.policy), snapshot, world.policy)
+    explained = explain.lines(explain.explain(snapshot, ledger, world.now, world.policy), snapshot)
     for lines in (explained, report.lines(report.compute(ledger))):
         assert "attempt 1: just-in-time checkpoint of training step 7 saved (2.0 MB in 1" in "".join(lines)

@@ -81,16 +81,6 @@ def test_a_long_traceback_keeps_its_end() -> None:
     assert "  ... 60 lines omitted" in lines
 
 
-def test_all_policy_timeouts_are_printed() -> None:
-    text = "\n".join(explain.policy_lines(Policy()))
-    assert all(name in text for name in ("min_replicas", "in_place", "step", *explain.TIMES))
-
-
-def test_all_policy_timeouts_have_a_description() -> None:
-    times = {name for name, value in vars(Policy()).items() if isinstance(value, float)}
-    assert times == set(explain.TIMES)
-
-
 def test_dead_run_has_no_next_action() -> None:
     ledger = Ledger(healed_run()[:30])
     snapshot = from_ledger(ledger, T0 + 20)

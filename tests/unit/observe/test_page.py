@@ -75,8 +75,8 @@ def test_summary_cards(tmp_path: Path) -> None:
 
 
 def test_active_run_is_healthy_only_while_all_replicas_train(tmp_path: Path) -> None:
-    health, failure, _ = answers(tmp_path / "a", training().sorted())
-    assert (health.headline, health.level, failure.headline) == ("Yes, all 2 replicas are training", "good", "Nothing")
+    (health,) = answers(tmp_path / "a", training().sorted())
+    assert (health.headline, health.level) == ("Yes, all 2 replicas are training", "good")
     health, failure, _ = answers(tmp_path / "b", training().killed(20.5, 1).sorted())
     assert (health.headline, health.level) == ("1 of 2 replicas are training", "warn")
     assert "recovering" in failure.detail

@@ -1,0 +1,91 @@
+"""Tests the summary with which the views begin: step of total, ETA, loss and lost updates."""
+
+import pytest
+
+from slurm_ft.core.events import Kind
+from slurm_ft.observe import page, report, training
+from slurm_ft.observe.event_text import EventFormatter
+from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.status import from_ledger
+from tests.histories import History, write_run
+
+
+def summary(history):
+    ledger = Ledger(history.sorted())
+    return training.summarize(ledger, from_ledger(ledger, ledger.last))
+
+
+def sample(history, t, step, attempt=1, **more):
+    facts = {"total_steps": 100, "first_step": 1, "stride": 1} | more
+    return history.at(t, Kind.PROGRESS, 0, attempt=attempt, step=step, loss=2.5, **facts)
+
+
+def trained(**more):
+    """Reaches step 30 at 2 s per step, after a first step that compiles for five minutes."""
+    history = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1, 0)
+    for t, step in ((1, 1), (300, 10), (320, 20), (340, 30)):
+        sample(history, t, step, **more)
+    return history
+
+
+def restarted(history, t=341, attempt=2):
+    return history.killed(t, 0, attempt - 1).cleared(t + 1, 0, attempt - 1).ranks(t + 2, 0, attempt, "in place")
+
+
+def resumed(history, step, attempt=2):
+    if step is not None:
+        history.at(400, Kind.PHASE, 0, attempt=attempt, rank=0, phase="healed", source="disk", source_step=step)
+    return history.progressed(401, 0, attempt)
+
+
+def test_run_without_failures_shows_no_cost(tmp_path):
+    assert training.lines(summary(trained())) == ["training step 30 of 100, ETA 2 min 20 s, loss 2.5000"]
+    text = "\n".join(report.lines(report.compute(Ledger(trained().sorted()))))
+    assert "training step 30 of 100" in text
+    assert "lost" not in text and "goodput" not in text
+    paths = write_run(tmp_path, trained().sorted())
+    html = page.content(page.compute(paths, Ledger(trained().sorted()), 0, trained().sorted()[-1].t))
+    assert "training step 30 of 100, ETA" in html
+    assert "cost" not in html and "Goodput" not in html
+
+
+def test_job_log_has_the_same_line_and_downtime_is_not_step_time():
+    history = sample(resumed(restarted(trained()), 20), 402, 21, attempt=2, first_step=21)
+    expected = "training step 21 of 100, ETA 2 min 38 s, loss 2.5000, updates lost: 10"
+    assert training.lines(summary(history)) == [expected]
+    formatter = EventFormatter()
+    assert [formatter.line(event) for event in history.sorted()][-1].endswith(expected)
+
+
+def node_lost():
+    return trained().at(341, Kind.AGENT_LOST, 0, step=1, index=0, host="node1").ranks(350, 0, 2)
+
+
+CASES = {
+    "not resumed yet": (lambda: trained().killed(341, 0), "unknown"),
+    "resumed at the same step": (lambda: resumed(restarted(trained()), 30), "0"),
+    "its own checkpoint": (lambda: sample(resumed(restarted(trained()), None), 402, 28, 2, first_step=26), "5"),
+    "no steps reported": (lambda: resumed(restarted(trained()), None), "unknown"),
+    "every tenth step reported": (lambda: resumed(restarted(trained(stride=10)), 20), "at least 10"),
+    "last reports lost": (lambda: resumed(node_lost(), 30), "unknown"),
+    "failed again while starting": (lambda: resumed(restarted(restarted(trained()), 350, 3), 20, 3), "10"),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_lost_updates_are_observed_or_unknown(case):
+    history, expected = CASES[case]
+    result = summary(history())
+    assert result.lost.describe() == f"updates lost: {expected}"
+    assert training.to_json(result)["updates_lost"] == (int(expected) if expected.isdigit() else None)
+
+
+def test_rollback_of_all_torchft_replicas_counts_once():
+    history = History(2)
+    for replica in range(2):
+        history.launch(0.1, replica).ranks(0.5, replica).joins(1, replica).progressed(2, replica)
+        for step in range(1, 11):
+            history.commit(2 + step, replica, step)
+        history.killed(13, replica).cleared(14, replica).ranks(15, replica, 2).joins(16, replica, 2)
+        history.commit(20, replica, 7, attempt=2)
+    assert summary(history).lost == (4, True)

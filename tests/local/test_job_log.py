@@ -1,7 +1,12 @@
 """The job log of a run with real processes."""
 
 import json
+import os
+import signal
 import sys
+
+from tests.local.test_failover import head_processes
+from tests.waiting import wait_until
 
 PROGRAM = """
 import os
@@ -26,3 +31,33 @@ def test_output_survives_a_restart_and_a_huge_exception_is_bounded(run):
     assert len(output) + len(events) + run.paths.events.stat().st_size < 100_000
     training = json.loads(run.call("status", str(run.paths.root), "--json").stdout)["training"]
     assert training.items() >= {"step": 10, "total_steps": 10, "loss": 0.5, "updates_lost": 2}.items()
+
+
+COUNTER = """
+import itertools, os, time
+from slurm_ft.train import report
+for step in itertools.count(1):
+    report(step)
+    print("step", step)
+    if os.path.exists("finish"):
+        break
+    time.sleep(0.1)
+print("the end")
+"""
+
+
+def test_next_head_continues_the_job_log(run):
+    run.program.write_text(COUNTER)
+    log = run.folder / "slurm-1.out"
+    run._begin(["bash", "-c", 'exec "$@" >> "$0" 2>&1', str(log), *run.argv("--timeout=head=8s")])
+    run.wait_until(lambda: run.paths.job_log.exists() and "step 1\n" in log.read_text())
+    pids = sorted({run.head.pid, *head_processes(run)}, reverse=True)
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in pids:
+            os.kill(pid, number)
+    wait_until(lambda: "takes over" in log.read_text(), 90)
+    run.finish()
+    wait_until(lambda: "the end" in log.read_text() and "run ended with exit code 0" in log.read_text(), 90)
+    steps = [int(line.split()[1]) for line in log.read_text().splitlines() if line.startswith("step ")]
+    # A head that is killed between a write and its record leaves the next one to repeat those lines.
+    assert list(dict.fromkeys(steps)) == list(range(1, steps[-1] + 1))

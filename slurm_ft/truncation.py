@@ -1,7 +1,4 @@
-"""Bounds the text that comes from a user's program, which may put a whole data set into an exception.
-
-Ranks import this module, so it needs only the standard library.
-"""
+"""Bounds the text that comes from a user's program, which may put a whole data set into an exception."""
 
 from __future__ import annotations
 

@@ -25,11 +25,11 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from slurm_ft.truncation import fit_json
-
 STACKS_SIGNAL = signal.SIGRTMIN + 5
 """Makes a rank write the stacks of all its threads to its log. Programs use SIGUSR1 and SIGUSR2 themselves."""
 PACKET_BYTES = 60_000
+MAX_TEXT_LENGTH = 4096
+"""Equals PATH_MAX, so no path is truncated. A text of this length fits in a packet however JSON escapes it."""
 MAX_QUEUED_PACKETS = 10_000
 COMMANDS: dict[str, Callable[[Mapping[str, Any]], None]] = {}
 """Handlers for the agent's commands, by packet type. Each call runs in a new thread."""
@@ -40,7 +40,15 @@ def _to_scalar(value: Any) -> Any:
     try:
         return value.item()
     except Exception:
-        return str(value)
+        return _truncated(str(value))
+
+
+def _truncated(value: Any) -> Any:
+    """Shortens a long string. `slurm_ft.truncation` is out of reach: a rank may have another version of slurm_ft."""
+    if not isinstance(value, str) or len(value) <= MAX_TEXT_LENGTH:
+        return value
+    marker = f" [truncated from {len(value)} characters]"
+    return value[: MAX_TEXT_LENGTH - len(marker)] + marker
 
 
 class Channel:
@@ -61,10 +69,10 @@ class Channel:
         """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`. Long text is truncated."""
         if self._socket is None:
             return
-        encoded = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()
-        packet = fit_json(encoded, PACKET_BYTES)
+        fields = {name: _truncated(value) for name, value in fields.items()}
+        packet = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()
         with self._lock:
-            if self._socket is None or packet is None:
+            if self._socket is None or len(packet) > PACKET_BYTES:  # the agent could not parse a truncated packet
                 return
             self._queue.append(packet)
             self._send_queued()

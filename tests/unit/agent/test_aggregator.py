@@ -58,7 +58,8 @@ def test_loss_without_a_step_applies_to_the_last_step() -> None:
     aggregator.handle_packet(0, packet("progress", loss=1.0))
     aggregator.flush()
     del sent[0]["age"]
-    assert sent == [{"type": "progress", "attempt": 3, "rank": 0, "step": 7, "loss": 1.0, "tokens": None}]
+    steps = {"step": 7, "first_step": 7}
+    assert sent == [{"type": "progress", "attempt": 3, "rank": 0, "loss": 1.0, "tokens": None, **steps}]
 
 
 def test_phase_quorum_and_error_are_sent_immediately() -> None:

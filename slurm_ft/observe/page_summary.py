@@ -11,6 +11,8 @@ from slurm_ft.observe.report import Report
 from slurm_ft.observe.status import STALE_SECONDS
 from slurm_ft.observe.text import span, utc_time
 
+MAX_HEADLINE_WIDTH = 200
+
 
 @dataclass(frozen=True)
 class Answer:
@@ -84,7 +86,7 @@ def last_failure(data: Report, alive: bool | None) -> Answer:
     injected = ", injected as a test" if last.injected else ""
     detail = f"{where}{utc_time(last.failed)}{injected}: {_outcome(last)}"
     level = {"healed": "", "finished": "", "open": "warn"}.get(last.outcome, "bad")
-    return Answer(question, (prefix or "") + last.what, detail, level)
+    return Answer(question, text.fit(prefix + last.what, MAX_HEADLINE_WIDTH), detail, level)
 
 
 def _outcome(incident: Incident) -> str:

@@ -59,7 +59,8 @@ def stream_to_job_log(paths: RunPaths, rank: str = "", verbose: bool = False, ou
     has_launcher = output in ("plain", "labeled")
     default = "0" if has_launcher else "" if output == "none" else "0/0"
     events = sys.stderr.fileno()
-    ranks = events if rank and not has_launcher else sys.stdout.fileno()
+    stdout = sys.stdout or sys.stderr  # None if the caller has closed it
+    ranks = events if rank and not has_launcher else stdout.fileno()
     settings = Settings(rank or default, not rank, output != "plain", verbose, _file_of(ranks), _file_of(events))
     position = end_of_output(paths, LogTarget.parse(settings.ranks)) if settings.ranks else Position()
     # Use separate descriptors, so that a thread stuck in a write does not hold the lock of sys.stderr.

@@ -28,6 +28,8 @@ from typing import Any
 STACKS_SIGNAL = signal.SIGRTMIN + 5
 """Makes a rank write the stacks of all its threads to its log. Programs use SIGUSR1 and SIGUSR2 themselves."""
 PACKET_BYTES = 60_000
+MAX_TEXT_LENGTH = 4096
+"""Equals PATH_MAX, so no path is truncated. A text of this length fits in a packet however JSON escapes it."""
 MAX_QUEUED_PACKETS = 10_000
 COMMANDS: dict[str, Callable[[Mapping[str, Any]], None]] = {}
 """Handlers for the agent's commands, by packet type. Each call runs in a new thread."""
@@ -38,7 +40,15 @@ def _to_scalar(value: Any) -> Any:
     try:
         return value.item()
     except Exception:
-        return str(value)
+        return _truncated(str(value))
+
+
+def _truncated(value: Any) -> Any:
+    """Shortens a long string. `slurm_ft.truncation` is out of reach: a rank may have another version of slurm_ft."""
+    if not isinstance(value, str) or len(value) <= MAX_TEXT_LENGTH:
+        return value
+    marker = f" [truncated from {len(value)} characters]"
+    return value[: MAX_TEXT_LENGTH - len(marker)] + marker
 
 
 class Channel:
@@ -56,9 +66,10 @@ class Channel:
             self.send("hello", rank=int(os.environ.get("RANK", "0")), pid=os.getpid())
 
     def send(self, kind: str, **fields: Any) -> None:
-        """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`."""
+        """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`. Long text is truncated."""
         if self._socket is None:
             return
+        fields = {name: _truncated(value) for name, value in fields.items()}
         packet = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()
         with self._lock:
             if self._socket is None or len(packet) > PACKET_BYTES:  # the agent could not parse a truncated packet
@@ -138,7 +149,12 @@ os.register_at_fork(after_in_child=_forget_after_fork)
 
 
 def report(
-    step: int | None = None, loss: float | None = None, tokens: int | None = None, phase: str | None = None
+    step: int | None = None,
+    loss: float | None = None,
+    tokens: int | None = None,
+    phase: str | None = None,
+    *,
+    total_steps: int | None = None,
 ) -> None:
     """Reports training progress to slurm-ft.
 
@@ -150,13 +166,14 @@ def report(
         loss: The loss of that step.
         tokens: The number of tokens that this replica has trained on so far.
         phase: What the rank is doing; see `report_phase`.
+        total_steps: The step at which the training ends. With it, the views show the remaining time.
     """
     agent = channel()
     if agent is not None:
         for name, value in (("step", step), ("loss", loss)):
             if value is not None:
                 latest[name] = value if isinstance(value, (int, float)) else _to_scalar(value)
-        agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase)
+        agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase, total_steps=total_steps)
         if at_step is not None and step is not None:
             at_step(step)
 

@@ -6,6 +6,7 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.native.toolchain import ROOT, load_file
+from tests.plugins.tiers import COLLECTED, name_of, tier_of
 
 script = load_file(ROOT / "scripts" / "experiments" / "without_repairs", "without_repairs")
 ROWS = script.load_rows()
@@ -18,6 +19,12 @@ def test_the_mutation_applies_and_its_test_exists(row):
     file, _, name = row.test.partition("::")
     function = name.partition("[")[0]
     assert re.search(rf"^def {function}\(", (ROOT / file).read_text(), re.MULTILINE), f"{row.test} does not exist"
+
+
+def test_ci_runs_the_test_of_every_row(pytestconfig):
+    left_out = {name_of(item) for item in pytestconfig.stash[COLLECTED] if tier_of(item) == "long"}
+    left_out |= {name.partition("[")[0] for name in left_out}  # a row that names no parameters needs all of them
+    assert [row.name for row in ROWS if row.test in left_out] == []
 
 
 def test_names_are_unique():

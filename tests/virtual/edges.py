@@ -1,0 +1,178 @@
+"""Every place where slurm-ft touches the machine, and its virtual replacement. All other code runs unchanged.
+
+A replacement applies only to calls from a virtual thread. If a new feature opens a socket, the story fails and names
+this file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import queue
+import secrets
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from slurm_ft import channel, gpus, lease, oom, peer_stream, processes, state_network, stdio, syscalls
+from slurm_ft.agent import leftovers, network, rank_socket, stacks
+from slurm_ft.controller import event_writer, lighthouse
+from slurm_ft.launch import srun
+from slurm_ft.launch.process import WatchedProcess
+from slurm_ft.slurm import client
+from slurm_ft.slurm.reader import CommandReader
+from tests.virtual import stdlib
+from tests.virtual.kernel import Kernel, Process, in_simulation, sleep, this_process
+from tests.virtual.loop import Loop
+from tests.virtual.network import Client, Network, RankSocket, Server
+from tests.virtual.slurm import Slurm
+
+UNIX_TIME = 1_800_000_000.0
+"""The wall clock at the start of a story."""
+
+
+def _nothing(*arguments, **options) -> None:
+    pass
+
+
+def _real_socket(*arguments, **options) -> None:
+    raise AssertionError(f"{this_process()} opens a real socket: add a replacement to {__file__}")
+
+
+def _standard_library(net: Network, popen: Callable[..., Process]) -> list[tuple[object, str, Callable]]:
+    kernel = net.kernel
+
+    def kill(pid: int, number: int) -> None:
+        stdlib.find_process(pid).signal(number)
+
+    def crash(code: int) -> None:
+        if not kernel.halted:
+            kernel.after(0.0, partial(pytest.fail, f"{this_process()} has crashed with code {code}"))
+
+    async def create_subprocess_exec(*argv: str, **options) -> stdlib.AsyncPopen:
+        return stdlib.AsyncPopen(popen(argv, **options))
+
+    return [
+        (time, "monotonic", lambda: kernel.now),
+        (time, "clock_gettime", lambda clock: kernel.now),
+        (time, "time", lambda: UNIX_TIME + kernel.now),
+        (time, "sleep", sleep),
+        (secrets, "token_hex", lambda size: kernel.rng.randbytes(size).hex()),
+        (threading.Thread, "start", stdlib.start_thread),
+        (threading.Thread, "join", stdlib.join_thread),
+        (threading, "_allocate_lock", stdlib.Lock),
+        (threading, "active_count", lambda: len(this_process().threads)),
+        (queue, "SimpleQueue", stdlib.SimpleQueue),
+        (os, "getpid", lambda: this_process().pid),
+        (os, "kill", kill),
+        (os, "killpg", kill),
+        (os, "_exit", crash),
+        (os, "fsync", _nothing),
+        (gc, "set_threshold", _nothing),
+        (signal, "signal", stdlib.set_signal_handler),
+        (signal, "pthread_sigmask", stdlib.set_signal_mask),
+        (subprocess, "Popen", lambda argv, **options: stdlib.Popen(popen(argv, **options))),
+        (socket.socket, "__init__", _real_socket),
+        (asyncio, "create_subprocess_exec", create_subprocess_exec),
+        (asyncio, "open_connection", net.open_connection),
+        (asyncio, "start_server", net.start_server),
+        (asyncio.events, "new_event_loop", Loop),
+        (asyncio.events, "set_event_loop", _nothing),
+    ]
+
+
+def _slurm_ft(net: Network, slurm: Slurm) -> list[tuple[object, Callable]]:
+    """Returns the functions and classes that use ZeroMQ, sockets, /proc or devices, each with its replacement."""
+
+    def detach_srun(pid: int) -> None:
+        slurm.detached.add(pid)
+        os.kill(pid, signal.SIGKILL)
+
+    def watch_if_same(pid: int, argument: str) -> WatchedProcess:
+        same = any(p.pid == pid and argument in p.argv for p in net.kernel.living(host=this_process().host))
+        return WatchedProcess(pid if same else 0)
+
+    return [
+        (channel.AgentServer, partial(Server, net)),
+        (channel.AgentClient, partial(Client, net)),
+        (channel.make_keys, _nothing),
+        (rank_socket.RankSocket, partial(RankSocket, net)),
+        (network.free_port, lambda *reservations: net.kernel.rng.choice(network.PORTS)),
+        (peer_stream.address_towards, lambda endpoint: this_process().host),
+        (state_network.select_network, lambda *arguments: state_network.StateNetwork()),
+        (syscalls.ProcessHandle, stdlib.ProcessHandle),
+        (processes.die_with_parent, lambda parent, number=signal.SIGKILL, **options: number),
+        (processes.signal_main_thread, lambda pid, number: True),
+        (processes.raise_open_file_limit, _nothing),
+        (stdio.ignore_stdio_errors, _nothing),
+        (srun.detach_srun, detach_srun),
+        (srun.watch_if_same, watch_if_same),
+        (lease.machine, lambda: this_process().host),
+        (leftovers.sweep, lambda *arguments: SimpleNamespace(killed=[], summary="")),
+        (leftovers.SharedMemory, lambda: SimpleNamespace(scan=_nothing)),
+        (oom.OomWatch, lambda: SimpleNamespace(reset=_nothing, describe_kill=str)),
+        (stacks.dump_stacks, lambda logs: asyncio.sleep(0)),
+        (gpus.all_gpus, list),
+        (lighthouse.extension_path, lambda: Path("torchft")),
+        (client.choose, lambda commands: client.Choice(CommandReader(commands), "")),
+    ]
+
+
+def _either(real: Callable, virtual: Callable) -> Callable:
+    def call(*arguments, **options):
+        return (virtual if in_simulation() else real)(*arguments, **options)
+
+    return call
+
+
+def _rebind(replacements: dict[int, object]) -> None:
+    """Replaces objects, given by their IDs, in every module of slurm-ft that has imported them by name."""
+    for name, module in list(sys.modules.items()):
+        if name.startswith("slurm_ft."):
+            names = vars(module)
+            names.update({key: replacements[id(value)] for key, value in names.items() if id(value) in replacements})
+
+
+class _Trace:
+    """A stream that adds the output of virtual processes to the history."""
+
+    def __init__(self, kernel: Kernel) -> None:
+        self._kernel = kernel
+
+    def write(self, text: str) -> None:
+        if text.strip() and in_simulation():
+            self._kernel.trace(f"{this_process()}: {text.strip()}")
+
+    def flush(self) -> None:
+        pass
+
+
+@contextlib.contextmanager
+def virtual_edges(net: Network, slurm: Slurm, popen: Callable[..., Process]) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        for owner, name, virtual in _standard_library(net, popen):
+            patch.setattr(owner, name, _either(getattr(owner, name), virtual))
+        # Default arguments were bound to the real clock on import.
+        patch.setattr(event_writer.EventWriter.__init__, "__defaults__", (time.monotonic,))
+        patch.setattr(sys, "stderr", _Trace(net.kernel))
+        log = logging.getLogger("slurm_ft")
+        patch.setattr(log, "handlers", [logging.StreamHandler(sys.stderr)])
+        patch.setattr(log, "propagate", False)
+        pairs = [(real, _either(real, virtual)) for real, virtual in _slurm_ft(net, slurm)]
+        _rebind({id(real): either for real, either in pairs})
+        try:
+            yield
+        finally:
+            _rebind({id(either): real for real, either in pairs})

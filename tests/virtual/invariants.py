@@ -1,0 +1,65 @@
+"""What must hold in every story, whatever its faults."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from slurm_ft import env, lease
+from slurm_ft.core.events import Kind
+from tests.virtual.kernel import Process
+
+if TYPE_CHECKING:
+    from tests.virtual.cluster import Cluster
+
+
+def replica_of(rank: Process) -> int:
+    return int(rank.environ[env.REPLICA])
+
+
+def attempt_of(rank: Process) -> int:
+    return int(rank.environ[env.ATTEMPT])
+
+
+def check_start(cluster: Cluster, new: Process) -> None:
+    """An epoch has one head and one controller at a time, and no replica runs twice."""
+    others = [process for process in cluster.kernel.living(new.role) if process is not new]
+    if new.role in ("head", "controller"):
+        rivals = [other for other in others if other.option("epoch") == new.option("epoch")]
+        assert not rivals, f"{new} starts in the epoch of {rivals}"
+    if new.role == "rank":
+        # Nobody can stop the ranks of a node that is cut off. The quorum excludes them instead.
+        peers = [p for p in others if replica_of(p) == replica_of(new) and not cluster.was_just_isolated(p.host)]
+        twins = [p for p in peers if attempt_of(p) != attempt_of(new) or p.environ["RANK"] == new.environ["RANK"]]
+        assert not twins, f"{new} starts beside {twins} of replica {replica_of(new)}"
+
+
+def check_job_end(cluster: Cluster) -> None:
+    """Slurm does not have to kill a rank: the run has ended before its job."""
+    assert cluster.events(Kind.RUN_ENDED), "the job ends before the run"
+    if cluster.events(Kind.RUN_ENDED)[0].data["code"] == 0:
+        left = [p for p in cluster.kernel.living("rank") if not cluster.was_just_isolated(p.host)]
+        assert not left, f"{left} outlive the run"
+
+
+def check_end(cluster: Cluster) -> None:
+    assert len(cluster.events(Kind.RUN_STARTED)) == 1
+    (ended,) = cluster.events(Kind.RUN_ENDED)
+    assert lease.newest(cluster.paths.lease).ended == ended.data["code"]
+    epochs = [event.epoch for event in cluster.events(Kind.HEAD_STARTED)]
+    assert epochs == sorted(set(epochs)), f"heads started in the epochs {epochs}"
+    _check_commits(cluster)
+
+
+def _check_commits(cluster: Cluster) -> None:
+    """The log has no commit twice and none that did not happen. It has all those of a rank that finished."""
+    logged = Counter((e.replica, e.data["attempt"], e.data["step"]) for e in cluster.events(Kind.COMMIT))
+    done = {(event.replica, event.data["attempt"]) for event in cluster.events(Kind.RANK_DONE)}
+    happened = Counter()
+    for pid, steps in cluster.training.commits.items():
+        rank = cluster.kernel.processes[pid]
+        if rank.environ["RANK"] == "0":
+            happened.update((replica_of(rank), attempt_of(rank), step) for step in steps)
+    assert not logged - happened, f"duplicate or spurious commits: {list(logged - happened)}"
+    missing = [commit for commit in happened - logged if commit[:2] in done]
+    assert not missing, f"commits are not in the log: {missing}"

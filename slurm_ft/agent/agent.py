@@ -192,6 +192,7 @@ class Agent:
             self._spawn(self._progress_loop())
             self._spawn(self._cleaner.watch())
             self._spawn(self._failover.watch())
+            self._spawn(self._failover.watch_slurmctld())
             if self._lighthouse:
                 self._spawn(self._fencing_loop())
         code = await self._exit_code
@@ -457,7 +458,7 @@ class Agent:
             if silence > RECONNECT_AFTER:
                 with contextlib.suppress(OSError):  # the run folder may be unavailable too
                     self._client.dial()
-            if silence > self._spec.policy.orphan_timeout and not self._orphaned:
+            if self._failover.is_overdue and not self._orphaned:
                 self._orphaned = True
                 self._spawn(self._exit_if_orphaned(silence))
             with contextlib.suppress(TimeoutError):

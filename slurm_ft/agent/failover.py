@@ -7,6 +7,9 @@ cannot read the lease.
 Claims are atomic, so only one agent wins. To avoid contention, agents are staggered by index. If the winner fails to
 start a head, the lease goes stale again and another claim follows. The nodes of the failed head and of the previous
 winner claim last, because they may be partitioned.
+
+A try that fails because slurmctld is unreachable does not count. The agent then leaves the election to the others until
+slurmctld responds to it, and its orphan timeout starts again.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from collections.abc import Callable
 
 from slurm_ft import env
 from slurm_ft import lease as leases
+from slurm_ft.agent.slurm_outage import SlurmOutage, log_size, srun_was_unanswered
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
@@ -39,6 +43,7 @@ STAGGER = 0.5
 MAX_STAGGER = 10.0
 """Upper limit in seconds of the delay that an agent gets from its index, however large the run is."""
 MAX_TRIES = 2
+"""How many heads one agent starts, or fails to start although slurmctld responds."""
 
 
 def stale_after(head_timeout: float) -> float:
@@ -53,14 +58,21 @@ class Election:
         self._index, self._host, self._head_timeout = index, host, head_timeout
         self._watch = LeaseWatch()
         self.tries = 0
+        self.headless = False
+        """Whether the lease last showed that the run goes on, and that no head is running."""
 
-    def should_claim(self, now: float, silence: float, current: Claim | None) -> bool:
+    def should_claim(self, now: float, silence: float, current: Claim | None, patience: float = 0.0) -> bool:
         """Returns whether to claim the epoch after `current` now.
 
         `silence` is the seconds since the controller's last message. `current` is None if the lease is unreadable.
+        The lease must have been unchanged for at least `patience` seconds.
         """
         unchanged = self._watch.unchanged(now, current)
-        if current is None or current.ended is not None or self.tries >= MAX_TRIES:
+        if current is None or current.ended is not None:
+            self.headless = False
+            return False
+        self.headless = current.is_pending or unchanged >= stale_after(self._head_timeout)
+        if self.tries >= MAX_TRIES or unchanged < patience:
             return False
         failed_here = self._host in (current.host, current.last_head)
         delay = min(self._index * STAGGER, MAX_STAGGER) + (MAX_STAGGER if failed_here else 0.0)
@@ -75,6 +87,9 @@ START_TIMEOUT = 30.0
 """Seconds that a new head has to take over the agent's claim."""
 POD_START_TIMEOUT = 180.0
 """Replaces START_TIMEOUT on Kubernetes, where a pod first has to be scheduled and mount its volumes."""
+OUTAGE_POLL_INTERVAL = 10.0
+"""Seconds between queries to a slurmctld that does not respond."""
+CHECKS_PER_ORPHAN_TIMEOUT = 3
 
 
 class HeadFailover:
@@ -102,6 +117,16 @@ class HeadFailover:
         self._silence, self._on_epoch = silence, on_epoch
         self._resigned = False
         self._election = Election(index, host, spec.policy.head_timeout)
+        self._outage = SlurmOutage(paths)
+        self._check_interval = spec.policy.orphan_timeout / CHECKS_PER_ORPHAN_TIMEOUT
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the run has had no controller for `orphan_timeout`, since slurmctld last failed to respond.
+
+        Giving up during an outage would only lose work: the allocation cannot be released either.
+        """
+        return min(self._silence(), time.monotonic() - self._outage.seen_at) > self._spec.policy.orphan_timeout
 
     async def watch(self) -> None:
         while not self._resigned:
@@ -111,9 +136,20 @@ class HeadFailover:
             current = await asyncio.to_thread(self._read_lease)
             if current is not None:
                 self._on_epoch(current.epoch)
-            if self._election.should_claim(time.monotonic(), self._silence(), current) and not self._resigned:
+            # An occasional try during an outage changes the lease. A deposed head ends the job if it stops changing.
+            patience = self._check_interval if self._outage.ongoing else 0.0
+            if self._election.should_claim(time.monotonic(), self._silence(), current, patience) and not self._resigned:
                 assert current is not None
                 await self._take_over(current)
+
+    async def watch_slurmctld(self) -> None:
+        """Queries slurmctld while the run has no head: rarely to notice an outage, and then often to notice its end."""
+        while self._spec.cluster == "slurm":
+            await asyncio.sleep(min(self._check_interval, OUTAGE_POLL_INTERVAL))
+            unchecked = min(self._silence(), time.monotonic() - self._outage.checked_at)
+            due = self._outage.ongoing or unchecked >= self._check_interval
+            if due and self._election.headless and self._silence() >= self._spec.policy.head_timeout:
+                await self._outage.check()
 
     def _read_lease(self) -> Claim | None:
         try:
@@ -126,20 +162,37 @@ class HeadFailover:
         claim = self._next_claim(current, silence)
         if not await asyncio.to_thread(self._try_claim, claim):
             return
-        self._election.tries += 1
         self._on_epoch(claim.epoch)
         _log(f"no head for {silence:.0f} s; starting one on {self._host} (epoch {claim.epoch})")
+        log_offset = await asyncio.to_thread(log_size, self._paths.head_log)
+        problem = await self._start_head(claim)
+        if problem and await self._slurmctld_was_unreachable(log_offset):
+            _log(f"{problem}, because slurmctld is unreachable; trying again when it responds")
+            return
+        self._election.tries += 1
+        if problem:
+            _log(f"{problem} (try {self._election.tries} of {MAX_TRIES})")
+
+    async def _start_head(self, claim: Claim) -> str:
+        """Returns '' once the head has taken over the claim, or else what went wrong."""
         try:
             argv, environment = self._head_command(claim.epoch)
             process = start_detached(argv, environment, self._paths.head_log)
         except (OSError, SlurmFTError) as error:
-            _log(f"cannot start a head on this node: {error} (try {self._election.tries} of {MAX_TRIES})")
-            return
-        if not await self._is_up(claim, process):
-            _log(f"the head on {self._host} failed to start (try {self._election.tries} of {MAX_TRIES})")
-        if self._spec.cluster != "local":
+            return f"cannot start a head on this node: {error}"
+        is_up = await self._is_up(claim, process)
+        if self._spec.cluster != "local" and process.poll() is None:
             detach_srun(process.pid)
             await asyncio.to_thread(process.wait)
+        return "" if is_up else f"the head on {self._host} failed to start"
+
+    async def _slurmctld_was_unreachable(self, log_offset: int) -> bool:
+        """Needs both sources: an srun that hangs logs nothing, and slurmctld may be back in time for the query."""
+        if self._spec.cluster != "slurm":
+            return False
+        unanswered = await asyncio.to_thread(srun_was_unanswered, self._paths.head_log, log_offset)
+        await self._outage.check()
+        return unanswered or self._outage.ongoing
 
     def _next_claim(self, current: Claim, silence: float) -> Claim:
         return Claim(current.epoch + 1, self._host, leases.machine(), os.getpid(), current.job_id, time.time(), silence,
@@ -190,19 +243,39 @@ class HeadFailover:
     async def give_up(self) -> None:
         """Ends the run and releases its allocation, after no agent has managed to start a head.
 
-        Does neither if the lease is still being renewed, since then only this agent is partitioned. In both cases this
+        Does neither if a head still renews the lease, since then only this agent is partitioned. In both cases this
         agent, whose ranks are already stopped, withdraws from the election.
         """
         self._resigned = True
-        current = await asyncio.to_thread(self._read_lease)
-        if current is None or current.ended is not None:
-            return
-        await asyncio.sleep(stale_after(self._spec.policy.head_timeout))
-        if await asyncio.to_thread(self._read_lease) != current:
+        current = await self._abandoned_claim()
+        if current is None:
             return
         claim = self._next_claim(current, self._silence())
         if await asyncio.to_thread(self._try_claim, claim):
             await asyncio.to_thread(_release, self._paths, self._spec, claim)
+
+    async def _abandoned_claim(self) -> Claim | None:
+        """Returns the newest claim once it is stale, or None if the run has a head or has ended.
+
+        Also waits until slurmctld responds. A partitioned node that ended the run would make the other agents exit,
+        and could not cancel the job.
+        """
+        current = await asyncio.to_thread(self._read_lease)
+        while current is not None and current.ended is None:
+            await asyncio.sleep(stale_after(self._spec.policy.head_timeout))
+            latest = await asyncio.to_thread(self._read_lease)
+            if latest == current and await self._can_release(current):
+                return current
+            if latest is not None and latest != current and not latest.is_pending:
+                return None
+            current = latest
+        return None
+
+    async def _can_release(self, claim: Claim) -> bool:
+        if self._spec.cluster != "slurm":
+            return True
+        await self._outage.check()
+        return not self._outage.ongoing and await asyncio.to_thread(self._read_lease) == claim
 
 
 def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft import lease
+from slurm_ft.agent.failover import MAX_TRIES
+from slurm_ft.agent.slurm_outage import srun_was_unanswered
 from slurm_ft.controller.session import open_run
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Budget, Policy, ReplicaSpec, RunSpec
@@ -187,6 +189,30 @@ def test_allocation_is_released_when_failover_is_impossible(managed, devcluster:
     assert "no node could take over from the head on node" in ended[0].data["why"]
     claim = lease.newest(job.paths.lease)
     assert claim is not None and claim.ended == 75
+
+
+@pytest.mark.tier("long")
+def test_head_starts_after_a_slurmctld_outage(managed, devcluster: DevCluster) -> None:
+    """The only surviving agent fails more often than MAX_TRIES allows, and the outage outlasts the orphan timeout."""
+    job: Managed = managed(Policy(kill_grace=1.0, head_timeout=8.0, orphan_timeout=60.0), 2)
+    dead = job.events(Kind.RUN_STARTED)[0].data["head_host"]
+    devcluster.stop_slurmctld()
+    devcluster.kill_host(dead)
+    try:
+        try:
+            tried_again = job.paths.lease / str(2 + MAX_TRIES)
+            job.wait_until(tried_again.exists, 3 * SECONDS, "the agent tries once more than MAX_TRIES")
+            assert srun_was_unanswered(job.paths.head_log, 0)
+        finally:
+            devcluster.start_slurmctld()
+        job.wait_until(lambda: job.events(Kind.ADOPTED), 2 * SECONDS, "a new head has the agent")
+        assert len(job.ranks()) == 1
+        job.done()
+        job.until(Kind.RANK_DONE, 1, lambda e: e.data["attempt"] == 1)
+        job.slurm_ft("stop", str(job.run))
+        job.ended()
+    finally:
+        devcluster.revive_host(dead)
 
 
 def test_slurmctld_outage_delays_only_new_job_steps(managed, devcluster: DevCluster) -> None:

@@ -1,0 +1,64 @@
+"""Finds out whether a head cannot start because this node cannot reach slurmctld."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from pathlib import Path
+
+from slurm_ft.errors import SlurmFTError
+from slurm_ft.launch.base import Session
+from slurm_ft.paths import RunPaths
+from slurm_ft.slurm.client import SlurmClient, Unreachable
+from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
+
+
+class SlurmOutage:
+    """What this node has observed of slurmctld. Times are from time.monotonic().
+
+    Attributes:
+        ongoing: Whether the latest query went unanswered.
+        checked_at: When the latest query ended.
+        seen_at: When the latest unanswered query ended.
+    """
+
+    def __init__(self, paths: RunPaths) -> None:
+        self._paths = paths
+        self.ongoing = False
+        self.checked_at = -math.inf
+        self.seen_at = -math.inf
+
+    async def check(self) -> None:
+        """Queries slurmctld, which can take 30 s."""
+        self.ongoing = await asyncio.to_thread(self._is_unreachable)
+        self.checked_at = time.monotonic()
+        if self.ongoing:
+            self.seen_at = self.checked_at
+
+    def _is_unreachable(self) -> bool:
+        """Other errors, such as a missing or broken squeue, are no reason to wait: they would never end."""
+        with contextlib.suppress(OSError, SlurmFTError):
+            job = SlurmClient().job(Session.read(self._paths).allocation.slurm_id)
+            if isinstance(job, Unreachable):
+                return "timed out" in job.reason or SLURMCTLD_UNREACHABLE.search(job.reason) is not None
+        return False
+
+
+def log_size(log: Path) -> int:
+    with contextlib.suppress(OSError):
+        return log.stat().st_size
+    return 0
+
+
+def srun_was_unanswered(log: Path, offset: int) -> bool:
+    """Returns whether an srun that logs from `offset` on has failed to reach slurmctld.
+
+    srun has the same wording for a slurmd that it cannot reach, but those lines do not begin with "Unable to".
+    """
+    with contextlib.suppress(OSError), log.open("rb") as file:
+        file.seek(offset)
+        lines = file.read().decode(errors="replace").splitlines()
+        return any(line.startswith("srun: error: Unable to") and SLURMCTLD_UNREACHABLE.search(line) for line in lines)
+    return False

@@ -1,0 +1,226 @@
+"""The loss of the head, with the real head, controller and agents on the virtual cluster."""
+
+import signal
+
+import pytest
+
+from slurm_ft import lease
+from slurm_ft.agent.failover import MAX_TRIES
+from slurm_ft.core.events import Kind
+from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN
+from tests.virtual.cluster import HEAD, training
+from tests.virtual.kernel import sleep
+
+
+def tries(cluster):
+    """Returns the node of each srun that was to start a head."""
+    clients = [process for process in cluster.kernel.processes.values() if process.role == "srun"]
+    return [client.host for client in clients if client.option("job-name").startswith("sft-head-")]
+
+
+def break_srun(cluster, *hosts):
+    cluster.slurm.srun_fault = lambda client: EXIT_LAUNCH if client.host in hosts else None
+
+
+@pytest.mark.parametrize(("replicas", "hosts"), [(2, 1), (3, 2)])
+def test_dead_head_node_is_replaced_in_the_same_job(replicas, hosts):
+    with training(1, replicas, hosts, spares=1) as cluster:
+        survivors = [rank for replica in range(1, replicas) for rank in cluster.ranks(replica)]
+        cluster.kill_node("node0")
+        cluster.trains(0, attempt=2)
+        assert all(rank.alive for rank in survivors)
+        assert cluster.finish() == 0
+        assert len(tries(cluster)) == 1
+        assert [event.epoch for event in cluster.events(Kind.HEAD_STARTED)] == [1, 2]
+        assert [event.data["bad"] for event in cluster.events(Kind.HOST_REPLACED)] == ["node0"]
+        assert cluster.attempts() == [2] + [1] * (replicas - 1)
+        assert cluster.slurm.state == "CANCELLED"
+
+
+def test_two_failovers_restart_no_rank():
+    with training(2, 2) as cluster:
+        first = cluster.ranks(0)
+        cluster.signal(signal.SIGSTOP, *HEAD)  # the exit of the batch script would end the job
+        cluster.adopted()
+        cluster.signal(signal.SIGKILL, "rank", host="node1")
+        cluster.trains(1, attempt=2)
+        cluster.signal(signal.SIGKILL, *HEAD, host=cluster.heads()[1])
+        assert cluster.adopted(2).epoch == 3
+        assert cluster.ranks(0) == first
+        assert cluster.finish() == 0
+        assert [event.data["rung"] for event in cluster.events(Kind.RANKS_STARTED, 1)] == ["", "in place"]
+        assert [event.epoch for event in cluster.events(Kind.HEAD_STARTED)] == [1, 2, 3]
+
+
+@pytest.mark.parametrize(("seed", "replicas"), [(3, 2), (4, 3)])
+def test_paused_head_is_deposed_and_exits_with_the_runs_code(seed, replicas):
+    with training(seed, replicas) as cluster:
+        ranks = cluster.ranks()
+        old = cluster.kernel.living(*HEAD)
+        cluster.signal(signal.SIGSTOP, *HEAD, "srun")
+        assert cluster.adopted().epoch == 2
+        cluster.signal(signal.SIGCONT, host="node0")
+        cluster.until(lambda: [process for process in old if process.alive] == [cluster.batch_script], within=10.0)
+        assert cluster.ranks() == ranks
+        cluster.signal(signal.SIGKILL, "rank", host="node1")
+        cluster.trains(1, attempt=2)
+        assert cluster.finish() == 0
+        assert cluster.batch_script.code == 0
+        assert cluster.slurm.state == "COMPLETED"
+        assert cluster.attempts() == [1, 2, 1][:replicas]
+        assert len(cluster.events(Kind.STEP_LAUNCHED)) == replicas
+        assert cluster.events(Kind.RUN_ENDED)[0].epoch == 2
+
+
+@pytest.mark.parametrize("replicas", [3, 7])
+def test_isolated_head_fails_over_and_its_replica_moves_to_a_spare(replicas):
+    with training(5, replicas, spares=1) as cluster:
+        (stale,) = cluster.ranks(0)
+        cluster.cut("node0")
+        cluster.trains(0, attempt=2)
+        assert cluster.heads() == ["node0", "node1"]
+        assert not cluster.kernel.living("controller", host="node0"), "it has seen the new epoch in the run folder"
+        cluster.heal("node0")
+        cluster.until(lambda: not stale.alive, within=10.0)
+        assert cluster.finish() == 0
+        assert cluster.attempts() == [2] + [1] * (replicas - 1)
+
+
+def test_isolated_head_of_two_nodes_keeps_the_lease():
+    """Neither half is a majority, so the head stays where it is."""
+    with training(6, 2) as cluster:
+        cluster.cut("node0")
+        cluster.wait(40.0)
+        cluster.heal("node0")
+        cluster.wait(5.0)
+        assert cluster.finish() == 0
+        assert cluster.heads() == ["node0"]
+        assert tries(cluster) == []
+        assert cluster.attempts()[0] == 1
+
+
+def test_isolated_head_node_claims_last_after_another_node_has_failed_to_start_a_head():
+    with training(7, 3) as cluster:
+        break_srun(cluster, "node1")
+        cluster.cut("node0")
+        cluster.until(lambda: len(tries(cluster)) == 2)
+        assert tries(cluster) == ["node1", "node2"]
+        cluster.adopted()
+        cluster.heal("node0")
+        assert cluster.finish() == 0
+
+
+def test_isolated_nodes_do_not_keep_the_others_from_claiming():
+    """Their tries do not count, since they cannot reach slurmctld."""
+    with training(8, 4) as cluster:
+        cluster.signal(signal.SIGSTOP, *HEAD)
+        cluster.cut("node1")
+        cluster.cut("node2")
+        cluster.until(lambda: len(cluster.heads()) == 2, within=120.0)
+        assert tries(cluster)[-1] == cluster.heads()[1] == "node3"
+        cluster.heal("node1")
+        cluster.heal("node2")
+        assert cluster.finish() == 0
+
+
+@pytest.mark.parametrize(("replicas", "outage"), [(2, 240.0), (3, 25.0)])
+def test_head_starts_when_slurmctld_returns(replicas, outage):
+    with training(9, replicas, spares=1) as cluster:
+        cluster.stop_slurmctld()
+        cluster.kill_node("node0")
+        cluster.wait(outage)
+        cluster.start_slurmctld()
+        cluster.adopted(within=45.0)
+        cluster.trains(0, attempt=2)
+        assert cluster.finish() == 0
+        assert cluster.attempts() == [2] + [1] * (replicas - 1)
+
+
+def test_outage_longer_than_the_orphan_timeout_does_not_end_the_run():
+    """Neither the agents nor the deposed head, which is the batch script, may give up."""
+    with training(10, 2, orphan_timeout=90.0) as cluster:
+        ranks = cluster.ranks()
+        cluster.stop_slurmctld()
+        cluster.signal(signal.SIGSTOP, *HEAD)
+        cluster.until(lambda: tries(cluster))
+        cluster.signal(signal.SIGCONT, *HEAD)
+        cluster.wait(170.0)
+        cluster.start_slurmctld()
+        cluster.adopted()
+        assert cluster.ranks() == ranks
+        assert cluster.finish() == 0
+        assert cluster.slurm.state == "COMPLETED"
+
+
+@pytest.mark.parametrize("srun", ["fails as slurmctld returns", "hangs"])
+def test_tries_without_an_answer_from_slurmctld_do_not_count(srun):
+    def in_an_outage(client):
+        if len(tries(cluster)) > MAX_TRIES:
+            return None
+        cluster.stop_slurmctld()
+        if srun == "hangs":
+            cluster.kernel.after(55.0, cluster.start_slurmctld)
+            sleep(1000.0)
+        client.on_exit.append(cluster.start_slurmctld)
+
+    with training(11, 2, spares=1) as cluster:
+        cluster.slurm.srun_fault = in_an_outage
+        cluster.kill_node("node0")
+        cluster.adopted(within=180.0)
+        assert tries(cluster) == ["node1"] * (MAX_TRIES + 1)
+        assert cluster.finish() == 0
+
+
+def assert_released(cluster):
+    assert cluster.ended(within=150.0) == EXIT_TRY_AGAIN
+    assert cluster.slurm.state == "CANCELLED"
+    assert "no node could take over from the head on node0" in cluster.events(Kind.RUN_ENDED)[0].data["why"]
+
+
+def test_allocation_is_released_when_no_node_can_start_a_head():
+    with training(12, 3, orphan_timeout=60.0) as cluster:
+        break_srun(cluster, "node1", "node2")
+        cluster.kill_node("node0")
+        cluster.wait(59.0)
+        assert len(cluster.ranks()) == 2
+        assert_released(cluster)
+        assert sorted(tries(cluster)) == ["node1"] * MAX_TRIES + ["node2"] * MAX_TRIES
+
+
+def test_allocation_is_released_although_an_isolated_node_keeps_trying():
+    """Both agents give up while node1, which cannot cancel the job, holds a claim."""
+
+    def srun_fault(client):
+        if client.host == "node1":
+            sleep(1000.0)
+        return EXIT_LAUNCH
+
+    with training(13, 3, orphan_timeout=30.0) as cluster:
+        cluster.slurm.srun_fault = srun_fault
+        cluster.kill_node("node0")
+        cluster.cut("node1")
+        assert_released(cluster)
+
+
+def test_allocation_is_released_when_failover_is_impossible_after_an_outage():
+    with training(14, 2, orphan_timeout=60.0) as cluster:
+        break_srun(cluster, "node1")
+        cluster.stop_slurmctld()
+        cluster.kill_node("node0")
+        cluster.wait(70.0)
+        cluster.start_slurmctld()
+        assert len(cluster.ranks()) == 1
+        assert_released(cluster)
+
+
+def test_orphaned_agent_exits_without_ending_a_supervised_run():
+    with training(15, 3, orphan_timeout=30.0) as cluster:
+        cluster.cut("node2")
+        cluster.wait(29.0)
+        assert cluster.ranks(2)
+        cluster.until(lambda: not cluster.kernel.living(host="node2"), within=15.0)
+        assert lease.newest_epoch(cluster.paths.lease) == 1
+        cluster.heal("node2")
+        cluster.trains(2, attempt=2)
+        assert cluster.finish() == 0
+        assert cluster.attempts() == [1, 1, 2]

@@ -1,0 +1,61 @@
+"""Random schedules of faults on the virtual cluster. The invariants are in tests/virtual/invariants.py."""
+
+import signal
+from functools import partial
+
+import pytest
+
+from tests.virtual.cluster import HEAD, training
+
+FAULTS = ("rank", "agent", "controller", "pause head", "cut", "cut head", "kill node", "kill head node", "slurmctld")
+LONGEST_FAULT = 40.0
+
+
+def inject(cluster, fault):
+    """Injects a fault that the run can survive, and schedules its end."""
+    rng = cluster.rng
+    later = partial(cluster.kernel.after, rng.uniform(1.0, LONGEST_FAULT))
+    host = cluster.heads()[-1] if "head" in fault else rng.choice(cluster.hosts)
+    if fault in ("rank", "agent"):
+        cluster.signal(signal.SIGKILL, fault, host=host)
+    elif fault == "controller":
+        cluster.signal(signal.SIGKILL, fault)
+    elif fault == "pause head":
+        cluster.signal(signal.SIGSTOP, *HEAD, host=host)
+        later(partial(cluster.signal, signal.SIGCONT, *HEAD, host=host))
+    elif fault == "slurmctld":
+        cluster.stop_slurmctld()
+        later(cluster.start_slurmctld)
+    elif fault.startswith("cut"):
+        cluster.cut(host)
+        later(partial(cluster.heal, host))
+    elif len(cluster.network.dead) < cluster.spec.spares:
+        cluster.kill_node(host)
+
+
+def survive_random_faults(seed, replicas, hosts, spares):
+    with training(seed, replicas, hosts, spares) as cluster:
+        for fault in cluster.rng.choices(FAULTS, k=3):
+            inject(cluster, fault)
+            cluster.wait(cluster.rng.choice([0.1, 3.0, 15.0]) * cluster.rng.random())
+        cluster.wait(cluster.rng.uniform(0.0, LONGEST_FAULT))
+        assert cluster.finish(within=400.0) == 0
+        return cluster.story()
+
+
+@pytest.mark.parametrize(("seed", "replicas", "hosts", "spares"), [(1, 4, 1, 1), (2, 3, 2, 2), (3, 4, 1, 0)])
+def test_run_survives_random_faults(seed, replicas, hosts, spares):
+    survive_random_faults(seed, replicas, hosts, spares)
+
+
+def test_seed_determines_the_whole_story():
+    def story(seed):
+        with training(seed, 2) as cluster:
+            cluster.signal(signal.SIGKILL, "controller", "rank")
+            cluster.adopted()
+            assert cluster.finish() == 0
+            return cluster.story()
+
+    first = story(1)
+    assert story(1) == first
+    assert story(2) != first

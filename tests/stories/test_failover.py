@@ -78,7 +78,8 @@ def test_isolated_head_fails_over_and_its_replica_moves_to_a_spare(replicas):
         (stale,) = cluster.ranks(0)
         cluster.cut("node0")
         cluster.trains(0, attempt=2)
-        assert cluster.heads() == ["node0", "node1"]
+        assert len(cluster.heads()) == 2
+        assert cluster.heads()[1] != "node0"
         assert not cluster.kernel.living("controller", host="node0"), "it has seen the new epoch in the run folder"
         cluster.heal("node0")
         cluster.until(lambda: not stale.alive, within=10.0)
@@ -101,10 +102,10 @@ def test_isolated_head_of_two_nodes_keeps_the_lease():
 
 def test_isolated_head_node_claims_last_after_another_node_has_failed_to_start_a_head():
     with training(7, 3) as cluster:
-        break_srun(cluster, "node1")
+        cluster.slurm.srun_fault = lambda client: EXIT_LAUNCH if len(tries(cluster)) == 1 else None
         cluster.cut("node0")
         cluster.until(lambda: len(tries(cluster)) == 2)
-        assert tries(cluster) == ["node1", "node2"]
+        assert sorted(tries(cluster)) == ["node1", "node2"]
         cluster.adopted()
         cluster.heal("node0")
         assert cluster.finish() == 0

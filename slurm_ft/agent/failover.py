@@ -166,8 +166,8 @@ class HeadFailover:
         _log(f"no head for {silence:.0f} s; starting one on {self._host} (epoch {claim.epoch})")
         log_offset = await asyncio.to_thread(log_size, self._paths.head_log)
         problem = await self._start_head(claim)
-        if problem and await self._slurmctld_was_unreachable(log_offset):
-            _log(f"{problem}, because slurmctld is unreachable; trying again when it responds")
+        if problem and await self._failed_in_an_outage(log_offset):
+            _log(f"{problem}, because of a slurmctld outage; trying again when it responds")
             return
         self._election.tries += 1
         if problem:
@@ -186,13 +186,13 @@ class HeadFailover:
             await asyncio.to_thread(process.wait)
         return "" if is_up else f"the head on {self._host} failed to start"
 
-    async def _slurmctld_was_unreachable(self, log_offset: int) -> bool:
+    async def _failed_in_an_outage(self, log_offset: int) -> bool:
         """Needs both sources: an srun that hangs logs nothing, and slurmctld may be back in time for the query."""
         if self._spec.cluster != "slurm":
             return False
         unanswered = await asyncio.to_thread(srun_was_unanswered, self._paths.head_log, log_offset)
         await self._outage.check()
-        return unanswered or self._outage.ongoing
+        return unanswered or self._outage.is_recent
 
     def _next_claim(self, current: Claim, silence: float) -> Claim:
         return Claim(current.epoch + 1, self._host, leases.machine(), os.getpid(), current.job_id, time.time(), silence,

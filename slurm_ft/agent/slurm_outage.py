@@ -14,6 +14,9 @@ from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
 
+RECOVERY_SECONDS = 120.0
+"""For this long after an outage, slurmctld may respond but still refuse job steps."""
+
 
 class SlurmOutage:
     """What this node has observed of slurmctld. Times are from time.monotonic().
@@ -29,6 +32,11 @@ class SlurmOutage:
         self.ongoing = False
         self.checked_at = -math.inf
         self.seen_at = -math.inf
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether the outage goes on, or slurmctld may still be recovering from it."""
+        return time.monotonic() - self.seen_at < RECOVERY_SECONDS
 
     async def check(self) -> None:
         """Queries slurmctld, which can take 30 s."""

@@ -23,6 +23,7 @@ from slurm_ft.controller.deliveries import Deliveries
 from slurm_ft.controller.dispatch import Dispatcher
 from slurm_ft.controller.drains import watch_drains
 from slurm_ft.controller.effects import ClusterEffects
+from slurm_ft.controller.endpoint import keep_published
 from slurm_ft.controller.event_writer import EventWriter
 from slurm_ft.controller.exits import EXIT_DEPOSED
 from slurm_ft.controller.failure_detector import FailureDetector
@@ -144,6 +145,7 @@ class Controller:
         self.services: list[Callable[[], Coroutine[Any, Any, None]]] = [
             partial(dispatcher.run, server),
             self._run_ticks,
+            partial(keep_published, paths.endpoint, server.endpoint, files, lease),
             partial(poll_requests, paths, files, peers, stopper, injector.inject, supervisor.note),
             partial(moves.poll_requests, paths, files, recorder.writer),
             partial(watch_drains, spec, state, record),

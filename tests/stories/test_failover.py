@@ -72,6 +72,21 @@ def test_paused_head_is_deposed_and_exits_with_the_runs_code(seed, replicas):
         assert cluster.events(Kind.RUN_ENDED)[0].epoch == 2
 
 
+def test_controller_that_was_paused_as_it_started_does_not_misdirect_new_agents():
+    with training(17, 2) as cluster:
+        cluster.signal(signal.SIGKILL, "controller")
+        while not cluster.kernel.living("controller"):
+            cluster.wait(0.01)
+        cluster.signal(signal.SIGSTOP, *HEAD)
+        assert cluster.adopted().epoch == 2
+        cluster.signal(signal.SIGCONT, *HEAD)
+        cluster.until(lambda: len(cluster.kernel.living("controller")) == 1)
+        cluster.signal(signal.SIGKILL, "agent", host="node0")
+        cluster.trains(0, attempt=2)
+        assert cluster.finish() == 0
+        assert cluster.attempts() == [2, 1]
+
+
 @pytest.mark.parametrize("replicas", [3, 7])
 def test_isolated_head_fails_over_and_its_replica_moves_to_a_spare(replicas):
     with training(5, replicas, spares=1) as cluster:
@@ -169,6 +184,20 @@ def test_tries_without_an_answer_from_slurmctld_do_not_count(srun):
         cluster.kill_node("node0")
         cluster.adopted(within=180.0)
         assert tries(cluster) == ["node1"] * (MAX_TRIES + 1)
+        assert cluster.finish() == 0
+
+
+def test_refusals_just_after_an_outage_do_not_count():
+    with training(16, 2, spares=1) as cluster:
+        cluster.stop_slurmctld()
+        cluster.kill_node("node0")
+        cluster.wait(55.0)
+        cluster.start_slurmctld()
+        break_srun(cluster, "node1")
+        cluster.until(lambda: len(tries(cluster)) == 1 + MAX_TRIES)
+        cluster.wait(1.0)
+        break_srun(cluster)
+        cluster.adopted()
         assert cluster.finish() == 0
 
 

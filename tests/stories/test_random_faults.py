@@ -36,7 +36,7 @@ def inject(cluster, fault):
 @pytest.mark.parametrize(("seed", "replicas", "hosts", "spares"), [(1, 4, 1, 1), (2, 3, 2, 2), (3, 3, 1, 0), (4, 2, 2, 2)])
 def test_run_survives_random_faults(seed, replicas, hosts, spares):
     with training(seed, replicas, hosts, spares) as cluster:
-        for fault in cluster.rng.choices(FAULTS, k=6):
+        for fault in cluster.rng.sample(FAULTS, 6):
             inject(cluster, fault)
             cluster.wait(cluster.rng.choice([0.1, 3.0, 15.0]) * cluster.rng.random())
         cluster.wait(cluster.rng.uniform(0.0, LONGEST_FAULT))

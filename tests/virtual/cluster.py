@@ -97,6 +97,8 @@ class Cluster:
             process.signal(number)
 
     def kill_node(self, host: str) -> None:
+        if host in self.network.dead:
+            return
         self.network.dead.add(host)
         self.signal(signal.SIGKILL, host=host)
         self.slurm.notice_dead_node(host)

@@ -54,7 +54,7 @@ def check_end(cluster: Cluster) -> None:
 def _check_commits(cluster: Cluster) -> None:
     """The log has no commit twice and none that did not happen. It has all those of a rank that finished."""
     logged = Counter((e.replica, e.data["attempt"], e.data["step"]) for e in cluster.events(Kind.COMMIT))
-    done = {(event.replica, event.data["attempt"]) for event in cluster.events(Kind.RANK_DONE)}
+    done = {(event.replica, event.data["attempt"]) for event in cluster.events(Kind.RANK_DONE, rank=0)}
     happened = Counter()
     for pid, steps in cluster.training.commits.items():
         rank = cluster.kernel.processes[pid]

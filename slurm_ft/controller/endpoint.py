@@ -1,0 +1,26 @@
+"""Keeps the controller's endpoint in the run folder, where agents look it up.
+
+A controller that was suspended while it started overwrites the file before it notices that it has been deposed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from pathlib import Path
+
+from slurm_ft.files import write_atomic
+from slurm_ft.io_thread import IOThread
+from slurm_ft.lease import LeaseHolder
+
+CHECK_INTERVAL = 1.0
+
+
+async def keep_published(path: Path, endpoint: str, files: IOThread, lease: LeaseHolder) -> None:
+    """Restores the file whenever it names another endpoint, until cancelled."""
+    while True:
+        await asyncio.sleep(CHECK_INTERVAL)
+        with contextlib.suppress(OSError):
+            if await files.do(path.read_text) != endpoint and lease.may_act():
+                await files.do(partial(write_atomic, path, endpoint, 0o600))

@@ -145,7 +145,7 @@ class Controller:
         self.services: list[Callable[[], Coroutine[Any, Any, None]]] = [
             partial(dispatcher.run, server),
             self._run_ticks,
-            partial(keep_published, paths.endpoint, server.endpoint, files, lease),
+            lambda: keep_published(paths.endpoint, server.endpoint, files, lease),
             partial(poll_requests, paths, files, peers, stopper, injector.inject, supervisor.note),
             partial(moves.poll_requests, paths, files, recorder.writer),
             partial(watch_drains, spec, state, record),

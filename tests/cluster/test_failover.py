@@ -193,7 +193,7 @@ def test_allocation_is_released_when_failover_is_impossible(managed, devcluster:
 
 @pytest.mark.tier("long")
 def test_head_starts_after_a_slurmctld_outage(managed, devcluster: DevCluster) -> None:
-    """The only surviving agent fails more often than MAX_TRIES allows, and the outage outlasts the orphan timeout."""
+    """The only surviving agent fails MAX_TRIES times while slurmctld is down."""
     job: Managed = managed(Policy(kill_grace=1.0, head_timeout=8.0, orphan_timeout=60.0), 2)
     dead = job.events(Kind.RUN_STARTED)[0].data["head_host"]
     devcluster.stop_slurmctld()

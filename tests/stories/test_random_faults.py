@@ -33,7 +33,9 @@ def inject(cluster, fault):
         cluster.kill_node(host)
 
 
-@pytest.mark.parametrize(("seed", "replicas", "hosts", "spares"), [(1, 4, 1, 1), (2, 3, 2, 2), (3, 3, 1, 0), (4, 2, 2, 2)])
+@pytest.mark.parametrize(
+    ("seed", "replicas", "hosts", "spares"), [(1, 4, 1, 1), (2, 3, 2, 2), (3, 3, 1, 0), (4, 2, 2, 2)]
+)
 def test_run_survives_random_faults(seed, replicas, hosts, spares):
     with training(seed, replicas, hosts, spares) as cluster:
         for fault in cluster.rng.sample(FAULTS, 6):

@@ -107,7 +107,9 @@ class Slurm:
             self._signal(task, number)
 
     def _is_listed(self, step: Step) -> bool:
-        return any(task.host in self.hosts and (task.alive or not self._network.is_up(task.host)) for task in step.tasks)
+        return any(
+            task.host in self.hosts and (task.alive or not self._network.is_up(task.host)) for task in step.tasks
+        )
 
     def _clean_up(self, task: Process) -> None:
         """slurmstepd kills what a task leaves behind, including srun clients together with their watchdogs."""

@@ -198,11 +198,6 @@ def test_truncated_file_makes_a_checkpoint_torn(tmp_path, name, fraction):
     assert checkpoint_files.trainer_step(tmp_path) is None
 
 
-def test_untested_version_turns_the_adapter_off(capsys):
-    assert session.is_supported("lightning", "2.6.6") and not session.is_supported("lightning", "3.0.0")
-    assert "restarts from its own last checkpoint" in capsys.readouterr().err
-
-
 def test_replicated_optimizer_gets_a_warning(capsys):
     replicated = pytest.importorskip("slurm_ft.train.replicated")
     assert session.has_replicated_optimizer("Trainer", [object.__new__(replicated.ReplicatedOptimizer)])

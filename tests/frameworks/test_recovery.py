@@ -48,6 +48,7 @@ VARIANTS = {
     "trainer": {
         "workers": {"dataloader_num_workers": 1, "max_steps": 9, "faults": "1:9:forward"},
         "stream": {"stream": True, "faults": "0:7:forward 1:10:forward"},
+        "uneven": {"gradient_accumulation_steps": 5, "max_steps": 7, "faults": "1:3:forward 0:7:forward"},
         "early": {**STOPS_EARLY, "faults": "1:9:forward 0:0:end"},
         "single": {"gradient_accumulation_steps": 1, "save_strategy": "no", "faults": "1:4:forward 2:4:forward"},
     },

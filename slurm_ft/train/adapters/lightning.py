@@ -1,6 +1,6 @@
 """The adapter for Lightning's Trainer, as `lightning.pytorch` or `pytorch_lightning`.
 
-Its replay runs the forward and backward pass of one batch, because the hooks that follow expect outputs and metrics.
+It needs only public callbacks, methods and arguments. lightning_replay.py adds what needs the private loops.
 """
 
 from __future__ import annotations
@@ -8,218 +8,232 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import signal
+import threading
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from slurm_ft.train import progress
+from slurm_ft import env
 from slurm_ft.train.adapters import checkpoint_files as files
 from slurm_ft.train.adapters import session as sessions
-from slurm_ft.train.adapters.session import CALLBACKS_DONE, STEP_DONE, UPDATED, Checkpoint, Part, Session
-from slurm_ft.train.kept import collectives, data_position, parallelism
-from slurm_ft.train.patches import deepspeed
+from slurm_ft.train.adapters.lightning_replay import LightningReplay
+from slurm_ft.train.adapters.session import Checkpoint, Session
+from slurm_ft.train.kept import collectives, data_position
 from slurm_ft.train.patches import lightning as patches
-from slurm_ft.train.shards import State, module_buffers
+from slurm_ft.train.shards import State
+
+LOSS_NAMES = ("train_loss", "train/loss", "training_loss", "loss/train", "loss")
+"""Names under which scripts log their training loss. Lightning has no name of its own for it."""
+POSITION = "slurm_ft_position"
+"""The entry of a checkpoint that holds its epoch, and the number of batches that were trained in that epoch."""
 
 
 def install(pl: Any) -> None:
-    patches.wrap_fit(
-        pl,
-        supported=lambda: sessions.is_supported("lightning", pl.__version__),
-        check_optimizers=functools.partial(sessions.has_replicated_optimizer, "Lightning"),
-        create=functools.partial(LightningAdapter, pl),
-    )
+    check_optimizers = functools.partial(sessions.has_replicated_optimizer, "Lightning")
+    patches.wrap_fit(pl, check_optimizers, functools.partial(_fit, pl))
+
+
+def _fit(pl: Any, trainer: Any, requested: Any, fit: Callable[[Any], Any]) -> Any:
+    _allow_existing_config(pl, trainer)
+    tuners = tuple(getattr(pl.callbacks, name, ()) for name in ("LearningRateFinder", "BatchSizeFinder"))
+    if trainer.fast_dev_run or any(isinstance(callback, tuners) for callback in trainer.callbacks):
+        return fit(requested)
+    # `fit` takes its checkpoint as an argument, so the ranks must agree on one before it connects them.
+    with sessions.before_process_group(trainer.world_size):
+        session = sessions.open_session("lightning", _name(trainer), trainer.world_size)
+        if session is not None:
+            session.check_hooks(patches.missing_hook(pl, trainer))
+            checkpoint = session.choose(functools.partial(_find_checkpoint, session, requested))
+    if session is None:
+        return fit(requested)
+    adapter = type("SlurmFtCallback", (LightningAdapter, pl.Callback), {})(pl, trainer, session)
+    with adapter.attached(checkpoint):
+        return fit(checkpoint and checkpoint.path)
+
+
+def _allow_existing_config(pl: Any, trainer: Any) -> None:
+    """LightningCLI refuses to start if it finds the config file that an earlier attempt has saved."""
+    saves_config = getattr(getattr(pl, "cli", None), "SaveConfigCallback", ())
+    for callback in trainer.callbacks:
+        if isinstance(callback, saves_config) and os.environ.get(env.ATTEMPT, "1") != "1":
+            callback.overwrite = True
+
+
+def _name(trainer: Any) -> str:
+    """Returns what tells this training from others of the script: where its checkpoints go."""
+    directories = []
+    for callback in _with_directories(trainer):
+        if callback.dirpath is None and trainer.loggers:
+            logger = trainer.loggers[0]
+            version = logger.version if isinstance(logger.version, str) else ""  # a number is new in each attempt
+            directories.append(f"{logger.save_dir}/{logger.name}/{version}")
+        else:
+            directories.append(str(callback.dirpath))
+    return repr((trainer.default_root_dir, [directory.split("version_")[0] for directory in directories]))
+
+
+def _with_directories(trainer: Any) -> list[Any]:
+    return [callback for callback in trainer.checkpoint_callbacks if hasattr(callback, "dirpath")]
+
+
+def _find_checkpoint(session: Session, requested: Any) -> Checkpoint | None:
+    """Returns the checkpoint that Lightning is to load. The script's own choice has step 0."""
+    own = session.newest_checkpoint(files.is_lightning_checkpoint)
+    torn = requested and os.path.exists(requested) and not files.is_lightning_checkpoint(requested)
+    if torn and session.catalog.notes.get("started"):
+        files.set_torn_aside(Path(requested))
+        return own
+    return own or (Checkpoint(0, str(requested)) if requested else None)
 
 
 class LightningAdapter:
-    """Receives the calls of patches/lightning.py."""
+    """Reports progress and answers checkpoint requests. `_fit` makes it a Callback of the script's Lightning.
 
-    session: Session
+    The hooks call `begin`, `end_step` and `finish` earlier or later than a callback can, in order with their commits.
+    """
 
-    def __init__(self, pl: Any, trainer: Any) -> None:
-        self._pl, self._trainer = pl, trainer
-        self.position = data_position.DataPosition()
-        self._directories = [(each, each.dirpath) for each in trainer.checkpoint_callbacks if hasattr(each, "dirpath")]
-        self._loop = patches.FitLoop(trainer)
-        self._before_batch: State = {}
-        self._step = 0
-        self._skip_data = False
-
-    # Resuming
-
-    def open(self) -> bool:
-        """Follows the creation of the process group. Returns whether this training is protected."""
-        trainer, callbacks = self._trainer, self._pl.callbacks
-        tuners = callbacks.LearningRateFinder, callbacks.BatchSizeFinder
-        if trainer.fast_dev_run or any(isinstance(callback, tuners) for callback in trainer.callbacks):
-            return False
-        directories = [str(given or each.dirpath).split("version_")[0] for each, given in self._directories]
-        session = sessions.open_session("lightning", repr((trainer.default_root_dir, directories)), trainer.world_size)
-        if session is None:
-            return False
+    def __init__(self, pl: Any, trainer: Any, session: Session) -> None:
+        self._pl = pl
+        self._trainer = trainer
         self.session = session
-        # A logger gives each attempt a new directory, in which ModelCheckpoint would forget the best model.
-        defaulted = [callback for callback, given in self._directories if given is None]
-        for callback, directory in zip(defaulted, session.catalog.notes.get("directories", ()), strict=False):
-            callback.dirpath = directory
-        session.catalog.note(directories=[str(callback.dirpath) for callback in defaulted])
-        return True
+        self.replay = LightningReplay(pl, trainer, self)
+        self.step = 0
+        """The last training step that has ended."""
+        self.must_skip_data = False
+        """Whether Lightning is about to read an epoch from its start, although it has resumed within that epoch."""
+        self._defaulted = [callback for callback in _with_directories(trainer) if callback.dirpath is None]
+        self._position = (0, 0)
+        self._sigterm: Any = None
+        self._has_begun = False
+        self._is_training = False
+        self._is_finished = False
 
-    def choose(self, requested: Any) -> Checkpoint | None:
-        """Returns the checkpoint that Lightning is to load. The script's own choice has step 0."""
-
-        def find() -> Checkpoint | None:
-            own = self.session.newest_checkpoint(files.is_lightning_checkpoint)
-            torn = requested and os.path.exists(requested) and not files.is_lightning_checkpoint(requested)
-            if torn and self.session.catalog.notes.get("started"):
-                files.set_torn_aside(Path(requested))
-                return own
-            return own or (Checkpoint(0, str(requested)) if requested else None)
-
-        checkpoint = self.session.choose(find)
-        self._skip_data = bool(checkpoint and checkpoint.step)
-        return checkpoint
-
-    def start(self) -> None:
-        """Precedes the sanity check and the `on_train_start` hooks."""
-        trainer, session = self._trainer, self.session
-        module = trainer.lightning_module
-        self._averaging = [each for each in trainer.callbacks if patches.averaged_model(self._pl, each) is not None]
-        averages = [patches.averaged_model(self._pl, callback).module for callback in self._averaging]
-        model = trainer.model if deepspeed.is_engine(trainer.model) else module
-        self._sources = parallelism.find_sources([model, *averages], trainer.optimizers, self._parts())
-        self._sources.framework = Part(self._hook_state, self._load_hook_state)
-        self._sources.calls_script = bool(self._checkpoint_hooks("on_save_checkpoint"))
-        self._sources.position = self.position
-        hooks = any(self._overrides(owner, "on_train_batch_end") for owner in (module, *trainer.callbacks))
-        self._exchange = any(collectives.gather(bool(hooks or averages)))
-        session.start(self._sources, trainer.global_step, self._unsupported())
-        session.catalog.note(started=True)
-        if session.replaying:
-            self._loop.restart_epoch(self._before_batch)
-        self._step = trainer.global_step
-
-    def _overrides(self, owner: Any, hook: str) -> bool:
-        """Returns whether the script or a third party implements this hook."""
-        return not getattr(getattr(owner, hook), "__module__", "").startswith(f"{self._pl.__name__}.")
-
-    def _unsupported(self) -> str:
-        trainer, callbacks = self._trainer, self._pl.callbacks
-        for kind in (callbacks.StochasticWeightAveraging, callbacks.BaseFinetuning, callbacks.ModelPruning):
-            if any(isinstance(callback, kind) for callback in trainer.callbacks):
-                return f"{kind.__name__} changes the model or optimizer between epochs"
-        return "training_step reads its own batches" if patches.reads_own_batches(trainer.lightning_module) else ""
-
-    def _parts(self) -> dict[str, Any]:
-        trainer = self._trainer
-        parts: dict[str, Any] = {"totals": patches.EpochTotals(trainer)}
-        parts |= {"loop": Part(lambda: (self._before_batch, self._loop.state_dict()), self._load_loop)}
-        parts |= {f"scheduler.{n}": config.scheduler for n, config in enumerate(trainer.lr_scheduler_configs)}
-        owners = {callback.state_key: callback for callback in trainer.callbacks}
-        owners |= {"precision": trainer.precision_plugin, "datamodule": trainer.datamodule}
-        for name, owner in owners.items():
-            if owner is not None:
-                parts[name] = Part(owner.state_dict, functools.partial(_load_unless_empty, owner))
-        for index, callback in enumerate(self._averaging):
-            count = patches.averaged_model(self._pl, callback).n_averaged
-            parts[f"averaged.{index}"] = Part(count.item, count.fill_)
-        return parts
-
-    def _load_loop(self, state: tuple[State, State]) -> None:
-        self._before_batch = state[0]
-        self._loop.load_state_dict(state[1])
-
-    def _checkpoint_hooks(self, name: str) -> list[Callable[[State], None]]:
-        trainer, module = self._trainer, self._trainer.lightning_module
-        callbacks = [callback for callback in trainer.callbacks if self._overrides(callback, name)]
-        hooks: list[Any] = [functools.partial(getattr(callback, name), trainer, module) for callback in callbacks]
-        return hooks + ([getattr(module, name)] if self._overrides(module, name) else [])
-
-    def _standard_entries(self) -> State:
-        """Returns what hooks expect in a checkpoint, without a collective."""
-        trainer, module = self._trainer, self._trainer.lightning_module
-        parameters = {name: parameter.detach() for name, parameter in module.named_parameters(remove_duplicate=False)}
-        return {
-            "state_dict": parameters | module_buffers(module),
-            "optimizer_states": [{} for _ in trainer.optimizers],
-            "hyper_parameters": dict(module.hparams),
-        }
-
-    def _hook_state(self) -> State:
-        """Returns what the script's `on_save_checkpoint` hooks add to a checkpoint, and the monitored metrics."""
-        trainer, standard = self._trainer, self._standard_entries()
-        checkpoint = standard | {
-            "epoch": trainer.current_epoch,
-            "global_step": trainer.global_step,
-            "pytorch-lightning_version": self._pl.__version__,
-            "loops": {"fit_loop": self._loop.state_dict()},
-            "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
-            "callbacks": {},
-            "callback_metrics": dict(self._loop.metrics),
-        }
-        for hook in self._checkpoint_hooks("on_save_checkpoint"):
-            hook(checkpoint)
-        return {key: value for key, value in checkpoint.items() if key not in standard}
-
-    def _load_hook_state(self, state: State) -> None:
-        self._loop.metrics.update(state.pop("callback_metrics", {}))
-        checkpoint = self._standard_entries() | state
-        for hook in self._checkpoint_hooks("on_load_checkpoint"):
-            hook(checkpoint)
-
-    # The loop
-
-    def begin_batch(self) -> None:
-        loop, position = self._loop, self.position
-        if position.restored:
-            loop.load_state_dict(self._before_batch)
-            with loop.repositioning() as (start, ahead):
-                position.rewind(loop.loaders, start, ahead)
-        elif self._skip_data and not data_position.is_stateful(loop.loaders):  # Lightning would repeat the epoch's data
-            with loop.repositioning() as (start, _), self.session.phase("restore"):
-                position.start_epoch(loop.loaders, loop.batches_done)
-                data_position.skip(loop.loaders, start, loop.batches_done)
-        self._skip_data = False
-        self._before_batch = loop.state_dict()
-
-    def end_batch(self, outputs: Any, hooks: patches.BatchEndHooks) -> None:
-        """Runs the `on_train_batch_end` hooks, except those that had finished before the failure."""
-        session, trainer = self.session, self._trainer
-        replayed = session.replaying
-        if trainer.global_step == self._step and not replayed:  # gradients are being accumulated
-            for hook in hooks:
-                hook()
-            return
-        session.reach(trainer.global_step, UPDATED, self._exchange)
-        if not session.replaying:
-            session.begin_hooks()
-            hooks.callbacks()
-        session.reach(trainer.global_step, CALLBACKS_DONE, self._exchange)
-        if not session.replaying:
-            hooks.checkpoints()
-            session.begin_hooks()
-            hooks.module()
-        session.reach(trainer.global_step, STEP_DONE)
-        self._step = trainer.global_step
-        if not replayed:
-            progress.report(self._step, self._loss(outputs))
-            session.save_if_requested(self._step, self._save)
-
-    def _loss(self, outputs: Any) -> float | None:
-        loss = outputs.get("loss") if isinstance(outputs, Mapping) else None
-        if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
-            return None
-        return float(loss.detach()) * int(self._trainer.accumulate_grad_batches)  # Lightning has divided it
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy of the Trainer is not part of this training."""
+        return self._pl.Callback, ()
 
     @contextlib.contextmanager
-    def swapping(self, callback: Any) -> Iterator[None]:
-        """Wraps the exchange of trained and averaged weights before and after a validation."""
-        jit, modules, index = self.session.jit, self._sources.modules, 1 + self._averaging.index(callback)
-        with jit.rearranging() if jit else contextlib.nullcontext():
-            yield
-            modules[0], modules[index] = modules[index], modules[0]
+    def attached(self, checkpoint: Checkpoint | None) -> Iterator[None]:
+        """Wraps a training that loads `checkpoint`."""
+        trainer = self._trainer
+        # A logger gives each attempt a new directory, in which ModelCheckpoint would forget the best model.
+        directories = self.session.catalog.notes.get("directories", ())
+        for callback, directory in zip(self._defaulted, directories, strict=False):
+            callback.dirpath = directory
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(patches.observing_saves(self._pl, trainer, self.session))
+            if checkpoint and checkpoint.step:
+                self.must_skip_data = True
+                stack.enter_context(patches.trusting(trainer, checkpoint.path))
+                stack.enter_context(patches.before_batches(self._pl, self._skip_data))
+            if self.session.hooked:
+                stack.enter_context(self.replay.hooks.attached())
+            trainer.callbacks = [*trainer.callbacks, self]
+            try:
+                yield
+            finally:
+                trainer.callbacks = [callback for callback in trainer.callbacks if callback is not self]
+
+    # Lightning's callbacks
+
+    def on_fit_start(self, trainer: Any, *args: Any, **kwargs: Any) -> None:
+        self._sigterm = signal.getsignal(signal.SIGTERM)
+        self.session.catalog.note(directories=[str(callback.dirpath) for callback in self._defaulted])
+        # Follow ModelCheckpoint, even if Lightning has sorted the callbacks again.
+        trainer.callbacks = [*(callback for callback in trainer.callbacks if callback is not self), self]
+
+    def on_sanity_check_start(self, *args: Any, **kwargs: Any) -> None:
+        self._restore_sigterm()
+
+    def on_train_start(self, trainer: Any, *args: Any, **kwargs: Any) -> None:
+        self._is_training = True
+        self.replay.check_start()
+        if not self._has_begun:
+            self.session.start_without_hooks(trainer.global_step)
+            self.begin()
+
+    def on_before_optimizer_step(self, *args: Any, **kwargs: Any) -> None:
+        self.replay.check_update()
+
+    def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_idx: int, **kwargs: Any) -> None:
+        self._position = trainer.current_epoch, batch_idx + 1
+
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *args: Any, **kwargs: Any) -> None:
+        if self.replay.hooks.is_ending_batch:
+            return
+        if trainer.global_step > self.step or self.session.replaying:
+            self.replay.check_step()
+        self.end_step(outputs)
+
+    def on_validation_start(self, *args: Any, **kwargs: Any) -> None:
+        self.session.change_phase("eval")
+
+    def on_validation_end(self, *args: Any, **kwargs: Any) -> None:
+        self.session.change_phase("train")
+
+    def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: State) -> None:
+        checkpoint[POSITION] = self._position
+
+    def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: State) -> None:
+        if self.must_skip_data:
+            self._position = checkpoint.get(POSITION, self._position)
+            patches.complete_last_batch(self._pl, checkpoint)
+
+    def on_train_end(self, *args: Any, **kwargs: Any) -> None:
+        self.finish()
+
+    # The parts of a training
+
+    def begin(self) -> None:
+        """Follows the start of the session."""
+        self._has_begun = True
+        self.step = self._trainer.global_step
+        self.session.catalog.note(started=True)
+        self._restore_sigterm()
+
+    def _restore_sigterm(self) -> None:
+        """Lightning's handler starts a collective, and then exits with code 0 as if training had finished."""
+        is_lightnings = type(signal.getsignal(signal.SIGTERM)).__module__.startswith(f"{self._pl.__name__}.")
+        if is_lightnings and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGTERM, self._sigterm or signal.SIG_DFL)
+
+    def _skip_data(self, loader: Any) -> None:
+        """Reads past the batches that the checkpoint has trained, unless the hooks have skipped them."""
+        trainer = self._trainer
+        if not (self.must_skip_data and self._is_training and trainer.training):
+            return
+        self.must_skip_data = False
+        epoch, batches = self._position
+        if epoch == trainer.current_epoch and not data_position.is_stateful(loader.flattened):
+            with self.session.phase("restore"):
+                data_position.skip(loader.flattened, functools.partial(iter, loader), batches)
+
+    def end_step(self, outputs: Any) -> None:
+        """Follows a batch. Ignores one that only accumulates gradients, and the replay of a step."""
+        session = self.session
+        if self._trainer.global_step <= self.step:
+            return
+        self.step = self._trainer.global_step
+        own_loss = self._own_loss(outputs)
+        logged_loss = self._logged_loss()
+        session.report(self.step, own_loss if logged_loss is None else logged_loss, own_loss)
+        if session.is_requested(self.step):
+            session.begin_answer(exists=session.is_saved(self.step))
+            if session.answering:
+                with session.surviving_write_errors():
+                    self._save()
+            session.answer(self.step, session.write_error())
+
+    def _logged_loss(self) -> float | None:
+        metrics = self._trainer.callback_metrics
+        return next((_number(metrics[name]) for name in LOSS_NAMES if name in metrics), None)
+
+    def _own_loss(self, outputs: Any) -> float | None:
+        loss = _number(outputs.get("loss")) if isinstance(outputs, Mapping) else None
+        return None if loss is None else loss * int(self._trainer.accumulate_grad_batches)  # Lightning has divided it
 
     def _save(self) -> None:
         trainer = self._trainer
@@ -228,13 +242,15 @@ class LightningAdapter:
         trainer.save_checkpoint(path, weights_only=False)
 
     def finish(self) -> None:
-        """Precedes the `on_train_end` hooks, which Lightning skips if it resumes from a final checkpoint."""
+        """With the hooks, precedes the other `on_train_end` hooks."""
+        if self._is_finished:
+            return
+        self._is_finished = True
         trainer = self._trainer
-        hooks = any(self._overrides(owner, "on_train_end") for owner in (trainer.lightning_module, *trainer.callbacks))
-        resumable = self.session.is_saved(trainer.global_step) and not (hooks or self._averaging or trainer.should_stop)
+        is_saved = self.session.is_saved(trainer.global_step)
+        resumable = is_saved and not (self.replay.has_end_hooks() or trainer.should_stop)
         self.session.finish(trainer.global_step, write=not all(collectives.gather(resumable)))
 
 
-def _load_unless_empty(owner: Any, state: State) -> None:
-    if state:
-        owner.load_state_dict(state)
+def _number(value: Any) -> float | None:
+    return float(value.detach()) if isinstance(value, torch.Tensor) and value.numel() == 1 else None

@@ -3,16 +3,25 @@
 A failure may interrupt what follows an update: callbacks, logging, evaluation, a checkpoint, the end of an epoch. So a
 resumed loop *replays* the last training step without its update. Where the state was taken, the rank's RNG states and
 counters are loaded once more, and the framework itself does the rest of that step.
+
+Only that needs the framework's private hooks. If they are missing, or the loop does not call them, the session falls
+back to the framework's own checkpoints. No version number takes part in this decision.
 """
 
 from __future__ import annotations
 
 import contextlib
+import datetime
+import enum
+import itertools
+import math
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, NamedTuple
+
+import torch.distributed as dist
 
 from slurm_ft import env
 from slurm_ft.train import automatic, progress
@@ -25,15 +34,18 @@ from slurm_ft.train.kept.selection import NONE, SNAPSHOT
 from slurm_ft.train.kept.snapshot_store import AgreedSchedule
 from slurm_ft.train.kept.sources import Sources
 from slurm_ft.train.patches.registry import PATCHES, warn
-from slurm_ft.train.patches.versions import untested_warning
+from slurm_ft.train.patches.versions import describe_supported
 from slurm_ft.train.pending_checkpoint import absolute, describe
 from slurm_ft.train.resume import last_save
-from slurm_ft.train.saver import Saver, local_saver
+from slurm_ft.train.saver import Saver, local_saver, replica_store
 
 UPDATED, CALLBACKS_DONE, STEP_DONE = range(3)
 """The stages of a training step at which its state can be taken."""
 REMEMBERED_CHECKPOINTS = 20
+ARRIVAL_TIMEOUT = datetime.timedelta(days=1)
+"""How long a rank waits for the others to begin a training. Hang detection, not this limit, ends a run that is stuck."""
 
+_store_groups = itertools.count()
 _failed: list[Session] = []
 """The session that raised. It stays ready to write its state, unless the script recovers and trains again."""
 _old_snapshots: list[str] = []
@@ -52,14 +64,37 @@ class Part(NamedTuple):
     load_state_dict: Callable[[Any], Any]
 
 
-def turn_off(adapter: str, why: str) -> None:
-    warn(f"{adapter}_off", f"{why}, so the adapter is off: {PATCHES[adapter].without}")
+class Level(enum.Enum):
+    """What a training resumes from after a rank has failed."""
+
+    JUST_IN_TIME = "just-in-time"
+    SNAPSHOTS = "snapshots"
+    CHECKPOINTS = "checkpoints"
+    """Only the framework's own checkpoints."""
+    OFF = "off"
+    """Whatever the script loads by itself."""
 
 
-def is_supported(adapter: str, version: str) -> bool:
-    if problem := untested_warning(PATCHES[adapter].package, version):
-        turn_off(adapter, problem)
-    return not problem
+class Protection(NamedTuple):
+    """Any level but the best has a reason, and a remedy if there is one."""
+
+    level: Level
+    reason: str = ""
+    remedy: str = ""
+
+
+protection: Protection | None = None
+"""The protection of this process's current training, which is equal in all ranks. None if no adapter handles it."""
+
+
+def _set_protection(new: Protection | None) -> None:
+    global protection
+    protection = new
+
+
+def turn_off(adapter: str, why: str, remedy: str) -> None:
+    _set_protection(Protection(Level.OFF, why, remedy))
+    warn(f"{adapter}_off", f"{why}, so the adapter is off: {PATCHES[adapter].without}; {remedy}")
 
 
 def has_replicated_optimizer(framework: str, optimizers: Iterable[Any]) -> bool:
@@ -75,34 +110,87 @@ def has_replicated_optimizer(framework: str, optimizers: Iterable[Any]) -> bool:
     return True
 
 
+def before_process_group(world_size: int) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which a session can be opened although the framework has yet to create its process group."""
+    needs_store = world_size > 1 and automatic.applies(world_size) and not dist.is_initialized()
+    store = replica_store() if needs_store else None
+    if store is None:
+        return collectives.through(None)
+    store.set_timeout(ARRIVAL_TIMEOUT)
+    own_keys = dist.PrefixStore(f"slurm_ft/session/{os.environ.get(env.ATTEMPT)}/{next(_store_groups)}", store)
+    return collectives.through(collectives.StoreGroup(own_keys, int(os.environ["RANK"]), world_size))
+
+
 def open_session(adapter: str, name: str, world_size: int) -> Session | None:
     """Returns None if the adapter must leave this training alone. A collective."""
     while _failed:
         _failed.pop().close()
+    _set_protection(None)
     saver = local_saver()
     if saver is None or not automatic.enabled():
         return None
     if not automatic.applies(world_size) or collectives.world_size() != world_size:
-        turn_off(
-            adapter, f"the replica has {automatic.replica_size} ranks but the training uses {world_size} processes"
-        )
+        why = f"the replica has {automatic.replica_size} ranks but the training uses {world_size} processes"
+        turn_off(adapter, why, "let slurm-ft start all processes, with --ranks-per-node")
         return None
     if any(collectives.gather(saver.used_by_script or automatic.script_keeps_state)):
         return None
     catalog = open_catalog(name)
-    return Session(catalog, saver) if catalog else None
+    return Session(adapter, catalog, saver) if catalog else None
 
 
 class Session:
-    def __init__(self, catalog: Catalog, saver: Saver) -> None:
-        self.catalog, self._saver = catalog, saver
+    def __init__(self, adapter: str, catalog: Catalog, saver: Saver) -> None:
+        self.catalog = catalog
+        self._saver = saver
+        self._package = PATCHES[adapter].package
+        self.hooked = True
+        """Whether the framework's private hooks are in use."""
         self.jit: JitStore | None = None
         self._kept: Kept | None = None
         self._jit_checkpoint: JitCheckpoint | None = None
         self._replay: tuple[RankState, Items, int] | None = None
         self._saved: Checkpoint | None = None
-        self._answering = False
+        self.answering = False
+        """Whether the checkpoint that is being written exists only because of a request."""
+        self._write_error = ""
         self._phase = "train"
+        self._logged_loss: float | None = None
+        self._loss_was_finite = True
+
+    # The private hooks
+
+    def check_hooks(self, problem: str, remedy: str = "") -> bool:
+        """Falls back to the framework's checkpoints if any rank has a problem. Returns `hooked`. A collective.
+
+        Raises if the state that is being resumed needs the hooks. The next attempt then does without them.
+        """
+        if not self.hooked:
+            return False
+        problem = problem or self.catalog.notes.get("hook_problem", "")
+        problem, remedy = max(collectives.gather((problem, remedy if problem else "")))
+        if not problem:
+            return True
+        self.hooked = False
+        was_resuming = self.replaying or self._jit_checkpoint is not None
+        self.close()
+        remedy = remedy or f"install a tested version of {self._package} ({describe_supported(self._package)})"
+        self._use_checkpoints(problem, remedy)
+        if was_resuming:
+            collectives.from_first_rank(lambda: self.catalog.note(hook_problem=problem))
+            raise RuntimeError(f"cannot resume exactly: {problem}; the next attempt uses the last ordinary checkpoint")
+        return False
+
+    def check_calls(self, expected: Iterable[str], called: Collection[str]) -> None:
+        """Like `check_hooks`, for hooks that the loop must have called by now."""
+        if self.jit or self._kept:
+            missing = next((hook for hook in expected if hook not in called), "")
+            self.check_hooks(missing and f"the training loop of {self._package} does not use {missing} as expected")
+
+    def _use_checkpoints(self, reason: str, remedy: str) -> None:
+        _set_protection(Protection(Level.CHECKPOINTS, reason, remedy))
+        cost = "a restart uses the last ordinary checkpoint and repeats the steps since then"
+        warn("jit_state", f"{reason}, so {cost}; {remedy}")
 
     # Resuming
 
@@ -121,7 +209,7 @@ class Session:
 
         def decide() -> tuple[Checkpoint | None, JitCheckpoint | None]:
             ordinary = find()
-            jit = self.catalog.choose(ordinary.step if ordinary else 0)
+            jit = self.catalog.choose(ordinary.step if ordinary else 0) if self.hooked else None
             if ordinary and ordinary.step and not jit:
                 print(f"slurm-ft: resuming from {ordinary.path}", file=sys.stderr)
             return None if jit and not always else ordinary, jit
@@ -129,14 +217,22 @@ class Session:
         ordinary, self._jit_checkpoint = collectives.from_first_rank(decide)
         return ordinary
 
+    def start_without_hooks(self, step: int) -> None:
+        """Starts a training that has only the framework's checkpoints. `step` is the one that it has loaded."""
+        self._saver.register()
+        if step:
+            progress.report_phase("healed", source="disk", step=step)
+        self.set_phase("train")
+
     def start(self, sources: Sources, step: int, unsupported: str = "") -> None:
         """Starts protecting the state, and restores it if one newer than the framework's `step` exists."""
         self._saver.register()
         if why := max(collectives.gather(unsupported or parallelism.unsupported(sources))):
-            warn("jit_state", f"{why}, so a restart uses the last ordinary checkpoint")
+            self._use_checkpoints(why, "write checkpoints more often, with --save-every")
         elif (wrappers := parallelism.replicating_wrappers(sources)) is not None:
             self.jit = JitStore(sources, self.catalog, wrappers, strict=False)
         checkpoint, stage = self._jit_checkpoint, None
+        self._jit_checkpoint = None
         if checkpoint and not self.jit:
             self.catalog.reject(checkpoint, "the training state is no longer replicated")
         if not why and self._restore_snapshot(sources, checkpoint.step if checkpoint else step - 1):
@@ -149,7 +245,17 @@ class Session:
         if stage is not None:
             state = RankState(sources)
             self._replay = state, state.capture(), stage
+        if not why:
+            _set_protection(self._protection())
         self.set_phase("train" if stage is None else "restore")
+
+    def _protection(self) -> Protection:
+        if self.jit:
+            return Protection(Level.JUST_IN_TIME)
+        reason = "no other rank has a copy of a rank's state"
+        if self._kept:
+            return Protection(Level.SNAPSHOTS, reason)
+        return Protection(Level.CHECKPOINTS, f"{reason}, and the run has no keeper", "pass --keeper snapshot")
 
     def _restore_snapshot(self, sources: Sources, newer_than: int) -> bool:
         needed = not self.jit or len(sources.optimizers) > 1  # between two optimizers' steps, no survivor is consistent
@@ -206,6 +312,26 @@ class Session:
         if self.jit:
             self.jit.begin_hooks()
 
+    def report(
+        self, step: int | None, logged_loss: float | None, own_loss: float | None = None, tokens: int | None = None
+    ) -> None:
+        """Reports progress with the loss that the framework has logged, if there is a new one.
+
+        `own_loss` is this rank's loss of the step. It takes precedence while it is not finite, because logs can hide
+        that, and a diverged state must not be saved.
+        """
+        loss = logged_loss
+        if logged_loss is not None:
+            self._logged_loss = logged_loss
+        if own_loss is not None:
+            is_finite = math.isfinite(own_loss)
+            if not is_finite:
+                loss = own_loss
+            elif not self._loss_was_finite:
+                loss = own_loss if self._logged_loss is None else self._logged_loss
+            self._loss_was_finite = is_finite
+        progress.report(step, loss, tokens)
+
     def _wait_for_snapshot(self) -> None:
         if self._kept:
             self._kept.begin()
@@ -214,6 +340,11 @@ class Session:
         self._wait_for_snapshot()  # an evaluation may swap the weights
         self._phase = phase
         progress.report_phase(phase)
+
+    def change_phase(self, phase: str) -> None:
+        """Like `set_phase`, for callbacks that run at every step."""
+        if phase != self._phase and not self.replaying and self._phase != "finished":
+            self.set_phase(phase)
 
     @contextlib.contextmanager
     def phase(self, phase: str) -> Iterator[None]:
@@ -233,34 +364,42 @@ class Session:
         self.catalog.note(checkpoints=[*others[-REMEMBERED_CHECKPOINTS:], self._saved])
         if collectives.rank() == 0:
             self.catalog.delete_before(step)
-        if not self._answering and not self._saver.used_by_script:
+        if not self.answering and not self._saver.used_by_script:
             self._saver.begin(step).finish(self._saved.path)
 
-    def save_if_requested(self, step: int, write: Callable[[], None]) -> bool:
-        """Follows each training step in all ranks. Returns whether it has written a checkpoint.
+    def is_requested(self, step: int) -> bool:
+        """Follows each training step in all ranks. Returns whether a checkpoint is due, until `answer` is called."""
+        return not self._saver.used_by_script and self._saver.due(step)
 
-        `write` must end in a call of `saved`. For a replicated state, it must finish its collectives before it raises.
-        """
-        if self._saver.used_by_script or not self._saver.due(step):
-            return False
-        error, exists = "", self.is_saved(step)
+    def begin_answer(self, exists: bool) -> None:
+        """`exists` says that the framework has a checkpoint of this step, or writes one, regardless of the request."""
+        self.answering = not exists
         if exists:
             self._saver.protect()  # the framework manages this one, and it may be the best model
-        else:
-            self._answering = True
-            try:
-                write()
-            except Exception as failure:  # a full disk must not stop training
-                if not self.jit:  # the other ranks may be anywhere in a sharded write
-                    raise
-                traceback.print_exc()
-                error = describe(failure)
-            finally:
-                self._answering = False
-            if error := max(collectives.gather(error)):
-                self._saved = None
+
+    @contextlib.contextmanager
+    def surviving_write_errors(self) -> Iterator[None]:
+        """Wraps the writing of a requested checkpoint, which must finish its collectives before it raises."""
+        try:
+            yield
+        except Exception as failure:  # a full disk must not stop training
+            if not self.jit:  # the other ranks may be anywhere in a sharded write
+                raise
+            traceback.print_exc()
+            self._write_error = describe(failure)
+
+    def write_error(self) -> str:
+        """Returns why any rank has failed to write the requested checkpoint, or "". A collective."""
+        error = max(collectives.gather(self._write_error))
+        self._write_error = ""
+        return error
+
+    def answer(self, step: int, error: str = "") -> None:
+        """Ends a request. Without an error, it follows `saved`."""
+        self.answering = False
+        if error:
+            self._saved = None
         self._saver.answer(step, self._saved.path if self._saved else "", not error, error)
-        return not exists and not error
 
     def is_saved(self, step: int) -> bool:
         return self._saved is not None and self._saved.step == step

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import pickle
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import torch
@@ -14,11 +17,44 @@ HEADER = struct.Struct("<qq")
 """The number of the exchange and the length of the payload."""
 
 
+class StoreGroup:
+    """Ranks that exchange small values through a store. Each must make the same exchanges in the same order."""
+
+    def __init__(self, store: Any, rank: int, size: int) -> None:
+        self._store = store
+        self.rank = rank
+        self.size = size
+        self._exchanges = itertools.count()
+
+    def gather(self, value: T) -> list[T]:
+        exchange = next(self._exchanges)
+        self._store.set(f"{exchange}/{self.rank}", pickle.dumps(value))
+        return list(map(pickle.loads, self._store.multi_get([f"{exchange}/{rank}" for rank in range(self.size)])))
+
+
+_substitute: StoreGroup | None = None
+
+
+@contextlib.contextmanager
+def through(group: StoreGroup | None) -> Iterator[None]:
+    """Within the context, `group` stands in for a default process group that does not exist yet."""
+    global _substitute
+    _substitute = group
+    try:
+        yield
+    finally:
+        _substitute = None
+
+
 def rank() -> int:
+    if _substitute:
+        return _substitute.rank
     return int(dist.get_rank()) if dist.is_initialized() else 0
 
 
 def world_size() -> int:
+    if _substitute:
+        return _substitute.size
     return int(dist.get_world_size()) if dist.is_initialized() else 1
 
 
@@ -29,6 +65,8 @@ def device_for(model_device: torch.device) -> torch.device:
 
 def gather(value: T) -> list[T]:
     """Returns the values of all ranks."""
+    if _substitute:
+        return _substitute.gather(value)
     values = [value] * world_size()
     if len(values) > 1:
         dist.all_gather_object(values, value)
@@ -38,7 +76,9 @@ def gather(value: T) -> list[T]:
 def from_first_rank(compute: Callable[[], T]) -> T:
     """Calls `compute` in rank 0, and returns its result in all ranks."""
     values: list[Any] = [compute() if rank() == 0 else None]
-    if world_size() > 1:
+    if _substitute:
+        values = _substitute.gather(values[0])
+    elif world_size() > 1:
         dist.broadcast_object_list(values, 0)
     result: T = values[0]
     return result

@@ -24,7 +24,8 @@ def unsupported(engine: Any) -> str:
     """Returns why the engine's state is not accessible, or ""."""
     if getattr(engine.optimizer, "swap_optimizer", False) or hasattr(engine.optimizer, "backup_optimizer"):
         return "DeepSpeed offloads its optimizer to NVMe or in part"
-    return ""
+    missing = next((name for name in (*COUNTERS, "empty_partition_cache") if not hasattr(engine, name)), "")
+    return missing and f"the engine of this DeepSpeed has no {missing}"
 
 
 class EngineOptimizer:
@@ -54,7 +55,10 @@ class EngineState:
 
     def _parts(self) -> list[Any]:
         engine = self._engine
-        scalers = engine.torch_autocast_z0_gradscaler, getattr(engine.optimizer, "torch_autocast_gradscaler", None)
+        scalers = (  # older versions have neither
+            getattr(engine, "torch_autocast_z0_gradscaler", None),
+            getattr(engine.optimizer, "torch_autocast_gradscaler", None),
+        )
         return [part for part in (engine.lr_scheduler, *scalers) if part is not None]
 
     def state_dict(self) -> dict[str, Any]:

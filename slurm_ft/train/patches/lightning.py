@@ -1,4 +1,4 @@
-"""Connects the private loops of Lightning's Trainer to adapters/lightning.py.
+"""Connects the private loops of Lightning's Trainer to adapters/lightning_replay.py.
 
 Classes and modules are patched for the duration of `fit`, not objects, because scripts copy and pickle those.
 """
@@ -9,18 +9,44 @@ import contextlib
 import functools
 import importlib
 import inspect
-import os
-import signal
-import threading
+import operator
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import torch
 
 from slurm_ft.train.patches import deepspeed
-from slurm_ft.train.patches.wrapping import collecting_errors, wrap, wrapped
+from slurm_ft.train.patches.wrapping import collecting_errors, mismatch, require, wrap, wrapped
 
 State = dict[str, Any]
+
+RUN_STAGE = "Trainer._run_stage"
+ADVANCE = "_TrainingEpochLoop.advance"
+FETCHER_ITER = "_PrefetchDataFetcher.__iter__"
+FETCHER_NEXT = "_PrefetchDataFetcher.__next__"
+CALLBACK_HOOKS = "_call_callback_hooks"
+MODULE_HOOKS = "_call_lightning_module_hook"
+OPTIMIZER_STEP = "Strategy.optimizer_step"
+UPDATE = "_call_lightning_module_hook for on_before_optimizer_step"
+BATCH_END = "_call_lightning_module_hook for on_train_batch_end"
+BEFORE_UPDATE = (ADVANCE, FETCHER_ITER, FETCHER_NEXT, CALLBACK_HOOKS, MODULE_HOOKS, OPTIMIZER_STEP)
+"""What the loop must have called when it is about to update the weights."""
+AFTER_UPDATE = (UPDATE, BATCH_END)
+
+ATTRIBUTES = (
+    "_logger_connector._callback_metrics",
+    "_logger_connector.update_train_step_metrics",
+    "fit_loop._combined_loader",
+    "fit_loop._data_fetcher",
+    "fit_loop._restarting",
+    "fit_loop.epoch_progress.current.started",
+    "fit_loop.epoch_loop._results",
+    "fit_loop.epoch_loop.automatic_optimization",
+    "fit_loop.epoch_loop.batch_progress.current.ready",
+    "fit_loop.epoch_loop.manual_optimization",
+    "fit_loop.epoch_loop.val_loop",
+)
+"""The private attributes of a Trainer that this module uses."""
 
 
 class BatchEndHooks(NamedTuple):
@@ -31,45 +57,118 @@ class BatchEndHooks(NamedTuple):
     module: Callable[[], None]
 
 
-def wrap_fit(
-    pl: Any, supported: Callable[[], bool], check_optimizers: Callable[[Any], Any], create: Callable[[Any], Any]
-) -> None:
-    """Attaches the adapter `create(trainer)`, if its `open()` agrees, once `fit` has set up its process group."""
+def wrap_fit(pl: Any, check_optimizers: Callable[[Any], Any], fit: Callable[[Any, Any, Any], Any]) -> None:
+    """Routes Trainer.fit through `fit(trainer, ckpt_path, original)`, where `original` takes the checkpoint."""
     running: list[Any] = []
+
+    @wrap(pl.Trainer, "fit")
+    def _(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        if running:  # a callback may fit another model, such as a linear probe
+            return original(trainer, *args, **kwargs)
+        names = list(inspect.signature(original).parameters)[1:]
+        index = names.index("ckpt_path") if "ckpt_path" in names else len(args)
+        is_positional = index < len(args)
+
+        def run(checkpoint: Any) -> Any:
+            if is_positional:
+                return original(trainer, *args[:index], checkpoint, *args[index + 1 :], **kwargs)
+            return original(trainer, *args, **kwargs | {"ckpt_path": checkpoint})
+
+        running.append(trainer)
+        try:
+            return fit(trainer, args[index] if is_positional else kwargs.get("ckpt_path"), run)
+        finally:
+            running.clear()
 
     @wrap(pl.strategies.Strategy, "setup_optimizers")
     def setup_optimizers(original: Any, strategy: Any, *args: Any, **kwargs: Any) -> None:
         original(strategy, *args, **kwargs)
         check_optimizers(strategy.optimizers)
 
-    @wrap(pl.Trainer, "fit")
-    def fit(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        if running or not supported():  # a callback may fit another model, such as a linear probe
-            return original(trainer, *args, **kwargs)
 
-        adapter = create(trainer)
-        _allow_existing_config(pl, trainer)
+def routed(target: Any, name: str, wrapper: Any, owner: Any = None) -> contextlib.AbstractContextManager[None]:
+    """Routes the calls of `name` whose first argument is `target` through `wrapper(bound_original, ...)`."""
 
-        def start_epoch(original: Any, fetcher: Any) -> Any:
-            """`estimated_stepping_batches` starts the first epoch's iterator long before the loop."""
-            if _is_tracked(trainer, fetcher):
-                adapter.position.start_epoch(fetcher.combined_loader.flattened)
-            return original(fetcher)
+    def route(original: Any, first: Any, *args: Any, **kwargs: Any) -> Any:
+        bound = functools.partial(original, first)
+        return wrapper(bound, *args, **kwargs) if first is target else bound(*args, **kwargs)
 
-        def restore(original: Any, connector: Any, path: Any = None, weights_only: Any = None) -> None:
-            if connector.trainer is trainer and adapter.open():
-                checkpoint = adapter.choose(path)
-                path = checkpoint and checkpoint.path
-                weights_only = False if checkpoint and checkpoint.step else weights_only  # this run wrote it
-                _Hooks(pl, trainer, adapter).attach(stack)
-            original(connector, path, weights_only)
+    return wrapped(owner or type(target), name, route)
 
-        with contextlib.ExitStack() as stack:
-            running.append(trainer)
-            stack.callback(running.clear)
-            stack.enter_context(wrapped(_fetcher_class(pl), "__iter__", start_epoch))
-            stack.enter_context(wrapped(type(trainer._checkpoint_connector), "_restore_modules_and_callbacks", restore))
-            return original(trainer, *args, **kwargs)
+
+def observing_saves(pl: Any, trainer: Any, session: Any) -> contextlib.AbstractContextManager[None]:
+    """Tells the session of each checkpoint. No callback receives the path, so this wraps the public method."""
+
+    def save(original: Any, filepath: Any, *args: Any, **kwargs: Any) -> None:
+        with session.phase("checkpoint"), collecting_errors(pl.strategies.Strategy, "save_checkpoint") as errors:
+            original(filepath, *args, **kwargs)
+        if errors:  # raised only now, behind the barrier at which the other ranks wait
+            raise errors[0]
+        weights_only = args[0] if args else kwargs.get("weights_only")
+        if not weights_only:
+            session.saved(trainer.global_step, str(filepath))
+
+    return routed(trainer, "save_checkpoint", save)
+
+
+def trusting(trainer: Any, path: str) -> contextlib.AbstractContextManager[None]:
+    """Lets Lightning unpickle any object in the checkpoint at `path`, which this run has written."""
+
+    def load(original: Any, checkpoint_path: Any, *args: Any, **kwargs: Any) -> Any:
+        if str(checkpoint_path) == path and "weights_only" in kwargs:
+            kwargs["weights_only"] = False
+        return original(checkpoint_path, *args, **kwargs)
+
+    return routed(trainer.strategy, "load_checkpoint", load)
+
+
+def before_batches(pl: Any, callback: Callable[[Any], None]) -> contextlib.AbstractContextManager[None]:
+    """Calls `callback(combined_loader)` before each batch is read, if Lightning has that public class."""
+
+    def next_batch(original: Any, loader: Any) -> Any:
+        callback(loader)
+        return original(loader)
+
+    combined = getattr(pl.utilities, "CombinedLoader", None)
+    return wrapped(combined, "__next__", next_batch) if hasattr(combined, "__next__") else contextlib.nullcontext()
+
+
+def complete_last_batch(pl: Any, checkpoint: State) -> None:
+    """Counts the batch in whose `on_train_batch_end` a checkpoint was written, if Lightning would train it again."""
+    epoch_loop = getattr(pl.loops, "_TrainingEpochLoop", None)
+    if epoch_loop is None or hasattr(epoch_loop, "restarted_on_train_batch_end"):
+        return
+    progress = checkpoint.get("loops", {}).get("fit_loop", {}).get("epoch_loop.batch_progress", {})
+    for tracker in (progress.get("total", {}), progress.get("current", {})):
+        if tracker.get("completed", 0) + 1 == tracker.get("processed"):
+            tracker["completed"] += 1
+
+
+def missing_hook(pl: Any, trainer: Any) -> str:
+    """Returns which of the hooks that a replay needs is missing or has changed, or ""."""
+    try:
+        operator.attrgetter(*ATTRIBUTES)(trainer)
+        call = _call_module(pl)
+        fetcher = _fetcher_class(pl)
+    except (AttributeError, ImportError) as error:
+        return f"Lightning's loop has changed ({error})"
+    epoch_loop = type(trainer.fit_loop.epoch_loop)
+    return (
+        mismatch(pl.Trainer, "_run_stage")
+        or mismatch(pl.Trainer, "_run_sanity_check", more=True)
+        or mismatch(call, CALLBACK_HOOKS, "trainer", "hook_name", "monitoring_callbacks")
+        or mismatch(call, MODULE_HOOKS, "trainer", "hook_name")
+        or mismatch(pl.strategies.Strategy, "optimizer_step", "optimizer", "closure")
+        or mismatch(pl.strategies.Strategy, "backward", "closure_loss", more=True)
+        or mismatch(epoch_loop, "advance", more=True)
+        or mismatch(epoch_loop, "update_lr_schedulers", more=True)
+        or mismatch(fetcher, "__iter__")
+        or mismatch(fetcher, "__next__")
+    )
+
+
+def _call_module(pl: Any) -> Any:
+    return importlib.import_module(f"{pl.__name__}.trainer.call")
 
 
 def _fetcher_class(pl: Any) -> Any:
@@ -80,17 +179,12 @@ def _is_tracked(trainer: Any, fetcher: Any) -> bool:
     return fetcher is trainer.fit_loop._data_fetcher and not hasattr(fetcher, "slurm_ft_repositioning")
 
 
-def _allow_existing_config(pl: Any, trainer: Any) -> None:
-    """LightningCLI refuses to start if it finds the config file that an earlier attempt has saved."""
-    saves_config = getattr(getattr(pl, "cli", None), "SaveConfigCallback", ())
-    for callback in trainer.callbacks:
-        if isinstance(callback, saves_config) and os.environ.get("SLURM_FT_ATTEMPT", "1") != "1":
-            callback.overwrite = True
-
-
 def averaged_model(pl: Any, callback: Any) -> Any:
     """Returns the AveragedModel of a WeightAveraging callback, or None."""
-    return callback._average_model if isinstance(callback, pl.callbacks.WeightAveraging) else None
+    if not isinstance(callback, getattr(pl.callbacks, "WeightAveraging", ())):
+        return None
+    require(callback, "_swap_models")
+    return callback._average_model
 
 
 def reads_own_batches(module: Any) -> bool:
@@ -127,7 +221,9 @@ class FitLoop:
         loop.load_state_dict(state)
         self._trainer.should_stop = state["should_stop"]
         for inner in (loop, epoch, epoch.val_loop, epoch.automatic_optimization, epoch.manual_optimization):
-            inner.on_iteration_done()
+            inner._restarting = False
+            if hasattr(inner, "on_iteration_done"):  # it clears the further flags of the versions that have it
+                inner.on_iteration_done()
 
     def restart_epoch(self, state: State) -> None:
         """Makes the loop enter the epoch of `state` again, including its `on_train_epoch_start` hooks."""
@@ -165,78 +261,105 @@ class EpochTotals:
                 setattr(self._results[key], name, value)
 
 
-class _Hooks:
-    def __init__(self, pl: Any, trainer: Any, adapter: Any) -> None:
-        self._pl, self._trainer, self._adapter, self._session = pl, trainer, adapter, adapter.session
-        self._call = importlib.import_module(f"{pl.__name__}.trainer.call")
-        self._call_callbacks = self._call._call_callback_hooks
-        self._sigterm = signal.getsignal(signal.SIGTERM)
+class Hooks:
+    """After the session has given up the hooks, they pass each call on unchanged."""
 
-    def attach(self, stack: contextlib.ExitStack) -> None:
-        stack.enter_context(self._patch(self._trainer, "_run_stage", self._run_stage))
+    def __init__(self, pl: Any, trainer: Any, replay: Any) -> None:
+        self._pl = pl
+        self._trainer = trainer
+        self._replay = replay
+        self._session = replay.session
+        self._batch_end_callbacks: Callable[..., None] | None = None
+        self.called: set[str] = set()
+        """The hooks that the loop has called as expected."""
+        self.is_ending_batch = False
+        """Whether these hooks, rather than Lightning, are calling the `on_train_batch_end` hooks."""
 
-    def _patch(
-        self, target: Any, name: str, wrapper: Any, owner: Any = None
-    ) -> contextlib.AbstractContextManager[None]:
-        """Routes the calls of `name` whose first argument is `target` through `wrapper(bound_original, ...)`."""
+    @contextlib.contextmanager
+    def attached(self) -> Iterator[None]:
+        with (
+            wrapped(_fetcher_class(self._pl), "__iter__", self._start_epoch),
+            routed(self._trainer, "_run_stage", self._run_stage),
+        ):
+            yield
 
-        def route(original: Any, first: Any, *args: Any, **kwargs: Any) -> Any:
-            bound = functools.partial(original, first)
-            return wrapper(bound, *args, **kwargs) if first is target else bound(*args, **kwargs)
+    def _start_epoch(self, original: Any, fetcher: Any) -> Any:
+        """`estimated_stepping_batches` starts the first epoch's iterator long before the loop."""
+        if _is_tracked(self._trainer, fetcher) and hasattr(fetcher, "prefetch_batches"):
+            self.called.add(FETCHER_ITER)
+            self._replay.position.start_epoch(fetcher.combined_loader.flattened)
+        return original(fetcher)
 
-        return wrapped(owner or type(target), name, route)
-
-    def _run_stage(self, original: Any) -> Any:
-        trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
-        if threading.current_thread() is threading.main_thread():
-            # Lightning's handler starts a collective, and then exits with code 0 as if training had finished.
-            signal.signal(signal.SIGTERM, self._sigterm or signal.SIG_DFL)
-        self._adapter.start()
+    def _run_stage(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        trainer = self._trainer
+        epoch_loop = trainer.fit_loop.epoch_loop
+        call = _call_module(self._pl)
+        self.called.add(RUN_STAGE)
+        if not self._replay.start():
+            return original(*args, **kwargs)
+        patches = [
+            routed(trainer, CALLBACK_HOOKS, self._callback_hook, call),
+            routed(trainer, MODULE_HOOKS, self._module_hook, call),
+            routed(trainer, "_run_sanity_check", self._unless_replaying),
+            routed(trainer.strategy, "optimizer_step", self._optimizer_step),
+            routed(trainer.strategy, "backward", self._backward),
+            routed(epoch_loop, "advance", self._advance),
+            routed(epoch_loop, "update_lr_schedulers", self._unless_replaying),
+            wrapped(_fetcher_class(self._pl), "__next__", self._fetch),
+        ]
+        if self._replay.averaging:
+            patches.append(wrapped(self._pl.callbacks.WeightAveraging, "_swap_models", self._swap))
         with contextlib.ExitStack() as stack:
-            for patch in (
-                self._patch(trainer, "_call_callback_hooks", self._callback_hook, self._call),
-                self._patch(trainer, "_call_lightning_module_hook", self._module_hook, self._call),
-                self._patch(trainer, "_run_sanity_check", self._unless_replaying),
-                self._patch(trainer, "save_checkpoint", self._save_checkpoint),
-                self._patch(trainer.strategy, "optimizer_step", self._optimizer_step),
-                self._patch(trainer.strategy, "backward", self._backward),
-                self._patch(epoch_loop, "advance", self._advance),
-                self._patch(epoch_loop, "update_lr_schedulers", self._unless_replaying),
-                self._patch(epoch_loop.val_loop, "run", self._validate),
-                wrapped(_fetcher_class(self._pl), "__next__", self._fetch),
-                wrapped(self._pl.callbacks.WeightAveraging, "_swap_models", self._swap),
-            ):
+            for patch in patches:
                 stack.enter_context(patch)
             try:
-                return original()
+                return original(*args, **kwargs)
             except BaseException:
                 self._session.fail()  # before Lightning's teardown moves the model
                 raise
 
-    def _callback_hook(self, original: Any, name: str, *args: Any, **kwargs: Any) -> None:
-        if name == "on_train_end":
-            self._adapter.finish()
-        if name != "on_train_batch_end":  # called together with the module's hook
-            original(name, *args, **kwargs)
+    def _callback_hook(self, original: Any, hook_name: str, *args: Any, **kwargs: Any) -> None:
+        if hook_name == "on_train_batch_start":
+            self.called.add(CALLBACK_HOOKS)
+        elif hook_name == "on_validation_start":
+            self._session.change_phase("eval")  # it waits for a snapshot, before any callback swaps the weights
+        elif hook_name == "on_train_end":
+            self._replay.adapter.finish()
+        module_hook_follows = self._session.hooked and MODULE_HOOKS in self.called
+        if hook_name == "on_train_batch_end" and module_hook_follows:
+            self._batch_end_callbacks = functools.partial(original, hook_name, *args, **kwargs)
+        else:
+            original(hook_name, *args, **kwargs)
 
-    def _module_hook(self, original: Any, name: str, *args: Any, **kwargs: Any) -> Any:
-        call = functools.partial(original, name, *args, **kwargs)
-        if name == "on_train_batch_end":
-            callbacks, checkpoints = (
-                functools.partial(self._call_callbacks, self._trainer, name, *args, monitoring_callbacks=monitoring)
-                for monitoring in (False, True)
-            )
-            return self._adapter.end_batch(args[0], BatchEndHooks(callbacks, checkpoints, call))
-        if self._session.replaying and name == "optimizer_step":
+    def _module_hook(self, original: Any, hook_name: str, *args: Any, **kwargs: Any) -> Any:
+        call = functools.partial(original, hook_name, *args, **kwargs)
+        if hook_name == "on_train_batch_start":
+            self.called.add(MODULE_HOOKS)
+        if hook_name == "on_train_batch_end" and self._batch_end_callbacks:
+            return self._end_batch(self._batch_end_callbacks, call, args[0])
+        if self._session.replaying and hook_name == "optimizer_step":
             return self._optimizer_step(None, *args[2:])
-        if self._session.replaying and name == "on_before_zero_grad":  # scripts update moving averages there
+        if self._session.replaying and hook_name == "on_before_zero_grad":  # scripts update moving averages there
             return None
         result = call()
-        if name == "on_before_optimizer_step":  # the forward and backward pass run inside optimizer.step()
+        if hook_name == "on_before_optimizer_step":  # the forward and backward pass run inside optimizer.step()
+            self.called.add(UPDATE)
             self._session.begin_update()
         return result
 
+    def _end_batch(self, callbacks: Callable[..., None], module: Callable[[], None], outputs: Any) -> None:
+        others = functools.partial(callbacks, monitoring_callbacks=False)
+        checkpoints = functools.partial(callbacks, monitoring_callbacks=True)
+        self.called.add(BATCH_END)
+        self._batch_end_callbacks = None
+        self.is_ending_batch = True
+        try:
+            self._replay.end_batch(outputs, BatchEndHooks(others, checkpoints, module))
+        finally:
+            self.is_ending_batch = False
+
     def _optimizer_step(self, original: Any, optimizer: Any, closure: Any, *args: Any, **kwargs: Any) -> Any:
+        self.called.add(OPTIMIZER_STEP)
         if not self._session.replaying:
             return original(optimizer, closure, *args, **kwargs)
         with torch.set_grad_enabled(not deepspeed.is_engine(self._trainer.model)):
@@ -244,46 +367,34 @@ class _Hooks:
         optimizer.zero_grad()
         return result
 
-    def _backward(self, original: Any, loss: Any, *args: Any, **kwargs: Any) -> Any:
+    def _backward(self, original: Any, closure_loss: Any, *args: Any, **kwargs: Any) -> Any:
         """DeepSpeed would add the gradients of the replay to those of the next step."""
         skip = self._session.replaying and deepspeed.is_engine(self._trainer.model)
-        return loss if skip else original(loss, *args, **kwargs)
+        return closure_loss if skip else original(closure_loss, *args, **kwargs)
 
     def _unless_replaying(self, original: Any, *args: Any, **kwargs: Any) -> None:
         if not self._session.replaying:
             original(*args, **kwargs)
 
-    def _advance(self, original: Any, fetcher: Any) -> None:
-        self._adapter.begin_batch()
+    def _advance(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        self.called.add(ADVANCE)
+        if self._batch_end_callbacks:  # the loop has not called the module's hook
+            self._batch_end_callbacks()
+            self._batch_end_callbacks = None
+        if self._session.hooked:
+            self._replay.begin_batch()
         if not self._session.replaying:
-            original(fetcher)
-            return
+            return original(*args, **kwargs)
         # The replay's metrics come from the updated weights, so they are not the metrics of that step.
-        with self._patch(self._trainer._logger_connector, "update_train_step_metrics", lambda _: None):
-            original(fetcher)
-
-    def _validate(self, original: Any) -> Any:
-        with self._session.phase("eval"):
-            return original()
-
-    def _save_checkpoint(
-        self, original: Any, filepath: Any, weights_only: Any = None, *args: Any, **kwargs: Any
-    ) -> None:
-        with (
-            self._session.phase("checkpoint"),
-            collecting_errors(self._pl.strategies.Strategy, "save_checkpoint") as errors,
-        ):
-            original(filepath, weights_only, *args, **kwargs)
-        if errors:  # raised only now, behind the barrier at which the other ranks wait
-            raise errors[0]
-        if not weights_only:
-            self._session.saved(self._trainer.global_step, str(filepath))
+        with routed(self._trainer._logger_connector, "update_train_step_metrics", lambda _: None):
+            return original(*args, **kwargs)
 
     def _fetch(self, original: Any, fetcher: Any) -> Any:
         if _is_tracked(self._trainer, fetcher):
-            return self._adapter.position.fetch(functools.partial(original, fetcher))
+            self.called.add(FETCHER_NEXT)
+            return self._replay.position.fetch(functools.partial(original, fetcher))
         return original(fetcher)
 
-    def _swap(self, original: Any, callback: Any, module: Any) -> None:
-        with self._adapter.swapping(callback) if callback in self._trainer.callbacks else contextlib.nullcontext():
-            original(callback, module)
+    def _swap(self, original: Any, callback: Any, *args: Any, **kwargs: Any) -> None:
+        with self._replay.swapping(callback) if callback in self._trainer.callbacks else contextlib.nullcontext():
+            original(callback, *args, **kwargs)

@@ -1,15 +1,35 @@
-"""Connects the private loop of transformers' Trainer to adapters/trainer.py."""
+"""Connects the private loop of transformers' Trainer to adapters/trainer_replay.py.
+
+Up to transformers 5.2 that loop is one function, and later versions split it. In both, the function that calls
+`on_train_begin` holds the position at which training starts in local variables, which is where a replay sets it.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from slurm_ft.train.patches.wrapping import collecting_errors, wrap, wrapped
+import torch
+
+from slurm_ft.train.patches import frames
+from slurm_ft.train.patches.wrapping import collecting_errors, mismatch, wrap, wrapped
 
 LOSS_TOTALS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
 GRPO_ENTROPY = ("entropy_coef", "_last_world_entropy")
+LOOP_VARIABLES = ("train_dataloader", "epochs_trained", "steps_trained_in_current_epoch", "resume_from_checkpoint")
+LOGGED_VALUES = ("_clip_grad_norm", "_get_grad_norm", "_get_learning_rate")
+"""Methods whose results only the log needs. A version may lack any of them."""
+
+CALL_EVENT = "CallbackHandler.call_event"
+TRAINING_STEP = "Trainer.training_step"
+ITERATION = "the training data loader"
+UPDATE = "on_pre_optimizer_step"
+STEP_END = "CallbackHandler.call_event for on_step_end"
+BEFORE_UPDATE = (CALL_EVENT, ITERATION, TRAINING_STEP, UPDATE)
+"""What the loop must have called when it is about to update the weights."""
 
 
 def wrap_train(module: Any, train: Callable[[Any, Any, Callable[[Any], Any]], Any]) -> None:
@@ -18,66 +38,99 @@ def wrap_train(module: Any, train: Callable[[Any, Any, Callable[[Any], Any]], An
     @wrap(module.Trainer, "train")
     def _(original: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         def run(checkpoint: Any) -> Any:
-            return original(trainer, checkpoint, *args, **kwargs)
+            if args:
+                return original(trainer, checkpoint, *args, **kwargs)
+            return original(trainer, resume_from_checkpoint=checkpoint, **kwargs)
 
         trial = args[0] if args else kwargs.get("trial")  # a hyperparameter search manages its own checkpoints
         return train(trainer, resume_from_checkpoint, run) if trial is None else run(resume_from_checkpoint)
 
 
+@functools.cache
+def accept_indexed_cpu() -> None:
+    """With several CPU ranks, some versions load the optimizer onto `cpu:0`, a location that torch.load rejects."""
+
+    def restore(storage: Any, location: str) -> Any:
+        return storage if location.startswith("cpu:") else None
+
+    torch.serialization.register_package(1000, lambda _: None, restore)
+
+
+def without_batches(trainer: Any) -> contextlib.AbstractContextManager[None]:
+    """Within the context, the loop finds its data exhausted."""
+
+    def no_batches(original: Any, epoch_iterator: Any, *args: Any, **kwargs: Any) -> Any:
+        return original(iter(()), *args, **kwargs)
+
+    if mismatch(type(trainer), "get_batch_samples", "epoch_iterator", more=True):
+        return contextlib.nullcontext()
+    return wrapped(trainer, "get_batch_samples", no_batches)
+
+
 def has_own_loop(module: Any, trainer: Any) -> bool:
     """Returns whether a subclass or another package has replaced the loop, instead of calling the original."""
     for name in ("_inner_training_loop", "_run_epoch"):
-        method = getattr(trainer, name)
+        method = getattr(trainer, name, None)
         calls_original = name in getattr(getattr(method, "__code__", None), "co_names", ())
-        if getattr(method, "__module__", "") != module.__name__ and not calls_original:
+        if method and getattr(method, "__module__", "") != module.__name__ and not calls_original:
             return True
     return False
 
 
-def save_checkpoint(trainer: Any) -> None:
-    """Writes a checkpoint from which training can resume, even if the script saves only models."""
-
-    def save_optimizer(original: Any, *args: Any, **kwargs: Any) -> None:
-        if errors:  # raised only now, behind the barrier at which the other ranks wait
-            raise errors[0]
-        original(*args, **kwargs)
-
-    args = trainer.args
-    only_model, args.save_only_model = args.save_only_model, False
-    try:
-        with (
-            collecting_errors(trainer, "save_model") as errors,
-            wrapped(trainer, "_save_optimizer_and_scheduler", save_optimizer),
-        ):
-            trainer._save_checkpoint(trainer.model_wrapped, None)
-    finally:
-        args.save_only_model = only_model
+def missing_hook(module: Any, trainer: Any) -> str:
+    """Returns which of the hooks that a replay needs is missing or has changed, or ""."""
+    trainer_class = module.Trainer
+    handler_class = type(getattr(trainer, "callback_handler", None))
+    if hasattr(trainer_class, "get_resumed_dataloader"):
+        skip = mismatch(trainer_class, "get_resumed_dataloader", "dataloader", "num_batches")
+    else:
+        skip = mismatch(module, "skip_first_batches", "dataloader", "num_batches")
+    return (
+        mismatch(handler_class, "call_event", "event", "args", "state", "control")
+        or mismatch(trainer_class, "training_step", more=True)
+        or skip
+    )
 
 
 def loads_own_state(trainer: Any) -> bool:
     """Returns whether a subclass reads state from checkpoints that the adapter does not know."""
-    methods = trainer._load_from_checkpoint, trainer._load_optimizer_and_scheduler
-    return not all(getattr(method, "__module__", "").startswith(("transformers.", "trl.")) for method in methods)
+    methods = (getattr(trainer, name, None) for name in ("_load_from_checkpoint", "_load_optimizer_and_scheduler"))
+    modules = (getattr(method, "__module__", "") for method in methods if method)
+    return not all(module.startswith(("transformers.", "trl.")) for module in modules)
 
 
 class RunningValues:
     """The sums from which Trainer computes the loss that it logs, and GRPO's adaptive entropy coefficient."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, loop: frames.LocalVariables) -> None:
         self._values = vars(trainer)
+        self._loop = loop
 
     def state_dict(self) -> dict[str, Any]:
-        return {name: self._values[name] for name in (*LOSS_TOTALS, *GRPO_ENTROPY) if name in self._values}
+        state = {name: self._values[name] for name in (*LOSS_TOTALS, *GRPO_ENTROPY) if name in self._values}
+        if "tr_loss" in self._loop.names:
+            state["_tr_loss"] = self._loop.get("tr_loss")
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._values.update(state)
+        values = dict(state)
+        if "tr_loss" in self._loop.names and "_tr_loss" in values:
+            self._loop.set(tr_loss=values.pop("_tr_loss"))
+        self._values.update(values)
 
 
 class EpochLoader:
-    """Stands in for the training data loader during one epoch. Iterating over it returns `batches(loader)`."""
+    """Stands in for the loop's data loader. Iterating over it returns `batches(loader, skipped)`."""
 
-    def __init__(self, loader: Any, batches: Callable[[Any], Iterator[Any]]) -> None:
-        self.loader, self._batches = loader, batches
+    def __init__(self, loader: Any, batches: Callable[[Any, int], Iterator[Any]], skipped: int = 0) -> None:
+        self.loader = loader
+        self._batches = batches
+        self._skipped = skipped
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Code that copies a loader by its type must make the same copy of this one."""
+        return type(self.loader)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.loader, name)
@@ -86,118 +139,167 @@ class EpochLoader:
         return len(self.loader)
 
     def __iter__(self) -> Iterator[Any]:
-        return self._batches(self.loader)
-
-
-@contextlib.contextmanager
-def attached(module: Any, trainer: Any, adapter: Any) -> Iterator[None]:
-    """Patches one Trainer object, so that the overrides of its class are wrapped too."""
-    hooks = _Hooks(trainer, adapter)
-    overridable = hasattr(trainer, "get_resumed_dataloader")  # as in transformers 5.27
-    skip = (trainer, "get_resumed_dataloader") if overridable else (module, "skip_first_batches")
-    with hooks.during_replay, contextlib.ExitStack() as stack:
-        for owner, name, wrapper in (
-            (trainer.callback_handler, "call_event", hooks.call_event),
-            (*skip, hooks.skip_first_batches),
-            (trainer, "_run_epoch", hooks.run_epoch),
-            (trainer, "training_step", hooks.training_step),
-            (trainer, "_get_grad_norm", hooks.logged_value),
-            (trainer, "_get_learning_rate", hooks.logged_value),
-            (trainer, "_maybe_log_save_evaluate", hooks.log_save_evaluate),
-            (trainer, "_evaluate", hooks.evaluate),
-            (trainer, "_save_checkpoint", hooks.save_checkpoint),
-            (trainer, "_finalize_training", hooks.finalize),
-        ):
-            stack.enter_context(wrapped(owner, name, wrapper))
-        yield
+        return self._batches(self.loader, self._skipped)
 
 
 def _skip(*args: Any, **kwargs: Any) -> None:
     pass
 
 
-class _Hooks:
-    def __init__(self, trainer: Any, adapter: Any) -> None:
-        self._trainer, self._adapter, self._session = trainer, adapter, adapter.session
-        self.during_replay = contextlib.ExitStack()
+class Hooks:
+    """Patches one Trainer object, so that the overrides of its class are wrapped too."""
 
-    def call_event(self, original: Any, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+    def __init__(self, module: Any, trainer: Any, replay: Any) -> None:
+        self._module = module
+        self._trainer = trainer
+        self._replay = replay
+        self._session = replay.session
+        self._during_replay = contextlib.ExitStack()
+        self._loop: frames.LocalVariables | None = None
+        self._epoch = 0
+        self.called: set[str] = set()
+        """The hooks that the loop has called as expected."""
+        self.event = ""
+        """The callback event that is being dispatched."""
+
+    @contextlib.contextmanager
+    def attached(self) -> Iterator[None]:
         trainer = self._trainer
+        overridable = hasattr(self._module.Trainer, "get_resumed_dataloader")
+        skip = (trainer, "get_resumed_dataloader") if overridable else (self._module, "skip_first_batches")
+        required = (
+            (trainer.callback_handler, "call_event", self._call_event),
+            (*skip, self._skip_first_batches),
+            (trainer, "training_step", self._training_step),
+        )
+        optional = (
+            *((trainer, name, self._logged_value) for name in LOGGED_VALUES),
+            (trainer.accelerator, "clip_grad_norm_", self._logged_value),
+            (trainer, "_save_checkpoint", self._save_checkpoint),
+            (trainer, "_load_best_model", self._load_best_model),
+        )
+        with self._during_replay, contextlib.ExitStack() as stack:
+            for owner, name, wrapper in (*required, *(hook for hook in optional if hasattr(*hook[:2]))):
+                stack.enter_context(wrapped(owner, name, wrapper))
+            try:
+                yield
+            finally:
+                self._loop = None
+
+    def _call_event(self, original: Any, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        trainer = self._trainer
+
+        def dispatch(control: Any) -> Any:
+            outer = self.event
+            self.event = event
+            try:
+                return original(event, args, state, control, **kwargs)
+            finally:
+                self.event = outer
+
+        def callbacks() -> None:
+            trainer.control = dispatch(trainer.control)
+
         if event == "on_train_begin":
-            self._adapter.start()
-            trainer.control.should_training_stop = False
-        elif event == "on_step_end":
-
-            def callbacks() -> None:
-                trainer.control = original(event, args, state, trainer.control, **kwargs)
-
-            self.during_replay.close()
-            self._adapter.end_step(callbacks)
+            self._begin(callbacks)
             return trainer.control
-        elif self._session.replaying and event != "on_step_begin":  # `on_step_end` may depend on that one
+        if event == "on_step_end":
+            self.called.add(STEP_END)
+            self._during_replay.close()
+            self._replay.end_step(callbacks)
+            return trainer.control
+        if event == "on_save" and not self._replay.adapter.end_save():
             return control
-        return original(event, args, state, control, **kwargs)
+        if event == "on_train_end":
+            self._replay.adapter.finish()
+        if event == "on_pre_optimizer_step":
+            self.called.add(UPDATE)
+        # `on_step_end` may depend on the events that begin its epoch and its step.
+        if self._session.replaying and event not in ("on_epoch_begin", "on_step_begin"):
+            return control
+        return dispatch(control)
 
-    def run_epoch(self, original: Any, **arguments: Any) -> None:
-        epoch = arguments["epoch"]
+    def _begin(self, callbacks: Callable[[], None]) -> None:
+        trainer = self._trainer
+        self.called = {CALL_EVENT}
+        loop = self._loop = frames.find_caller(self._module, LOOP_VARIABLES)
+        is_started = self._replay.start(loop and RunningValues(trainer, loop))
+        trainer.control.should_training_stop = False
+        callbacks()
+        if loop is None or not is_started:
+            return
+        loop.set(train_dataloader=EpochLoader(loop.get("train_dataloader"), self._batches))
+        if self._session.replaying:
+            self._begin_replay(loop)
+        self._epoch = loop.get("epochs_trained")
 
-        def run(loader: Any, skipped: int) -> None:
-            if self._session.replaying:
-                self._begin_replay()
-                arguments.update(
-                    epochs_trained=epoch, resume_from_checkpoint="", steps_trained_in_current_epoch=skipped
-                )
-            original(**arguments | {"train_dataloader": loader})
+    def _begin_replay(self, loop: frames.LocalVariables) -> None:
+        trainer = self._trainer
+        stack = self._during_replay
+        epoch, batches = self._replay.replayed_position()
+        # The loop skips batches only if it has a checkpoint. It finds no RNG states to load in this folder.
+        folder = str(self._session.catalog.folder)
+        loop.set(epochs_trained=epoch, steps_trained_in_current_epoch=batches, resume_from_checkpoint=folder)
+        trainer.control.should_training_stop = False
+        for name in ("ignore_data_skip", "eval_on_start"):
+            stack.callback(setattr, trainer.args, name, getattr(trainer.args, name, False))
+            setattr(trainer.args, name, False)
+        for owner in (trainer.optimizer, trainer.lr_scheduler):
+            stack.enter_context(wrapped(owner, "step", _skip))
 
-        skipped = arguments["steps_trained_in_current_epoch"] if epoch == arguments["epochs_trained"] else 0
-        self._adapter.run_epoch(epoch, arguments["train_dataloader"], skipped, run)
-
-    def _begin_replay(self) -> None:
-        trainer, stack = self._trainer, self.during_replay
-        handler = trainer.callback_handler
-        type(handler).call_event(handler, "on_epoch_begin", trainer.args, trainer.state, trainer.control)
-        stack.callback(setattr, trainer.args, "ignore_data_skip", trainer.args.ignore_data_skip)
-        trainer.args.ignore_data_skip = False
-        for owner, name in (
-            (trainer, "_load_rng_state"),
-            (trainer, "_clip_grad_norm"),
-            (trainer.optimizer, "step"),
-            (trainer.lr_scheduler, "step"),
-        ):
-            stack.enter_context(wrapped(owner, name, _skip))
-
-    def skip_first_batches(self, original: Any, loader: Any, batches: int) -> Any:
-        if not isinstance(loader, EpochLoader):
-            return original(loader, batches)
+    def _skip_first_batches(self, original: Any, dataloader: Any, num_batches: int = 0, **kwargs: Any) -> Any:
+        if type(dataloader) is not EpochLoader:
+            return original(dataloader, num_batches, **kwargs)
+        loader = dataloader.loader
         if not self._session.replaying:
-            loader.loader = original(loader.loader, batches)
-        return loader
+            loader = original(loader, num_batches, **kwargs)
+        return EpochLoader(loader, self._batches, num_batches)
 
-    def training_step(self, original: Any, *args: Any, **kwargs: Any) -> Any:
-        return self._adapter.forward_backward(lambda: original(*args, **kwargs))
+    def _batches(self, loader: Any, skipped: int) -> Iterator[Any]:
+        self.called.add(ITERATION)
+        if self._loop and "steps_skipped" in self._loop.names:
+            # This loop counts from the first batch that it has not skipped, and would miss the epoch's last update.
+            self._loop.set(step=skipped - 1, steps_skipped=0)
+        self._epoch += 1
+        batches: Iterator[Any] = self._replay.batches(loader, self._epoch - 1, skipped)
+        return batches
 
-    def logged_value(self, original: Any, *args: Any, **kwargs: Any) -> Any:
-        values = self._adapter.logged_values
+    def _training_step(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        loss = self._replay.forward_backward(lambda: original(*args, **kwargs))
+        if isinstance(loss, torch.Tensor):
+            self.called.add(TRAINING_STEP)
+        return loss
+
+    def _logged_value(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        values = self._replay.logged_values
         if self._session.replaying:
             return values.get(original.__name__)
         value = original(*args, **kwargs)
         values[original.__name__] = value.to_local() if hasattr(value, "to_local") else value
         return value
 
-    def log_save_evaluate(self, original: Any, *args: Any, **kwargs: Any) -> None:
-        original(*args, **kwargs)
-        self._adapter.after_evaluation()
+    def _save_checkpoint(self, original: Any, *args: Any, **kwargs: Any) -> None:
+        """Lets training continue if a requested checkpoint cannot be written."""
+        trainer = self._trainer
+        if not self._session.answering or not hasattr(trainer, "_save_optimizer_and_scheduler"):
+            original(*args, **kwargs)
+            return
 
-    def evaluate(self, original: Any, *args: Any, **kwargs: Any) -> Any:
-        if self._session.replaying:  # eval_on_start
-            return {}
-        with self._session.phase("eval"):
-            return original(*args, **kwargs)
-
-    def save_checkpoint(self, original: Any, *args: Any, **kwargs: Any) -> None:
-        with self._adapter.saving():
+        def save_optimizer(original: Any, *args: Any, **kwargs: Any) -> None:
+            if errors:  # raised only now, behind the barrier at which the other ranks wait
+                raise errors[0]
             original(*args, **kwargs)
 
-    def finalize(self, original: Any, *args: Any, **kwargs: Any) -> Any:
-        self._adapter.finish()
+        with (
+            self._session.surviving_write_errors(),
+            collecting_errors(trainer, "save_model") as errors,
+            wrapped(trainer, "_save_optimizer_and_scheduler", save_optimizer),
+        ):
+            original(*args, **kwargs)
+            if errors:
+                raise errors[0]
+
+    def _load_best_model(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._trainer.is_in_train and not self.event:
+            self._replay.adapter.finish()
         return original(*args, **kwargs)

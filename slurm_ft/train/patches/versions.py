@@ -14,12 +14,14 @@ SUPPORTED_VERSIONS = {
     "torchtitan": ("0.3.0", "0.4.0"),
     "datasets": ("4.7",),
     "accelerate": ("1.16",),
-    "transformers": tuple(f"5.{minor}" for minor in range(5, 28)),
-    "lightning": ("2.6",),
+    "transformers": (*(f"4.{minor}" for minor in range(52, 58)), *(f"5.{minor}" for minor in range(28))),
+    "lightning": ("2.4", "2.5", "2.6"),
     "deepspeed": ("0.20",),
     "wandb": ("0.31",),
 }
-"""A version such as 2.13 covers its patch releases and builds, such as 2.13.1+rocm7, but not its prereleases."""
+"""A version such as 2.13 covers its patch releases and builds, such as 2.13.1+rocm7, but not its prereleases.
+
+These decide only what gets a warning. What is protected depends on what a package has, never on its version."""
 
 AT_RISK = {
     "torch": "restarts in place and the detection of diverged weights may not work",

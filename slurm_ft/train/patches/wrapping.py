@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -12,6 +13,26 @@ def require(owner: Any, *names: str) -> None:
     """Raises AttributeError if `owner` lacks one of these attributes."""
     for name in names:
         getattr(owner, name)
+
+
+def mismatch(owner: Any, name: str, *parameters: str, more: bool = False) -> str:
+    """Returns how the function `name` of a class or module differs from one with these first parameters, or "".
+
+    Further parameters need defaults, unless `more` is set. A function that takes `*args` may pass on anything.
+    """
+    label = f"{owner.__name__}.{name}"
+    function = getattr(owner, name, None)
+    if not callable(function):
+        return f"{label} does not exist"
+    found = list(inspect.signature(function).parameters.values())
+    named = [each for each in found if each.name != "self" and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
+    first = tuple(each.name for each in named[: len(parameters)])
+    takes_any = any(each.kind is each.VAR_POSITIONAL for each in found)
+    starts_right = first == (parameters[: len(first)] if takes_any else parameters)
+    needs_more = any(each.default is each.empty for each in named[len(parameters) :])
+    if starts_right and (more or not needs_more):
+        return ""
+    return f"{label} has other parameters ({', '.join(each.name for each in named)})"
 
 
 def replace(owner: Any, name: str, value: Any) -> None:

@@ -1,12 +1,14 @@
 import os
 
-import lightning
 import torch
-from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
-from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
+
+if os.environ.get("USE_PYTORCH_LIGHTNING"):
+    import pytorch_lightning as lightning
+else:
+    import lightning.pytorch as lightning
 
 import harness  # isort: skip (it patches torch, which would keep later imports out of the zygote)
 
@@ -70,19 +72,21 @@ class Sharded(Model):
 
 def train(folder, kind="Model", ema=False, stateful=False, stream=False, augment=True, workers=0, **options):
     model = globals()[kind]()
+    checkpoints = lightning.callbacks.ModelCheckpoint
+    averaging = [lightning.callbacks.EMAWeightAveraging(decay=0.9)] if ema else []
     defaults = {
-        "strategy": ModelParallelStrategy(harness.WORLD, 1) if kind == "Sharded" else "ddp",
+        "strategy": lightning.strategies.ModelParallelStrategy(harness.WORLD, 1) if kind == "Sharded" else "ddp",
         "devices": int(os.environ["LOCAL_WORLD_SIZE"]),
         "num_nodes": int(os.environ["GROUP_WORLD_SIZE"]),
         "max_steps": 14,
         "accumulate_grad_batches": harness.MICRO_BATCHES,
         "logger": False,
         "enable_progress_bar": False,
-        "callbacks": [ModelCheckpoint(folder, every_n_train_steps=5), *[EMAWeightAveraging(decay=0.9)] * ema],
+        "callbacks": [checkpoints(folder, every_n_train_steps=5), *averaging],
         "enable_model_summary": False,
     }
     if options.get("logger"):
-        defaults |= {"default_root_dir": folder, "callbacks": ModelCheckpoint(monitor="val_loss", mode="max")}
+        defaults |= {"default_root_dir": folder, "callbacks": checkpoints(monitor="val_loss", mode="max")}
     trainer = lightning.Trainer(**defaults | options)
     harness.Training.done = lambda: trainer.global_step
     data = harness.Stream() if stream else harness.Data(augment=augment)

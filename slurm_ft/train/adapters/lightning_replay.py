@@ -1,0 +1,223 @@
+"""Just-in-time checkpoints, snapshots and the exact data position for Lightning. They need its private loops.
+
+The replay runs the forward and backward pass of one batch, because the hooks that follow expect outputs and metrics.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from slurm_ft.train.adapters.session import CALLBACKS_DONE, STEP_DONE, UPDATED, Part, Session
+from slurm_ft.train.kept import collectives, data_position, parallelism
+from slurm_ft.train.patches import deepspeed
+from slurm_ft.train.patches import lightning as patches
+from slurm_ft.train.pending_checkpoint import describe
+from slurm_ft.train.shards import State, module_buffers
+
+CHANGES_BETWEEN_EPOCHS = (
+    "StochasticWeightAveraging", "BaseFinetuning", "ModelPruning", "LearningRateFinder", "BatchSizeFinder",
+)  # fmt: skip
+
+
+class LightningReplay:
+    """Receives the calls of patches/lightning.py. Public callbacks start the checks of the loop, because those are
+    collectives that a rank must not miss if its loop bypasses a hook."""
+
+    def __init__(self, pl: Any, trainer: Any, adapter: Any) -> None:
+        self._pl = pl
+        self._trainer = trainer
+        self.adapter = adapter
+        self.session: Session = adapter.session
+        self.hooks = patches.Hooks(pl, trainer, self)
+        self.position = data_position.DataPosition()
+        self.averaging: list[Any] = []
+        """The WeightAveraging callbacks."""
+        self._before_batch: State = {}
+        self._step = 0
+        self._first_step = 0
+        self._checks = 0
+
+    def start(self) -> bool:
+        """Precedes the sanity check and the `on_train_start` hooks. Returns whether the hooks are in use."""
+        trainer = self._trainer
+        session = self.session
+        try:
+            self._find_sources()
+        except (AttributeError, TypeError) as error:
+            return session.check_hooks(f"the state of Lightning is not where it was expected ({describe(error)})")
+        if not session.check_hooks(""):
+            return False
+        owners = trainer.lightning_module, *trainer.callbacks
+        has_hooks = any(self._overrides(owner, "on_train_batch_end") for owner in owners)
+        self._exchange = any(collectives.gather(bool(has_hooks or self.averaging)))
+        session.start(self._sources, trainer.global_step, self._unsupported())
+        self.adapter.begin()
+        self._first_step = trainer.global_step
+        if session.replaying:
+            self._loop.restart_epoch(self._before_batch)
+        self._step = trainer.global_step
+        return True
+
+    def _find_sources(self) -> None:
+        trainer = self._trainer
+        module = trainer.lightning_module
+        self._loop = patches.FitLoop(trainer)
+        self._loop.state_dict()  # fails now, and not during training, if the loop's counters have changed
+        self.averaging = [each for each in trainer.callbacks if patches.averaged_model(self._pl, each) is not None]
+        averages = [patches.averaged_model(self._pl, callback).module for callback in self.averaging]
+        model = trainer.model if deepspeed.is_engine(trainer.model) else module
+        self._sources = parallelism.find_sources([model, *averages], trainer.optimizers, self._parts())
+        self._sources.framework = Part(self._hook_state, self._load_hook_state)
+        self._sources.calls_script = bool(self._checkpoint_hooks("on_save_checkpoint"))
+        self._sources.position = self.position
+
+    def _overrides(self, owner: Any, hook: str) -> bool:
+        """Returns whether the script or a third party implements this hook."""
+        module = getattr(getattr(owner, hook), "__module__", "")
+        return owner is not self.adapter and not module.startswith(f"{self._pl.__name__}.")
+
+    def _unsupported(self) -> str:
+        trainer = self._trainer
+        for name in CHANGES_BETWEEN_EPOCHS:
+            if any(isinstance(callback, getattr(self._pl.callbacks, name, ())) for callback in trainer.callbacks):
+                return f"{name} changes the model or optimizer between epochs"
+        return "training_step reads its own batches" if patches.reads_own_batches(trainer.lightning_module) else ""
+
+    def _parts(self) -> dict[str, Any]:
+        trainer = self._trainer
+        parts: dict[str, Any] = {"totals": patches.EpochTotals(trainer)}
+        parts |= {"loop": Part(lambda: (self._before_batch, self._loop.state_dict()), self._load_loop)}
+        parts |= {f"scheduler.{n}": config.scheduler for n, config in enumerate(trainer.lr_scheduler_configs)}
+        owners = {callback.state_key: callback for callback in trainer.callbacks if callback is not self.adapter}
+        owners |= {"precision": trainer.precision_plugin, "datamodule": trainer.datamodule}
+        for name, owner in owners.items():
+            if owner is not None:
+                parts[name] = Part(owner.state_dict, functools.partial(_load_unless_empty, owner))
+        for index, callback in enumerate(self.averaging):
+            count = patches.averaged_model(self._pl, callback).n_averaged
+            parts[f"averaged.{index}"] = Part(count.item, count.fill_)
+        return parts
+
+    def _load_loop(self, state: tuple[State, State]) -> None:
+        self._before_batch = state[0]
+        self._loop.load_state_dict(state[1])
+
+    def _checkpoint_hooks(self, name: str) -> list[Callable[[State], None]]:
+        trainer, module = self._trainer, self._trainer.lightning_module
+        callbacks = [callback for callback in trainer.callbacks if self._overrides(callback, name)]
+        hooks: list[Any] = [functools.partial(getattr(callback, name), trainer, module) for callback in callbacks]
+        return hooks + ([getattr(module, name)] if self._overrides(module, name) else [])
+
+    def _standard_entries(self) -> State:
+        """Returns what hooks expect in a checkpoint, without a collective."""
+        trainer, module = self._trainer, self._trainer.lightning_module
+        parameters = {name: parameter.detach() for name, parameter in module.named_parameters(remove_duplicate=False)}
+        return {
+            "state_dict": parameters | module_buffers(module),
+            "optimizer_states": [{} for _ in trainer.optimizers],
+            "hyper_parameters": dict(module.hparams),
+        }
+
+    def _hook_state(self) -> State:
+        """Returns what the script's `on_save_checkpoint` hooks add to a checkpoint, and the monitored metrics."""
+        trainer, standard = self._trainer, self._standard_entries()
+        checkpoint = standard | {
+            "epoch": trainer.current_epoch,
+            "global_step": trainer.global_step,
+            "pytorch-lightning_version": self._pl.__version__,
+            "loops": {"fit_loop": self._loop.state_dict()},
+            "lr_schedulers": [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs],
+            "callbacks": {},
+            "callback_metrics": dict(self._loop.metrics),
+        }
+        for hook in self._checkpoint_hooks("on_save_checkpoint"):
+            hook(checkpoint)
+        return {key: value for key, value in checkpoint.items() if key not in standard}
+
+    def _load_hook_state(self, state: State) -> None:
+        self._loop.metrics.update(state.pop("callback_metrics", {}))
+        checkpoint = self._standard_entries() | state
+        for hook in self._checkpoint_hooks("on_load_checkpoint"):
+            hook(checkpoint)
+
+    # The loop
+
+    def begin_batch(self) -> None:
+        loop, position = self._loop, self.position
+        is_first_after_resume = self.adapter.must_skip_data
+        self.adapter.must_skip_data = False
+        if position.restored:
+            loop.load_state_dict(self._before_batch)
+            with loop.repositioning() as (start, ahead):
+                position.rewind(loop.loaders, start, ahead)
+        elif is_first_after_resume and not data_position.is_stateful(loop.loaders):  # Lightning would repeat the epoch's data
+            with loop.repositioning() as (start, _), self.session.phase("restore"):
+                position.start_epoch(loop.loaders, loop.batches_done)
+                data_position.skip(loop.loaders, start, loop.batches_done)
+        self._before_batch = loop.state_dict()
+
+    def check_start(self) -> None:
+        if patches.RUN_STAGE not in self.hooks.called:
+            self.session.check_hooks(f"the training loop of lightning does not use {patches.RUN_STAGE} as expected")
+
+    def check_update(self) -> None:
+        """Checks the hooks before the updates of the first two steps. After one, a dead rank would block its commit."""
+        if self.session.replaying:
+            self.session.check_hooks("the training loop of lightning repeats the last update")
+        elif self._checks == 0:
+            self._checks = 1
+            self.session.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
+        elif self._checks == 1 and self.adapter.step > self._first_step:
+            self._checks = 2
+            self.session.check_calls(patches.AFTER_UPDATE, self.hooks.called)
+
+    def check_step(self) -> None:
+        """Follows a training step, whose update `check_update` should have seen."""
+        if self._checks == 0:
+            self.session.check_hooks("the training loop of lightning does not call on_before_optimizer_step")
+
+    def end_batch(self, outputs: Any, hooks: patches.BatchEndHooks) -> None:
+        """Runs the `on_train_batch_end` hooks, except those that had finished before the failure."""
+        session, trainer = self.session, self._trainer
+        replayed = session.replaying
+        if trainer.global_step == self._step and not replayed:  # gradients are being accumulated
+            for hook in hooks:
+                hook()
+            return
+        if replayed:
+            session.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
+        else:
+            self.check_step()
+        session.reach(trainer.global_step, UPDATED, self._exchange)
+        if not session.replaying:
+            session.begin_hooks()
+            hooks.callbacks()
+        session.reach(trainer.global_step, CALLBACKS_DONE, self._exchange)
+        if not session.replaying:
+            hooks.checkpoints()
+            session.begin_hooks()
+            hooks.module()
+        session.reach(trainer.global_step, STEP_DONE)
+        self._step = trainer.global_step
+        self.adapter.end_step(outputs)
+
+    @contextlib.contextmanager
+    def swapping(self, callback: Any) -> Iterator[None]:
+        """Wraps the exchange of trained and averaged weights before and after a validation."""
+        jit, modules, index = self.session.jit, self._sources.modules, 1 + self.averaging.index(callback)
+        with jit.rearranging() if jit else contextlib.nullcontext():
+            yield
+            modules[0], modules[index] = modules[index], modules[0]
+
+    def has_end_hooks(self) -> bool:
+        """Returns whether the end of training changes the state in ways that a resume from a final checkpoint skips."""
+        owners = self._trainer.lightning_module, *self._trainer.callbacks
+        return bool(self.averaging) or any(self._overrides(owner, "on_train_end") for owner in owners)
+
+
+def _load_unless_empty(owner: Any, state: State) -> None:
+    if state:
+        owner.load_state_dict(state)

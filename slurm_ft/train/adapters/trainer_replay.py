@@ -1,0 +1,202 @@
+"""Just-in-time checkpoints, snapshots and the exact data position for Trainer. They need its private loop."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from transformers import trainer_callback
+
+from slurm_ft.train.adapters.session import STEP_DONE, UPDATED, Part, Session
+from slurm_ft.train.kept import parallelism
+from slurm_ft.train.kept.data_position import DataPosition
+from slurm_ft.train.kept.sources import Sources
+from slurm_ft.train.patches import data_loader, deepspeed
+from slurm_ft.train.patches import trainer as patches
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.pending_checkpoint import describe
+from slurm_ft.train.shards import State
+
+PROGRESS = (
+    "epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step",
+    "best_model_checkpoint",
+)  # fmt: skip
+"""The fields of TrainerState that training changes. The others follow the script's arguments."""
+
+
+class TrainerReplay:
+    """Receives the calls of patches/trainer.py. Public callbacks start all of its checks, because those are collectives
+    that a rank must not miss if its loop bypasses a hook."""
+
+    def __init__(self, module: Any, trainer: Any, adapter: Any) -> None:
+        self._module = module
+        self._trainer = trainer
+        self.adapter = adapter
+        self.session: Session = adapter.session
+        self.hooks = patches.Hooks(module, trainer, self)
+        self._position = DataPosition()
+        self._loss: Any = 0.0
+        self._logged = 0
+        self._epoch_step = 0
+        self._updates = 0
+        self._updates_in_backward = False
+        self._replayed: tuple[int, float] | None = None  # the step and the epoch at which the replay must arrive
+        self.logged_values: State = {}
+        """The gradient norm and learning rate of the last update, which its replay logs."""
+
+    def check_hooks(self) -> None:
+        """Precedes the choice of a checkpoint."""
+        trainer = self._trainer
+        if patches.has_own_loop(self._module, trainer):
+            problem = f"{type(trainer).__name__} has its own training loop"
+            self.session.check_hooks(problem, "use Trainer's loop, or write checkpoints more often with --save-every")
+        else:
+            self.session.check_hooks(patches.missing_hook(self._module, trainer))
+
+    # State
+
+    def start(self, running: patches.RunningValues | None) -> bool:
+        """Precedes the `on_train_begin` callbacks, which expect a resumed state. Returns whether the hooks are in use.
+
+        `running` is None if the hooks have not found the loop.
+        """
+        trainer = self._trainer
+        session = self.session
+        if running is None or not session.hooked:
+            return session.check_hooks("the training loop of transformers does not begin as expected")
+        try:
+            sources = self._find_sources(running)
+            unsupported = _unsupported(trainer)
+        except (AttributeError, TypeError) as error:
+            return session.check_hooks(f"the state of Trainer is not where it was expected ({describe(error)})")
+        if not session.check_hooks(""):
+            return False
+        self._position = sources.position
+        session.start(sources, trainer.state.global_step, unsupported)
+        if session.replaying:
+            self._replayed = trainer.state.global_step, trainer.state.epoch
+            trainer.state.global_step -= 1
+            if patches.loads_own_state(trainer):
+                warn("own_state", f"state that {type(trainer).__name__} adds to checkpoints is that of the last one")
+        return True
+
+    def _find_sources(self, running: patches.RunningValues) -> Sources:
+        trainer = self._trainer
+        parts: dict[str, Any] = {"trainer": Part(self._counters, self._load_counters)}
+        self._updates_in_backward = deepspeed.is_engine(trainer.model_wrapped)
+        parts |= {"scheduler": trainer.lr_scheduler, "running": running}
+        for callback in trainer.callback_handler.callbacks:
+            if isinstance(callback, trainer_callback.ExportableState):
+                name = type(callback).__name__
+                parts[f"{name}.{sum(key.startswith(name) for key in parts)}"] = _callback_part(callback)
+        model = trainer.model_wrapped if self._updates_in_backward else trainer.model
+        reference = trainer.ref_model if getattr(trainer.args, "sync_ref_model", False) else None  # TRL's
+        sources = parallelism.find_sources([m for m in (model, reference) if m is not None], [trainer.optimizer], parts)
+        sources.frozen = _base_weights(trainer.model)
+        sources.framework = Part(lambda: trainer.state.log_history[: self._logged], self._load_history)
+        return sources
+
+    def _counters(self) -> State:
+        trainer = self._trainer
+        return {
+            "state": {name: value for name, value in vars(trainer.state).items() if name in PROGRESS},
+            "flags": {name: value for name, value in vars(trainer.control).items() if name != "should_training_stop"},
+            "stopped_early": trainer.control.should_training_stop
+            and trainer.state.global_step < trainer.state.max_steps,
+            "step": (self._epoch_step, self.logged_values),
+        }
+
+    def _load_counters(self, saved: State) -> None:
+        state, control = self._trainer.state, self._trainer.control
+        vars(state).update(saved["state"])
+        vars(control).update(saved["flags"])
+        control.should_training_stop = saved["stopped_early"] or state.global_step >= state.max_steps
+        self._epoch_step, self.logged_values = saved["step"]
+
+    def _load_history(self, history: list[State]) -> None:
+        self._trainer.state.log_history = history
+
+    # The loop
+
+    def replayed_position(self) -> tuple[int, int]:
+        """Returns the epoch of the step to replay, and the number of batches before it in that epoch."""
+        return self._position.epoch, (self._epoch_step - 1) * self._trainer.args.gradient_accumulation_steps
+
+    def batches(self, loader: Any, epoch: int, skipped: int) -> Iterator[Any]:
+        """Returns the batches of an epoch. Outside a replay, `loader` omits the first `skipped` ones by itself."""
+        position = self._position
+        position.epoch = epoch
+        self._epoch_step = skipped // self._trainer.args.gradient_accumulation_steps
+        if not self.session.replaying:
+            position.start_epoch([loader], skipped)
+            return position.track(iter(loader))
+        micro_batches = position.restored["fetched"] - skipped
+        batches = position.track(position.rewind([loader], loader.__iter__))
+        return itertools.chain([next(batches)] * max(1, micro_batches), batches)  # the replay does not use them
+
+    def forward_backward(self, compute: Callable[[], Any]) -> Any:
+        if self.session.replaying:
+            return torch.zeros((), device=self._trainer.args.device)
+        if self._updates_in_backward and self._trainer.accelerator.sync_gradients:
+            self.session.begin_update()
+        loss = compute()
+        if isinstance(loss, torch.Tensor):
+            self._loss = self._loss + loss.detach()
+        return loss
+
+    def begin_update(self) -> None:
+        """Checks the hooks before the first two updates. After an update, a dead rank would block its commit."""
+        self._updates += 1
+        if self._updates == 1:
+            self.session.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
+        elif self._updates == 2:
+            self.session.check_calls([patches.STEP_END], self.hooks.called)
+        self.session.begin_update()
+
+    def end_unhooked_step(self) -> None:
+        if not self._updates or self.session.replaying:
+            self.session.check_calls([*patches.BEFORE_UPDATE, patches.STEP_END], self.hooks.called)
+
+    def end_step(self, callbacks: Callable[[], None]) -> None:
+        """Wraps the `on_step_end` callbacks, which may change weights or wait in a collective."""
+        state = self._trainer.state
+        session = self.session
+        if not self._updates:
+            session.check_calls(patches.BEFORE_UPDATE, self.hooks.called)
+        if session.replaying:
+            has_arrived = (state.global_step, state.epoch) == self._replayed
+            session.check_hooks("" if has_arrived else "the training loop of transformers resumes at another position")
+        step = state.global_step
+        self._epoch_step += 1
+        self._logged = len(state.log_history)
+        session.reach(step, UPDATED)
+        if not session.replaying:
+            session.begin_hooks()
+            callbacks()
+        session.reach(step, STEP_DONE)
+        self.adapter.end_step(self._trainer.control, float(self._loss))
+        self._loss = 0.0
+
+
+def _base_weights(model: Any) -> set[int]:
+    """Returns the IDs of the weights that PEFT has frozen, except embeddings, which may have new random rows."""
+    if not getattr(model, "peft_config", None):
+        return set()
+    vocabularies = {(module.num_embeddings,) for module in model.modules() if isinstance(module, torch.nn.Embedding)}
+    frozen = (p for name, p in model.named_parameters() if not p.requires_grad and "lora_" not in name)
+    return {id(p) for p in frozen if tuple(getattr(p, "ds_shape", p.shape))[:1] not in vocabularies}
+
+
+def _callback_part(callback: Any) -> Part:
+    return Part(lambda: callback.state().get("attributes", {}), vars(callback).update)
+
+
+def _unsupported(trainer: Any) -> str:
+    """Returns why only Trainer's own checkpoints can resume this training, or ""."""
+    if trainer.args.auto_find_batch_size:
+        return "auto_find_batch_size restarts the training loop"
+    if trainer.args.ignore_data_skip and not data_loader.is_indexed(trainer.callback_handler.train_dataloader):
+        return "ignore_data_skip forbids reading the data stream again"
+    return ""

@@ -40,7 +40,7 @@ COLLECTIVES_TIMEOUT = 30.0
 @click.option("--native", is_flag=True, help="Check slurm-ft's native libraries.")
 @click.option("--collectives", is_flag=True, help="Check the result and speed of an all-reduce across the node's GPUs.")
 @click.option(
-    "--versions", is_flag=True, help="Print the versions of Python, torch, torchft and torchtitan, and test them."
+    "--versions", is_flag=True, help="Print the versions of Python and the training libraries, and test them."
 )
 @click.option("--python", metavar="PATH", help="Like --versions, for the Python of another environment.")
 @click.option("--all", "all_areas", is_flag=True, help="Same as --node, --network and --storage.")
@@ -138,7 +138,7 @@ def _workload(options: dict[str, Any], gpus: int | None) -> Workload | None:
 
 def _print_software(report: software.SoftwareReport) -> None:
     for name, version in report.versions.items():
-        click.echo(f"{name:<12}{version or 'not installed'}")
+        click.echo(f"{name:<19}{version or 'not installed'}")
     common.warn(*report.warnings)
     if not report.faults and not report.warnings:
         without_torch = "this Python works with slurm-ft, but has no torch"

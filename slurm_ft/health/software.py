@@ -1,4 +1,4 @@
-"""Checks whether a Python and its torch, torchft and torchtitan work with slurm-ft."""
+"""Checks whether a Python and its training libraries work with slurm-ft."""
 
 from __future__ import annotations
 

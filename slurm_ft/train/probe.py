@@ -1,7 +1,7 @@
 """Tests the training packages of the Python that runs this module, for `slurm-ft check --versions`.
 
-It applies the patches of a rank, commits one sync step, and builds a `titan` config. The result goes to the JSON file
-that the only argument names.
+It applies the patches of a rank, commits one sync step, builds a `titan` config, and looks for the hooks of Trainer and
+Lightning. The result goes to the JSON file that the only argument names.
 """
 
 from __future__ import annotations
@@ -59,6 +59,41 @@ def _try_torchtitan() -> None:
     importlib.import_module("slurm_ft.train.config_registry").llama3_debugmodel()
 
 
+def _missing_trainer_hook(package: str) -> str:
+    from slurm_ft.train.patches import trainer
+
+    module = importlib.import_module(f"{package}.trainer")
+    return trainer.missing_hook(module, module.CallbackHandler)
+
+
+def _missing_lightning_hook(package: str) -> str:
+    from slurm_ft.train.patches import lightning
+
+    pl = importlib.import_module("lightning.pytorch" if package == "lightning" else package)
+    trainer = pl.Trainer(accelerator="cpu", devices=1, logger=False, plugins=[pl.plugins.environments.LightningEnvironment()])
+    return lightning.missing_hook(pl, trainer)
+
+
+FRAMEWORKS = {
+    "transformers": _missing_trainer_hook,
+    "lightning": _missing_lightning_hook,
+    "pytorch_lightning": _missing_lightning_hook,
+}
+
+
+def _framework_warning(package: str, version: str) -> str:
+    """A framework never counts as a fault, because the user's program may not use it."""
+    try:
+        problem = FRAMEWORKS[package](package)
+    except Exception as error:
+        return f"cannot check {package} {version}: {_cause(error)}"
+    return problem and f"with {package} {version}, a restart uses the last ordinary checkpoint: {problem}"
+
+
+def _cause(error: Exception) -> str:
+    return str(error).strip().partition("\n")[0] or repr(error)
+
+
 def probe() -> dict[str, Any]:
     """Returns the versions, warnings and faults of this Python."""
     warnings: list[str] = []
@@ -76,8 +111,11 @@ def probe() -> dict[str, Any]:
             try:
                 trial()
             except Exception as error:
-                cause = str(error).strip().partition("\n")[0]
-                faults.append(f"{package} {found[package]} does not work with slurm-ft: {cause or repr(error)}")
+                faults.append(f"{package} {found[package]} does not work with slurm-ft: {_cause(error)}")
+    for package in FRAMEWORKS:
+        found[package] = version = versions.find_version(package)
+        if version and found["torch"] and not faults and (warning := _framework_warning(package, version)):
+            warnings.append(warning)
     return {"versions": found, "warnings": warnings, "faults": faults}
 
 

@@ -13,6 +13,7 @@ from tests.frameworks.recipes import (
     command,
     records,
     repeated_updates,
+    results,
 )
 from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.local.running import a_run
@@ -104,6 +105,14 @@ def test_sharded_state_resumes_from_a_snapshot(run, program, recipes):
     for name in recipes:
         assert_identical(run.folder / name, "1:4:forward")
         assert 1 not in repeated_updates(run.folder / name)
+
+
+def test_one_rank_without_the_hooks_makes_all_use_the_frameworks_checkpoint(run):
+    output = train(run, "trainer", {"own": {"own_loop": 1, "augment": False, "faults": "0:9:forward"}}, ranks=2)
+    assert repeated_updates(run.folder / "own") == [6, 7, 8]
+    plain, resumed = (results(run.folder / "own" / variant)[0][0] for variant in ("plain", "protected"))
+    assert resumed == plain
+    assert "WithOwnLoop has its own training loop, so a restart uses the last ordinary checkpoint" in output
 
 
 @pytest.mark.parametrize("program", ["trainer", "lightning"])

@@ -53,7 +53,8 @@ class TrainerReplay:
             problem = f"{type(trainer).__name__} has its own training loop"
             self.session.check_hooks(problem, "use Trainer's loop, or write checkpoints more often with --save-every")
         else:
-            self.session.check_hooks(patches.missing_hook(self._module, trainer))
+            handler = getattr(trainer, "callback_handler", None)
+            self.session.check_hooks(patches.missing_hook(self._module, type(handler)))
 
     # State
 

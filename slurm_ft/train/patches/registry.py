@@ -318,13 +318,13 @@ PATCHES = {
     "trainer": Patch(
         package="transformers",
         target="Trainer.train and its loop",
-        reason="Reports progress, writes checkpoints on request and after a failure, and resumes.",
+        reason="Reports progress, saves on request and resumes. If the loop has the hooks, saves after a failure.",
         without="after a failure the script restarts from its own last checkpoint, and `stop` saves nothing",
     ),
     "lightning": Patch(
         package="lightning",
         target="Trainer.fit and its loops",
-        reason="Reports progress, writes checkpoints on request and after a failure, and resumes.",
+        reason="Reports progress, saves on request and resumes. If the loops have the hooks, saves after a failure.",
         without="after a failure the script restarts from its own last checkpoint, and `stop` saves nothing",
     ),
     "offline_resume": Patch(

@@ -77,10 +77,9 @@ def has_own_loop(module: Any, trainer: Any) -> bool:
     return False
 
 
-def missing_hook(module: Any, trainer: Any) -> str:
+def missing_hook(module: Any, handler_class: Any) -> str:
     """Returns which of the hooks that a replay needs is missing or has changed, or ""."""
     trainer_class = module.Trainer
-    handler_class = type(getattr(trainer, "callback_handler", None))
     if hasattr(trainer_class, "get_resumed_dataloader"):
         skip = mismatch(trainer_class, "get_resumed_dataloader", "dataloader", "num_batches")
     else:

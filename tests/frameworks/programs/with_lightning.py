@@ -1,5 +1,6 @@
 import os
 
+import lightning.pytorch as lightning
 import torch
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
@@ -7,8 +8,6 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 if os.environ.get("USE_PYTORCH_LIGHTNING"):
     import pytorch_lightning as lightning
-else:
-    import lightning.pytorch as lightning
 
 import harness  # isort: skip (it patches torch, which would keep later imports out of the zygote)
 

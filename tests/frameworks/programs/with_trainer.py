@@ -5,7 +5,16 @@ from transformers.trainer_utils import get_last_checkpoint
 import harness  # isort: skip (it patches torch, which would keep later imports out of the zygote)
 
 
-def train(folder, resumes=False, stream=False, augment=True, patience=0, **options):
+LOOP = Trainer._inner_training_loop
+
+
+class WithOwnLoop(Trainer):
+    def _inner_training_loop(self, *args, **kwargs):
+        return LOOP(self, *args, **kwargs)
+
+
+def train(folder, resumes=False, stream=False, augment=True, patience=0, own_loop=None, **options):
+    """The rank `own_loop` has a subclass that hides Trainer's loop."""
     defaults = {
         "use_cpu": not torch.cuda.is_available(),
         "max_steps": 14,
@@ -21,7 +30,7 @@ def train(folder, resumes=False, stream=False, augment=True, patience=0, **optio
         "ddp_find_unused_parameters": False,
     }
     model = harness.Net()
-    trainer = Trainer(
+    trainer = (WithOwnLoop if own_loop == harness.RANK else Trainer)(
         model,
         TrainingArguments(str(folder), **defaults | options),
         train_dataset=harness.Stream() if stream else harness.Data(augment=augment),

@@ -1,0 +1,341 @@
+"""The adapters with frameworks whose private hooks have changed, in one process."""
+
+import importlib
+import inspect
+import signal
+import textwrap
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+
+torch = pytest.importorskip("torch")
+transformers = pytest.importorskip("transformers")
+pytest.importorskip("lightning")
+
+from slurm_ft.train import automatic, progress, saver  # noqa: E402
+from slurm_ft.train.adapters import lightning as lightning_adapter  # noqa: E402
+from slurm_ft.train.adapters import session  # noqa: E402
+from slurm_ft.train.adapters import trainer as trainer_adapter  # noqa: E402
+from slurm_ft.train.adapters.session import Level  # noqa: E402
+from slurm_ft.train.kept import collectives  # noqa: E402
+from slurm_ft.train.kept.jit import catalog, trigger  # noqa: E402
+from slurm_ft.train.patches import registry  # noqa: E402
+
+STEPS, SAVE_EVERY, FAILS_AFTER = 10, 5, 7
+DATA = [{"x": row} for row in torch.randn(32, 4, generator=torch.Generator().manual_seed(0))]
+
+
+class Killed(Exception):
+    pass
+
+
+class Script:
+    """A training of four steps per epoch, run as the only rank of a run."""
+
+    def __init__(self, monkeypatch, folder):
+        self.monkeypatch = monkeypatch
+        self.folder = folder
+        self.packets = []
+        self.actions = {}
+        self.steps = []
+        self.logged = {}
+
+    def before_step(self, step):
+        self.actions.pop(step, int)()
+        self.steps.append(step)
+
+    def attempt(self, **options):
+        """Runs the script as a new process would, and returns its weights, or None if it fails."""
+        self.steps = []
+        self.monkeypatch.setattr(saver, "_saver", None)
+        catalog._opened.clear()
+        torch.manual_seed(0)
+        try:
+            return self.train(self.folder / "out", **options).weight.tolist()
+        except Killed:
+            trigger._write()
+            while session._failed:
+                session._failed.pop().close()
+
+    def undisturbed(self):
+        with self.monkeypatch.context() as patch:
+            patch.setenv("SLURM_FT_ADAPTERS", "0")
+            torch.manual_seed(0)
+            return self.train(self.folder / "plain").weight.tolist()
+
+    def fail(self):
+        def kill():
+            raise Killed
+
+        self.actions[FAILS_AFTER + 1] = kill
+        assert self.attempt() is None
+
+    def request_save(self, step):
+        self.actions[step] = lambda: saver.local_saver().receive_request({"id": "request"})
+
+    def sent(self, kind):
+        return [fields for each, fields in self.packets if each == kind]
+
+    def rewrite(self, owner, name, old, new):
+        """Changes the source of a method, as a new release would."""
+        method = inspect.unwrap(getattr(owner, name))
+        source = textwrap.dedent(inspect.getsource(method))
+        assert old in source
+        defined = {}
+        exec(source.replace(old, new), method.__globals__, defined)
+        self.monkeypatch.setattr(owner, name, defined[name])
+
+    def rename(self, owner, name, *callers):
+        self.monkeypatch.setattr(owner, "renamed", getattr(owner, name), raising=False)
+        for caller in callers:
+            self.rewrite(*caller, f".{name}(", ".renamed(")
+
+
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+
+
+class TrainerScript(Script):
+    def __init__(self, monkeypatch, folder):
+        super().__init__(monkeypatch, folder)
+        self.module = importlib.import_module("transformers.trainer")
+        self.epoch_loop = "_run_epoch" if hasattr(self.module.Trainer, "_run_epoch") else "_inner_training_loop"
+        monkeypatch.setattr(self.module.Trainer, "train", self.module.Trainer.train)
+        trainer_adapter.install(self.module)
+
+    def train(self, folder, **options):
+        script = self
+
+        class Watch(transformers.TrainerCallback):
+            def on_step_begin(self, args, state, control, **kwargs):
+                if not any(each.replaying for each in script.sessions):
+                    script.before_step(state.global_step + 1)
+
+            def on_log(self, args, state, control, logs, **kwargs):
+                if "loss" in logs:
+                    script.logged[state.global_step] = logs["loss"]
+
+        defaults = {"max_steps": STEPS, "save_steps": SAVE_EVERY, "logging_steps": 2, "learning_rate": 0.1}
+        args = transformers.TrainingArguments(str(folder), use_cpu=True, report_to=[], **defaults | options)
+        trainer = self.module.Trainer(Net(4, 1), args, train_dataset=DATA, callbacks=[Watch()])
+        trainer.train()
+        return trainer.model
+
+
+class LightningScript(Script):
+    def __init__(self, monkeypatch, folder, package="lightning.pytorch"):
+        super().__init__(monkeypatch, folder)
+        pl = self.pl = importlib.import_module(package)
+        monkeypatch.setattr(pl.Trainer, "fit", pl.Trainer.fit)
+        monkeypatch.setattr(pl.strategies.Strategy, "setup_optimizers", pl.strategies.Strategy.setup_optimizers)
+        lightning_adapter.install(pl)
+
+    def train(self, folder):
+        script = self
+
+        class Model(self.pl.LightningModule):
+            def __init__(self):
+                super().__init__()
+                self.net = Net(4, 1)
+
+            def training_step(self, batch, index):
+                loss = self.net(**batch)["loss"]
+                if not any(each.replaying for each in script.sessions):
+                    script.before_step(self.global_step + 1)
+                    script.logged[self.global_step + 1] = (loss / 2).item()
+                self.log("train_loss", loss / 2)
+                return loss
+
+            def configure_optimizers(self):
+                return torch.optim.AdamW(self.parameters(), 0.1)
+
+        checkpoints = self.pl.callbacks.ModelCheckpoint(folder, every_n_train_steps=SAVE_EVERY)
+        trainer = self.pl.Trainer(max_steps=STEPS, logger=False, callbacks=checkpoints, enable_progress_bar=False)
+        model = Model()
+        trainer.fit(model, torch.utils.data.DataLoader(DATA, 8))
+        return model.net
+
+
+SCRIPTS = {
+    "trainer": TrainerScript,
+    "lightning": LightningScript,
+    "pytorch_lightning": lambda *arguments: LightningScript(*arguments, "pytorch_lightning"),
+}
+
+
+@pytest.fixture
+def script(request, monkeypatch, tmp_path):
+    script = SCRIPTS[request.param](monkeypatch, tmp_path)
+    channel = SimpleNamespace(send=lambda kind, **fields: script.packets.append((kind, fields)), flush=int)
+    for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "SLURM_FT_KEEPER", "SLURM_FT_ADAPTERS"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("SLURM_FT_JIT_DIR", str(tmp_path / "jit"))
+    monkeypatch.setenv("SLURM_FT_RUN", str(tmp_path))
+    for owner, name, value in (
+        (progress, "_channel", channel),
+        (progress, "latest", {}),
+        (progress, "COMMANDS", {}),
+        (automatic, "replica_size", 1),
+        (automatic, "script_keeps_state", False),
+        (registry, "_warnings", {}),
+        (catalog, "_opened", []),
+        (session, "protection", None),
+    ):
+        monkeypatch.setattr(owner, name, value)
+    script.sessions = []
+    open_session = session.open_session
+
+    def record(*arguments):
+        opened = open_session(*arguments)
+        script.sessions = [opened] if opened else []
+        return opened
+
+    monkeypatch.setattr(session, "open_session", record)
+    handler = signal.getsignal(signal.SIGTERM)
+    yield script
+    while session._failed:
+        session._failed.pop().close()
+    assert signal.getsignal(signal.SIGTERM) is handler
+
+
+def for_scripts(*names):
+    return pytest.mark.parametrize("script", names, indirect=True)
+
+
+@for_scripts(*SCRIPTS)
+def test_unknown_version_with_the_same_hooks_loses_no_update(script, monkeypatch):
+    for package in ("transformers", "lightning.pytorch"):
+        monkeypatch.setattr(importlib.import_module(package), "__version__", "6.0.0")
+    script.fail()
+    weights = script.attempt()
+    assert script.steps == [8, 9, 10]
+    assert session.protection == (Level.JUST_IN_TIME, "", "")
+    assert weights == script.undisturbed()
+
+
+def rename_parameter(script):
+    handler = transformers.trainer_callback.CallbackHandler
+    call_event = handler.call_event
+    script.monkeypatch.setattr(handler, "call_event", lambda self, name, *args, **kw: call_event(self, name, *args, **kw))
+
+
+def bypass_step_end(script):
+    handler = transformers.trainer_callback.CallbackHandler
+    script.rename(handler, "call_event", (handler, "on_step_end"))
+
+
+def bypass_train_begin(script):
+    handler = transformers.trainer_callback.CallbackHandler
+    script.rename(handler, "call_event", (handler, "on_train_begin"))
+
+
+def bypass_training_step(script):
+    script.rename(script.module.Trainer, "training_step", (script.module.Trainer, script.epoch_loop))
+
+
+def rename_variable(script):
+    script.monkeypatch.setattr(trainer_adapter.patches, "LOOP_VARIABLES", ("name_that_the_loop_has_dropped",))
+
+
+def bypass_advance(script):
+    loop = script.pl.loops._TrainingEpochLoop
+    script.rename(loop, "advance", (loop, "run"))
+
+
+def remove_advance(script):
+    bypass_advance(script)
+    script.monkeypatch.delattr(script.pl.loops._TrainingEpochLoop, "advance")
+
+
+def bypass_run_stage(script):
+    script.rename(script.pl.Trainer, "_run_stage", (script.pl.Trainer, "_run"))
+
+
+def bypass_batch_end(script):
+    hook = 'call._call_lightning_module_hook(trainer, "on_train_batch_end", '
+    script.rewrite(script.pl.loops._TrainingEpochLoop, "advance", hook, "trainer.lightning_module.on_train_batch_end(")
+
+
+@pytest.mark.parametrize(
+    ("script", "change", "reason"),
+    [
+        ("trainer", rename_parameter, "call_event has other parameters"),
+        ("trainer", bypass_train_begin, "does not begin as expected"),
+        ("trainer", bypass_step_end, "call_event for on_step_end"),
+        ("trainer", bypass_training_step, "Trainer.training_step"),
+        ("trainer", rename_variable, "does not begin as expected"),
+        ("lightning", remove_advance, "advance does not exist"),
+        ("lightning", bypass_advance, "_TrainingEpochLoop.advance"),
+        ("lightning", bypass_run_stage, "Trainer._run_stage"),
+        ("lightning", bypass_batch_end, "for on_train_batch_end"),
+    ],
+    indirect=["script"],
+)
+def test_changed_hook_leaves_the_frameworks_checkpoints(script, change, reason, capsys):
+    change(script)
+    script.fail()
+    script.request_save(8)
+    weights = script.attempt()
+    assert script.steps == [6, 7, 8, 9, 10]
+    assert [(saved["step"], saved["error"]) for saved in script.sent("saved")] == [(8, "")]
+    assert session.protection.level is Level.CHECKPOINTS and reason in session.protection.reason
+    assert capsys.readouterr().err.count(f"repeats the steps since then; {session.protection.remedy}") == 1
+    assert weights == script.undisturbed()
+
+
+@pytest.mark.parametrize(
+    ("script", "change"), [("trainer", bypass_training_step), ("lightning", bypass_advance)], indirect=["script"]
+)
+def test_hook_that_changes_between_attempts_ends_the_replay(script, change):
+    script.fail()
+    change(script)
+    with pytest.raises(RuntimeError, match="the next attempt uses the last ordinary checkpoint"):
+        script.attempt()
+    weights = script.attempt()
+    assert script.steps == [6, 7, 8, 9, 10]
+    assert weights == script.undisturbed()
+
+
+@for_scripts("trainer")
+def test_final_checkpoint_is_not_trained_further(script):
+    rename_parameter(script)
+    weights = script.attempt()
+    assert script.attempt() == weights
+    assert script.steps == []
+
+
+@for_scripts("trainer")
+def test_requested_checkpoint_can_resume_although_the_script_saves_only_models(script):
+    script.request_save(3)
+    script.attempt(save_only_model=True)
+    assert [path.parent.name for path in script.folder.glob("out/*/optimizer.pt")] == ["checkpoint-3"]
+
+
+@pytest.mark.parametrize(
+    ("script", "name"), [("trainer", "optimizer.pt"), ("lightning", "slurm-ft-step=3.ckpt")], indirect=["script"]
+)
+def test_failed_request_does_not_stop_training(script, name):
+    blocked = script.folder / "out" / ("checkpoint-3" if name == "optimizer.pt" else "") / name
+    (blocked / name).mkdir(parents=True)
+    script.request_save(3)
+    weights = script.attempt()
+    (saved,) = script.sent("saved")
+    assert saved["error"] and not saved["wrote"]
+    assert weights == script.undisturbed()
+
+
+@for_scripts("trainer", "lightning")
+def test_progress_has_the_loss_that_the_framework_logs(script):
+    script.attempt()
+    reported = {fields["step"]: fields["loss"] for fields in script.sent("progress") if fields.get("step")}
+    assert reported == {step: script.logged.get(step) for step in range(1, STEPS + 1)}
+
+
+def test_ranks_agree_through_a_store():
+    store = torch.distributed.HashStore()
+    groups = [collectives.StoreGroup(store, rank, 2) for rank in range(2)]
+    with ThreadPoolExecutor(2) as pool:
+        results = pool.map(lambda group: [group.gather(group.rank), group.gather(-group.rank)], groups)
+    assert list(results) == [[[0, 1], [0, -1]]] * 2

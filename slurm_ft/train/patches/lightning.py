@@ -336,7 +336,7 @@ class Hooks:
         if hook_name == "on_train_batch_start":
             self.called.add(MODULE_HOOKS)
         if hook_name == "on_train_batch_end" and self._batch_end_callbacks:
-            return self._end_batch(self._batch_end_callbacks, call, args[0])
+            return self._end_batch(self._batch_end_callbacks, call, args[0] if args else kwargs.get("outputs"))
         if self._session.replaying and hook_name == "optimizer_step":
             return self._optimizer_step(None, *args[2:])
         if self._session.replaying and hook_name == "on_before_zero_grad":  # scripts update moving averages there

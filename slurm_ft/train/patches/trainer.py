@@ -185,14 +185,14 @@ class Hooks:
             finally:
                 self._loop = None
 
-    def _call_event(self, original: Any, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+    def _call_event(self, original: Any, event: str, args: Any, state: Any, control: Any, *more: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
 
         def dispatch(control: Any) -> Any:
             outer = self.event
             self.event = event
             try:
-                return original(event, args, state, control, **kwargs)
+                return original(event, args, state, control, *more, **kwargs)
             finally:
                 self.event = outer
 
@@ -246,12 +246,12 @@ class Hooks:
         for owner in (trainer.optimizer, trainer.lr_scheduler):
             stack.enter_context(wrapped(owner, "step", _skip))
 
-    def _skip_first_batches(self, original: Any, dataloader: Any, num_batches: int = 0, **kwargs: Any) -> Any:
+    def _skip_first_batches(self, original: Any, dataloader: Any, num_batches: int = 0, *args: Any, **kwargs: Any) -> Any:
         if type(dataloader) is not EpochLoader:
-            return original(dataloader, num_batches, **kwargs)
+            return original(dataloader, num_batches, *args, **kwargs)
         loader = dataloader.loader
         if not self._session.replaying:
-            loader = original(loader, num_batches, **kwargs)
+            loader = original(loader, num_batches, *args, **kwargs)
         return EpochLoader(loader, self._batches, num_batches)
 
     def _batches(self, loader: Any, skipped: int) -> Iterator[Any]:

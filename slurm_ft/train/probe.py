@@ -70,7 +70,9 @@ def _missing_lightning_hook(package: str) -> str:
     from slurm_ft.train.patches import lightning
 
     pl = importlib.import_module("lightning.pytorch" if package == "lightning" else package)
-    trainer = pl.Trainer(accelerator="cpu", devices=1, logger=False, plugins=[pl.plugins.environments.LightningEnvironment()])
+    trainer = pl.Trainer(
+        accelerator="cpu", devices=1, logger=False, plugins=[pl.plugins.environments.LightningEnvironment()]
+    )
     return lightning.missing_hook(pl, trainer)
 
 

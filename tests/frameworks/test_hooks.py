@@ -22,7 +22,11 @@ from slurm_ft.train.kept import collectives  # noqa: E402
 from slurm_ft.train.kept.jit import catalog, trigger  # noqa: E402
 from slurm_ft.train.patches import registry  # noqa: E402
 
-STEPS, SAVE_EVERY, FAILS_AFTER = 10, 5, 7
+pytestmark = pytest.mark.filterwarnings("ignore")  # both frameworks warn about any training this small
+
+STEPS = 10
+SAVE_EVERY = 5
+FAILS_AFTER = 7
 DATA = [{"x": row} for row in torch.randn(32, 4, generator=torch.Generator().manual_seed(0))]
 
 
@@ -54,7 +58,8 @@ class Script:
         try:
             return self.train(self.folder / "out", **options).weight.tolist()
         except Killed:
-            trigger._write()
+            for write in trigger._writers:
+                write(lambda: None, False)
             while session._failed:
                 session._failed.pop().close()
 
@@ -218,7 +223,9 @@ def test_unknown_version_with_the_same_hooks_loses_no_update(script, monkeypatch
 def rename_parameter(script):
     handler = transformers.trainer_callback.CallbackHandler
     call_event = handler.call_event
-    script.monkeypatch.setattr(handler, "call_event", lambda self, name, *args, **kw: call_event(self, name, *args, **kw))
+    script.monkeypatch.setattr(
+        handler, "call_event", lambda self, name, *args, **kw: call_event(self, name, *args, **kw)
+    )
 
 
 def bypass_step_end(script):

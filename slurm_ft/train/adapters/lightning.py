@@ -158,7 +158,9 @@ class LightningAdapter:
     def on_before_optimizer_step(self, *args: Any, **kwargs: Any) -> None:
         self.replay.check_update()
 
-    def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, batch_idx: int, *args: Any, **kwargs: Any) -> None:
+    def on_train_batch_start(
+        self, trainer: Any, module: Any, batch: Any, batch_idx: int, *args: Any, **kwargs: Any
+    ) -> None:
         self._position = trainer.current_epoch, batch_idx + 1
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *args: Any, **kwargs: Any) -> None:

@@ -43,7 +43,7 @@ UPDATED, CALLBACKS_DONE, STEP_DONE = range(3)
 """The stages of a training step at which its state can be taken."""
 REMEMBERED_CHECKPOINTS = 20
 ARRIVAL_TIMEOUT = datetime.timedelta(days=1)
-"""How long a rank waits for the others to begin a training. Hang detection, not this limit, ends a run that is stuck."""
+"""How long a rank waits for the others to begin a training. Hang detection ends a run that is stuck."""
 
 _store_groups = itertools.count()
 _failed: list[Session] = []

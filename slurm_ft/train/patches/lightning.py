@@ -181,7 +181,8 @@ def _is_tracked(trainer: Any, fetcher: Any) -> bool:
 
 def averaged_model(pl: Any, callback: Any) -> Any:
     """Returns the AveragedModel of a WeightAveraging callback, or None."""
-    if not isinstance(callback, getattr(pl.callbacks, "WeightAveraging", ())):
+    is_averaging = isinstance(callback, getattr(pl.callbacks, "WeightAveraging", ()))
+    if not is_averaging:
         return None
     require(callback, "_swap_models")
     return callback._average_model

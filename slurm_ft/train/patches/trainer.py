@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -166,12 +165,12 @@ class Hooks:
         trainer = self._trainer
         overridable = hasattr(self._module.Trainer, "get_resumed_dataloader")
         skip = (trainer, "get_resumed_dataloader") if overridable else (self._module, "skip_first_batches")
-        required = (
+        required: tuple[tuple[Any, str, Any], ...] = (
             (trainer.callback_handler, "call_event", self._call_event),
             (*skip, self._skip_first_batches),
             (trainer, "training_step", self._training_step),
         )
-        optional = (
+        optional: tuple[tuple[Any, str, Any], ...] = (
             *((trainer, name, self._logged_value) for name in LOGGED_VALUES),
             (trainer.accelerator, "clip_grad_norm_", self._logged_value),
             (trainer, "_save_checkpoint", self._save_checkpoint),
@@ -185,7 +184,9 @@ class Hooks:
             finally:
                 self._loop = None
 
-    def _call_event(self, original: Any, event: str, args: Any, state: Any, control: Any, *more: Any, **kwargs: Any) -> Any:
+    def _call_event(
+        self, original: Any, event: str, args: Any, state: Any, control: Any, *more: Any, **kwargs: Any
+    ) -> Any:
         trainer = self._trainer
 
         def dispatch(control: Any) -> Any:
@@ -246,7 +247,9 @@ class Hooks:
         for owner in (trainer.optimizer, trainer.lr_scheduler):
             stack.enter_context(wrapped(owner, "step", _skip))
 
-    def _skip_first_batches(self, original: Any, dataloader: Any, num_batches: int = 0, *args: Any, **kwargs: Any) -> Any:
+    def _skip_first_batches(
+        self, original: Any, dataloader: Any, num_batches: int = 0, *args: Any, **kwargs: Any
+    ) -> Any:
         if type(dataloader) is not EpochLoader:
             return original(dataloader, num_batches, *args, **kwargs)
         loader = dataloader.loader

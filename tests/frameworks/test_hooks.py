@@ -87,6 +87,7 @@ class Script:
         method = inspect.unwrap(getattr(owner, name))
         source = textwrap.dedent(inspect.getsource(method))
         assert old in source
+        source = source.replace("self.__setup", f"self._{owner.__name__}__setup")  # as Python does within a class
         defined = {}
         exec(source.replace(old, new), method.__globals__, defined)
         self.monkeypatch.setattr(owner, name, defined[name])
@@ -308,8 +309,8 @@ def test_hook_that_changes_between_attempts_ends_the_replay(script, change):
 @for_scripts("trainer")
 def test_final_checkpoint_is_not_trained_further(script):
     rename_parameter(script)
-    weights = script.attempt()
-    assert script.attempt() == weights
+    first, second = (script.attempt() for _ in range(2))  # from one line, which identifies the training
+    assert first == second
     assert script.steps == []
 
 
@@ -320,16 +321,20 @@ def test_requested_checkpoint_can_resume_although_the_script_saves_only_models(s
     assert [path.parent.name for path in script.folder.glob("out/*/optimizer.pt")] == ["checkpoint-3"]
 
 
-@pytest.mark.parametrize(
-    ("script", "name"), [("trainer", "optimizer.pt"), ("lightning", "slurm-ft-step=3.ckpt")], indirect=["script"]
-)
-def test_failed_request_does_not_stop_training(script, name):
-    blocked = script.folder / "out" / ("checkpoint-3" if name == "optimizer.pt" else "") / name
-    (blocked / name).mkdir(parents=True)
+@for_scripts("trainer", "lightning")
+def test_failed_request_does_not_stop_training(script, monkeypatch):
+    save = torch.save
+
+    def save_to_full_disk(*args, **kwargs):
+        if script.steps[-1] == 3:
+            raise OSError("No space left on device")
+        save(*args, **kwargs)
+
+    monkeypatch.setattr(torch, "save", save_to_full_disk)
     script.request_save(3)
     weights = script.attempt()
     (saved,) = script.sent("saved")
-    assert saved["error"] and not saved["wrote"]
+    assert "No space left" in saved["error"] and not saved["wrote"]
     assert weights == script.undisturbed()
 
 

@@ -78,8 +78,8 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
         self.session = session
         self.replay = TrainerReplay(module, trainer, self)
         self._cleanup = contextlib.ExitStack()
-        self._checkpoint: Checkpoint | None = None
-        self._step = 0
+        self._resumed_from: Checkpoint | None = None
+        self._last_step = 0
         self._unreported: tuple[int, float | None] | None = None  # a step and its own loss, until Trainer logs it
         self._has_request = False
         self._only_model = trainer.args.save_only_model
@@ -88,7 +88,7 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
     def attached(self, checkpoint: Checkpoint | None) -> contextlib.ExitStack:
         """Returns the context of a training that loads `checkpoint`."""
         trainer = self._trainer
-        self._checkpoint = checkpoint
+        self._resumed_from = checkpoint
         trainer.add_callback(self)
         self._cleanup.callback(trainer.pop_callback, self)
         self._cleanup.callback(setattr, trainer.args, "save_only_model", self._only_model)
@@ -104,9 +104,9 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
             self.replay.start(None)
         if not session.hooked:
             session.start_without_hooks(state.global_step)
-        self._step = state.global_step + session.replaying
-        if self._checkpoint and self._step < self._checkpoint.step:
-            warn("not_resumed", f"{type(self._trainer).__name__} ignores the checkpoint {self._checkpoint.path}")
+        self._last_step = state.global_step + session.replaying
+        if self._resumed_from and self._last_step < self._resumed_from.step:
+            warn("not_resumed", f"{type(self._trainer).__name__} ignores the checkpoint {self._resumed_from.path}")
         if not session.replaying and 0 < state.max_steps <= state.global_step:  # Trainer would make one more update
             self._cleanup.enter_context(patches.without_batches(self._trainer))
             control.should_training_stop = True
@@ -151,9 +151,9 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
     def end_step(self, control: Any, own_loss: float | None = None) -> None:
         """Follows the `on_step_end` callbacks, and precedes the step's logging, evaluation and checkpoint."""
         step = self._trainer.state.global_step
-        if step > self._step:
+        if step > self._last_step:
             self._report(None)
-            self._step = step
+            self._last_step = step
             self._unreported = step, own_loss
             if not control.should_log:
                 self._report(None)

@@ -70,9 +70,8 @@ def _missing_lightning_hook(package: str) -> str:
     from slurm_ft.train.patches import lightning
 
     pl = importlib.import_module("lightning.pytorch" if package == "lightning" else package)
-    trainer = pl.Trainer(
-        accelerator="cpu", devices=1, logger=False, plugins=[pl.plugins.environments.LightningEnvironment()]
-    )
+    outside_slurm = importlib.import_module(f"{pl.__name__}.plugins.environments").LightningEnvironment()
+    trainer = pl.Trainer(accelerator="cpu", devices=1, logger=False, plugins=[outside_slurm])
     return lightning.missing_hook(pl, trainer)
 
 

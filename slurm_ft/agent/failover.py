@@ -31,12 +31,10 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
 from slurm_ft.event_log import Clock, EventLog, last_timestamp
 from slurm_ft.launch.base import Session
-from slurm_ft.launch.process import start_detached
-from slurm_ft.launch.srun import detach_srun
+from slurm_ft.launch.process import detach_srun, start_detached
 from slurm_ft.launch.srun_command import head_argv, step_environment
 from slurm_ft.lease import RENEW, Claim, LeaseWatch
 from slurm_ft.paths import RunPaths
-from slurm_ft.slurm.client import SlurmClient, Unreachable
 from slurm_ft.staging.layout import shared_path
 
 STAGGER = 0.5
@@ -289,6 +287,8 @@ def _release(paths: RunPaths, spec: RunSpec, claim: Claim) -> None:
     leases.Lease(paths.lease, claim).release(EXIT_TRY_AGAIN)
     if spec.cluster != "slurm":
         return
+    from slurm_ft.slurm.client import SlurmClient, Unreachable  # slow, and most agents never need it
+
     job = claim.job_id
     with contextlib.suppress(SlurmFTError, OSError):
         job = Session.read(paths).allocation.slurm_id

@@ -11,7 +11,6 @@ from pathlib import Path
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.launch.base import Session
 from slurm_ft.paths import RunPaths
-from slurm_ft.slurm.client import SlurmClient, Unreachable
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
 
 RECOVERY_SECONDS = 120.0
@@ -47,6 +46,8 @@ class SlurmOutage:
 
     def _is_unreachable(self) -> bool:
         """Other errors, such as a missing or broken squeue, are no reason to wait: they would never end."""
+        from slurm_ft.slurm.client import SlurmClient, Unreachable  # slow, and most agents never need it
+
         with contextlib.suppress(OSError, SlurmFTError):
             job = SlurmClient().job(Session.read(self._paths).allocation.slurm_id)
             if isinstance(job, Unreachable):

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
+import signal
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -58,3 +61,15 @@ def describe_exit(code: int | None) -> str:
     if code < 0:
         return f"was killed by {signal_name(-code)}"
     return f"exited with code {code}"
+
+
+def detach_srun(pid: int) -> None:
+    """Kills an srun client without ending its job step.
+
+    srun forks a watchdog that cancels the job step when srun dies, so the watchdog is killed first.
+    """
+    with contextlib.suppress(OSError, ValueError):
+        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+            os.kill(int(child), signal.SIGKILL)
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)

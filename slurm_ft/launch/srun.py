@@ -25,7 +25,7 @@ from slurm_ft.io_thread import IOThread
 from slurm_ft.launch.base import Allocation, Ended, Request
 from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.health_check import check_argv, check_environment
-from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
+from slurm_ft.launch.process import WatchedProcess, describe_exit, detach_srun, start_detached
 from slurm_ft.launch.srun_command import PROBE_OPTIONS, helper_argv, step_argv, step_environment
 from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
@@ -48,18 +48,6 @@ SLURM_TIMEOUT = 20.0
 """Timeout in seconds for one Slurm command about a job step."""
 POLL_INTERVAL = 60.0
 """Seconds between polls of Slurm for detached job steps."""
-
-
-def detach_srun(pid: int) -> None:
-    """Kills an srun client without ending its job step.
-
-    srun forks a watchdog that cancels the job step when srun dies, so the watchdog is killed first.
-    """
-    with contextlib.suppress(OSError, ValueError):
-        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-            os.kill(int(child), signal.SIGKILL)
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(pid, signal.SIGKILL)
 
 
 class SrunLauncher:

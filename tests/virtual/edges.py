@@ -29,7 +29,7 @@ import pytest
 from slurm_ft import channel, gpus, lease, oom, peer_stream, processes, state_network, stdio, syscalls
 from slurm_ft.agent import leftovers, network, rank_socket, stacks
 from slurm_ft.controller import event_writer, lighthouse
-from slurm_ft.launch import srun
+from slurm_ft.launch import process, srun
 from slurm_ft.launch.process import WatchedProcess
 from slurm_ft.slurm import client
 from slurm_ft.slurm.reader import CommandReader
@@ -117,7 +117,7 @@ def _slurm_ft(net: Network, slurm: Slurm) -> list[tuple[object, Callable]]:
         (processes.signal_main_thread, lambda pid, number: True),
         (processes.raise_open_file_limit, _nothing),
         (stdio.ignore_stdio_errors, _nothing),
-        (srun.detach_srun, detach_srun),
+        (process.detach_srun, detach_srun),
         (srun.watch_if_same, watch_if_same),
         (lease.machine, lambda: this_process().host),
         (leftovers.sweep, lambda *arguments: SimpleNamespace(killed=[], summary="")),

@@ -153,9 +153,8 @@ class LightningReplay:
             loop.load_state_dict(self._before_batch)
             with loop.repositioning() as (start, ahead):
                 position.rewind(loop.loaders, start, ahead)
-        elif is_first_after_resume and not data_position.is_stateful(
-            loop.loaders
-        ):  # Lightning would repeat the epoch's data
+        elif is_first_after_resume and not data_position.is_stateful(loop.loaders):
+            # Lightning would repeat the epoch's data.
             with loop.repositioning() as (start, _), self.session.phase("restore"):
                 position.start_epoch(loop.loaders, loop.batches_done)
                 data_position.skip(loop.loaders, start, loop.batches_done)

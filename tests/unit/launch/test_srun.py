@@ -14,7 +14,7 @@ import pytest
 
 from slurm_ft.launch import srun
 from slurm_ft.launch.base import Allocation, Ended, StepRequest
-from slurm_ft.launch.process import WatchedProcess
+from slurm_ft.launch.process import WatchedProcess, detach_srun
 from slurm_ft.launch.srun import SrunStep, StepListing
 from slurm_ft.launch.srun_command import head_argv
 from slurm_ft.paths import RunPaths
@@ -198,7 +198,7 @@ def test_detach_keeps_the_watchdog_from_cancelling_the_step(tmp_path: Path, meth
     with client.stdout:
         client.stdout.readline()
         if method == "detach":
-            srun.detach_srun(client.pid)
+            detach_srun(client.pid)
             assert client.wait(10) == -signal.SIGKILL
             assert not (tmp_path / "ended").exists()
         else:

@@ -110,6 +110,7 @@ def _committed(job: Job, replica: int) -> list[Event]:
     return [event for event in job.events(Kind.COMMIT, replica) if event.data["committed"]]
 
 
+@pytest.mark.tier("quick")
 def test_run_survives_the_loss_of_its_head_node_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:  # noqa: F811
     """There is one job and one session, and no healthy rank restarts."""
     job: Job = submit("--replicas", "3", "--spares", "1",
@@ -171,6 +172,7 @@ def test_paused_head_is_deposed_without_harm(managed, devcluster: DevCluster) ->
     assert [event.epoch for event in job.events(Kind.RUN_ENDED)] == [2]
 
 
+@pytest.mark.tier("long")
 def test_allocation_is_released_when_failover_is_impossible(managed, devcluster: DevCluster, tmp_path: Path) -> None:
     srun = tmp_path / "bin" / "srun"
     srun.parent.mkdir()
@@ -215,6 +217,7 @@ def test_head_starts_after_a_slurmctld_outage(managed, devcluster: DevCluster) -
         devcluster.revive_host(dead)
 
 
+@pytest.mark.tier("long")
 def test_slurmctld_outage_delays_only_new_job_steps(managed, devcluster: DevCluster) -> None:
     """In-place restarts still work. A new job step waits without using up the restart budget."""
     job: Managed = managed(Policy(kill_grace=1.0, step=Budget(1, 1800.0), backoff=0.1))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from slurm_ft.controller import quorum_ids
 from slurm_ft.core.events import Kind
 from tests.cluster.test_training import PROGRAMS, Job, submit  # noqa: F401
@@ -44,6 +46,8 @@ def test_job_survives_a_hang_a_lighthouse_crash_and_a_stalled_log(submit, tmp_pa
     assert quorums == sorted(quorums), "quorum ids must not be reused"
 
 
+@pytest.mark.cold
+@pytest.mark.tier("long")
 def test_frozen_node_is_replaced_by_a_spare(submit, tmp_path) -> None:  # noqa: F811
     """This fault needs no root. As with a dead node, no connection is reset."""
     job: Job = submit(

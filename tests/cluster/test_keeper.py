@@ -7,6 +7,8 @@ import re
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.testing.devcluster import DevCluster
@@ -36,6 +38,7 @@ def _trains(job: Job, replica: int, attempt: int) -> None:
     job.until(Kind.PROGRESSED, replica, lambda event: event.data["attempt"] == attempt, 30)
 
 
+@pytest.mark.tier("quick")
 def test_new_job_step_restores_from_the_keepers_job_step(submit, devcluster: DevCluster, tmp_path: Path) -> None:
     finish = tmp_path / "finish"
     program = ("--", "python", str(PROGRAMS / "kept_steps.py"), str(finish))

@@ -104,6 +104,7 @@ def test_spare_resumes_from_the_last_copy_of_a_dead_nodes_state(cluster: DevClus
         assert f"synchronized after step {STEPS} with 4 replicas" in log
 
 
+@pytest.mark.tier("long")
 def test_without_copies_the_interval_is_lost(cluster: DevCluster, tmp_path: Path) -> None:
     for host in cluster.hosts:
         if cluster.is_cut(host):

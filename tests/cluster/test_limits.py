@@ -6,6 +6,8 @@ import json
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster import test_training
@@ -45,6 +47,7 @@ def no_gap(folder: Path, steps: int) -> None:
         assert group == list(range(group[0], group[0] + len(group)))
 
 
+@pytest.mark.tier("quick")
 def test_run_saves_requeues_and_resumes_at_the_time_limit(
     devcluster: DevCluster,
     submit,

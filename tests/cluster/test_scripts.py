@@ -78,7 +78,10 @@ def start(submit, folder: Path, header: str, launch: str, *options: str) -> Job:
 
 @pytest.mark.parametrize(
     ("header", "scancel_options"),
-    [("--signal=B:USR1@300", ("--batch", "--signal=USR1")), ("--signal=SIGUSR1@240", ("--signal=USR1",))],
+    [
+        ("--signal=B:USR1@300", ("--batch", "--signal=USR1")),
+        pytest.param("--signal=SIGUSR1@240", ("--signal=USR1",), marks=pytest.mark.tier("long")),
+    ],
     ids=["batch", "steps"],
 )
 def test_configured_signal_warns_the_run_and_kills_no_rank(
@@ -96,7 +99,10 @@ def test_configured_signal_warns_the_run_and_kills_no_rank(
 
 @pytest.mark.parametrize(
     ("header", "launch", "options"),
-    [("--signal=B:USR2@160", "trap 'echo heard' USR2\nslurm-ft run", ()), ("", "slurm-ft run", ("--save-within=100",))],
+    [
+        pytest.param("--signal=B:USR2@160", "trap 'echo heard' USR2\nslurm-ft run", (), marks=pytest.mark.tier("long")),
+        ("", "slurm-ft run", ("--save-within=100",)),
+    ],
     ids=["a trap", "no signal"],
 )
 def test_head_uses_a_timer_when_slurms_warning_cannot_reach_it(

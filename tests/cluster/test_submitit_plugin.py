@@ -153,7 +153,7 @@ def trains_together(folder: str, by_hand: bool) -> tuple[int, float, list[str], 
     return dist.is_initialized(), total.item(), slurm_variables, os.environ["SLURM_FT_ATTEMPT"]
 
 
-@pytest.mark.parametrize("by_hand", [False, True])
+@pytest.mark.parametrize("by_hand", [False, pytest.param(True, marks=pytest.mark.tier("long"))])
 def test_two_node_program_restarts_as_one_replica(executor: Any, tmp_path: Path, by_hand: bool) -> None:
     executor.update_parameters(nodes=2, timeout_min=5, name="pair")
     job = executor.submit(trains_together, str(tmp_path), by_hand)
@@ -215,7 +215,7 @@ def test_result_waits_across_a_requeue(executor: Any, devcluster: DevCluster, tm
     assert job.result() == "1"
 
 
-@pytest.mark.parametrize("which", [0, 1])
+@pytest.mark.parametrize("which", [0, pytest.param(1, marks=pytest.mark.tier("long"))])
 def test_job_is_requeued_without_its_dead_node(
     executor: Any, devcluster: DevCluster, tmp_path: Path, which: int
 ) -> None:

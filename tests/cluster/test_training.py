@@ -195,6 +195,7 @@ def _last_loss(job: Job) -> float:
     return sum(losses) / len(losses)
 
 
+@pytest.mark.tier("quick")
 def test_replica_survives_two_kills_in_a_row(submit, tmp_path) -> None:
     """Uses a plain torchft script."""
     job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "user_localsgd.py"), str(tmp_path / "end"))
@@ -219,6 +220,7 @@ def test_a_program_that_always_crashes_ends_the_run_and_its_first_traceback_is_s
     assert len(job.events(Kind.RANKS_STARTED)) == 3
 
 
+@pytest.mark.tier("quick")
 def test_dead_node_is_replaced_by_a_spare_in_the_same_job(devcluster: DevCluster, submit, tmp_path) -> None:
     job = submit("--replicas", "2", "--spares", "1", "--", "python", str(PROGRAMS / "until.py"), str(tmp_path / "end"))
     job.until(Kind.PROGRESSED, 1)
@@ -259,6 +261,7 @@ def _is_rank(pid: str) -> bool:
     return "steps.py" in Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")[2:3].__str__()
 
 
+@pytest.mark.tier("quick")
 def test_scancel_stops_the_run_gracefully(submit) -> None:
     job = submit("--replicas", "2", "--", "python", str(PROGRAMS / "steps.py"), "2000")
     job.until(Kind.PROGRESSED, 0)

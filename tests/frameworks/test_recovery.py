@@ -18,7 +18,7 @@ from tests.frameworks.recipes import (
 from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.local.running import a_run
 
-pytestmark = pytest.mark.skipif(not importlib.util.find_spec("lightning"), reason="needs the dev extra")
+PACKAGES = {"keep": "accelerate", "trainer": "transformers", "lightning": "lightning", "trl": "trl"}
 
 
 @pytest.fixture
@@ -29,6 +29,8 @@ def run(tmp_path):
 
 
 def start(run, program, recipes, *options, ranks=3):
+    if not importlib.util.find_spec(PACKAGES[program]):
+        pytest.skip(f"needs {PACKAGES[program]}: scripts/test --all installs it")
     run.start(*OPTIONS, f"--ranks-per-node={ranks}", *options, command=command(program, **recipes))
 
 
@@ -68,7 +70,9 @@ VARIANTS = {
 }
 
 
-@pytest.mark.parametrize("program", ["keep", "trainer", "lightning", "trl"])
+@pytest.mark.parametrize(
+    "program", ["keep", pytest.param("trainer", marks=pytest.mark.tier("quick")), "lightning", "trl"]
+)
 def test_failures_lose_no_update(run, program):
     output = train(run, program, VARIANTS[program])
     for name, recipe in VARIANTS[program].items():

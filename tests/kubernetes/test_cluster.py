@@ -7,6 +7,8 @@ from collections.abc import Callable
 from typing import Any
 from urllib.error import HTTPError
 
+import pytest
+
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.images import IMAGE
 from slurm_ft.testing.kubecluster import KubeCluster
@@ -30,6 +32,7 @@ def until(cluster: KubeCluster, name: str, predicate: Callable[[dict[str, Any]],
     return cluster.api(f"{PODS}/{name}")["status"]
 
 
+@pytest.mark.tier("long")
 def test_pods_communicate_and_pod_and_node_failures_are_detected(kubernetes: KubeCluster) -> None:
     kubernetes.api(PODS, pod("server", "node1", SERVE))
     address = until(kubernetes, "server", lambda status: status["phase"] == "Running")["podIP"]

@@ -147,6 +147,7 @@ def kubectl(cluster: KubeCluster, *argv: str) -> None:
     subprocess.run(["kubectl", *argv], env=cluster.environ, check=True, timeout=300)
 
 
+@pytest.mark.tier("long")
 def test_run_resumes_after_a_drain_a_suspension_and_a_second_submit(kubernetes, submit):
     job = submit(source=COUNTER, run_dir="$(HOME)-$(JOB_UID)")
 
@@ -176,6 +177,7 @@ def test_run_resumes_after_a_drain_a_suspension_and_a_second_submit(kubernetes, 
     assert len(saved) == 3 and list(map(int, (job.folder / "starts").read_text().split())) == [0, *saved]
 
 
+@pytest.mark.tier("long")
 def test_spare_avoids_the_bad_node_and_a_sidecar_does_not_keep_the_job(kubernetes, submit, tmp_path):
     sidecar = {"name": "exporter", "image": IMAGE, "command": ["sleep", "infinity"]}
     template = {"kind": "Pod", "spec": {"containers": [{}, sidecar]}}

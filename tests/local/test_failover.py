@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
+
 from slurm_ft import lease
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
@@ -63,6 +65,7 @@ def test_head_failover_restarts_no_rank(run: Run) -> None:
     assert [event.epoch for event in run.events(Kind.HEAD_STARTED)] == [1, 2, 3]
 
 
+@pytest.mark.tier("long")
 def test_paused_head_is_deposed_and_exits_with_the_runs_code(run: Run) -> None:
     run.start_with(QUICK, replicas=2)
     ranks = [run.trains(0), run.trains(1)]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from tests.local.running import Run
@@ -40,6 +42,7 @@ def test_partitioned_node_is_restarted_and_its_old_processes_are_killed(run: Run
     assert run.attempts(0) == [(1, "")]
 
 
+@pytest.mark.tier("quick")
 def test_controller_lighthouse_and_agent_faults_do_not_affect_other_ranks(run: Run) -> None:
     run.start_with(QUICK, replicas=2)
     peer = run.trains(0)

@@ -4,6 +4,8 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from tests.local.running import PYTHON
 
@@ -61,6 +63,7 @@ def test_survivors_finish_writing_after_each_kind_of_failure(run):
     assert not list((run.folder / "fast").rglob("step-*"))
 
 
+@pytest.mark.tier("quick")
 def test_a_bad_checkpoint_falls_back_within_a_budget_of_one_restart(run):
     start(run, "--ranks-per-node=2", "--restarts-in-place=1", "--restarts-by-step=0", "--timeout=backoff=0")
     for name in ("poisoned", "release-1"):

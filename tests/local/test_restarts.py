@@ -21,6 +21,7 @@ QUICK = Policy(kill_grace=0.3, stop_grace=0.5, agent_timeout=5.0, orphan_timeout
 needs_torchft = pytest.mark.skipif(extension_path() is None, reason="torchft is not installed here")
 
 
+@pytest.mark.tier("quick")
 def test_killed_rank_restarts_in_place_without_affecting_its_peer(run: Run) -> None:
     run.start("--replicas=2")
     peer = run.trains(0)
@@ -67,6 +68,7 @@ def test_killed_agent_ends_its_ranks_and_gets_a_new_job_step(run: Run) -> None:
     assert run.attempts(0) == [(1, "")]
 
 
+@pytest.mark.tier("quick")
 def test_controller_restart_does_not_affect_ranks(run: Run) -> None:
     run.start("--replicas=2")
     before = [run.trains(0), run.trains(1)]

@@ -7,6 +7,8 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from tests.local.running import PYTHON, Run
@@ -61,6 +63,7 @@ def program(run: Run, text: str, *arguments: str) -> tuple[str, ...]:
     return (PYTHON, str(run.program), *arguments)
 
 
+@pytest.mark.tier("quick")
 def test_requested_checkpoint_is_written_recorded_and_resumed_from(run: Run) -> None:
     run.start_with(Policy(hang_after=0.0), replicas=2, command=program(run, SAVES, "0"))
     for replica in (0, 1):

@@ -10,6 +10,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from slurm_ft.train.patches.wandb import newest_step
 from tests.local.running import Run
 
@@ -112,6 +114,7 @@ print(json.dumps(ids))
 """
 
 
+@pytest.mark.tier("long")
 def test_consecutive_wandb_runs_of_a_rank_get_distinct_ids(tmp_path: Path) -> None:
     variables = {"WANDB_RUN_ID": "r-0-0", "WANDB_RESUME": "allow", "SLURM_FT_REPLICA": "0", "RANK": "0"}
     out = subprocess.run(

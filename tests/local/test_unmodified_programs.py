@@ -178,6 +178,7 @@ def start_program(run: Run, program: str, *options: str) -> Run:
     return run.start(*options, command=(sys.executable, str(run.program)))
 
 
+@pytest.mark.cold
 def test_forked_ddp_rank_can_recreate_its_process_group_twenty_times(run: Run) -> None:
     start_program(run, DDP, "--ranks-per-node=2")
     assert run.ended()[0] == 0
@@ -190,6 +191,7 @@ def test_a_program_can_open_stores_on_ports_of_its_own(run: Run) -> None:
     assert run.log(0, 1, rank=0) == run.log(0, 1, rank=1) == "2.0\ninit_method rank world_size 2.0\n2.0\n"
 
 
+@pytest.mark.tier("quick")
 @needs_torchft
 def test_an_unmodified_torchft_program_survives_a_kill(run: Run) -> None:
     start_program(run, TORCHFT, "--replicas=2")

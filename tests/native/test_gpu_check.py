@@ -35,7 +35,8 @@ def rows(text: str) -> dict[str, tuple[str, str]]:
 
 
 @pytest.mark.parametrize(
-    ("platform", "only", "count"), [("rocm", "^(?!titan|stream)", 12), ("cuda", "memory|titan", 5)]
+    ("platform", "only", "count"),
+    [("rocm", "^(?!titan|stream)", 12), pytest.param("cuda", "memory|titan", 5, marks=pytest.mark.tier("long"))],
 )
 def test_every_check_runs_and_is_reported(platform: str, only: str, count: int, tmp_path: Path) -> None:
     """The stream-ordered flag needs kernels that run asynchronously, which the emulated GPU lacks."""

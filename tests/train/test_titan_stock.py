@@ -39,8 +39,8 @@ def batches(run, replica, rank=0, attempt=None):
 @pytest.mark.parametrize("config", ["llama", "moe"])
 def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_fork, config):
     accumulate = ("--training.global_batch_size", "8", "--training.steps", "4")
-    # The MoE tolerances are close to its rounding error, which is larger with AVX-512 kernels.
-    kernels = {"ATEN_CPU_CAPABILITY": "avx2", "MKL_CBWR": "AVX2"} if config == "moe" else {}
+    # The MoE tolerances are close to its rounding error, so use kernels that are equal on Intel and AMD CPUs.
+    kernels = {"ATEN_CPU_CAPABILITY": "avx2", "MKL_CBWR": "COMPATIBLE"} if config == "moe" else {}
     reference = plain(start_run, config, *accumulate, environment=kernels)
     run = start_run(2, min_replicas=2)
     run.environment.update(kernels)

@@ -8,6 +8,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import torch  # noqa: F401 (first, so that the zygote can preload it)
+import torchft  # noqa: F401
+
 import slurm_ft.train.patches.torchtitan_compat  # before anything else of torchtitan
 
 # ruff: isort: split

@@ -11,6 +11,7 @@ import socket
 import sys
 
 VARIABLE = "WARM_ZYGOTES"
+TESTS = os.path.normpath(f"{__file__}/../../..")
 PACKET_BYTES = 200_000
 FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 
@@ -19,10 +20,13 @@ def new_socket():
     return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
-def python_path(programs):
-    """Returns the entries of PYTHONPATH that are, or are not, directories of test programs. These shadow no library."""
-    entries = filter(None, os.environ.get("PYTHONPATH", "").split(":"))
-    return [entry for entry in entries if entry.endswith("/programs") == programs]
+def python_path():
+    return list(filter(None, os.environ.get("PYTHONPATH", "").split(":")))
+
+
+def has_only_programs(directory):
+    """Returns whether a directory on PYTHONPATH leaves the imports of libraries unchanged."""
+    return directory.startswith(TESTS) and not os.path.exists(f"{directory}/sitecustomize.py")
 
 
 def surroundings():
@@ -30,7 +34,7 @@ def surroundings():
     with open("/proc/self/cgroup") as cgroups:
         return [
             sys.prefix,
-            python_path(programs=False),
+            [directory for directory in python_path() if not has_only_programs(directory)],
             cgroups.read(),
             *(os.readlink(f"/proc/self/ns/{name}") for name in ("mnt", "net", "pid", "user", "uts")),
         ]
@@ -48,7 +52,7 @@ def hand_over():
         "argv": sys.orig_argv,
         "environment": dict(os.environ),
         "directory": os.getcwd(),
-        "program_path": python_path(programs=True),
+        "program_path": list(filter(has_only_programs, python_path())),
         "cpus": list(os.sched_getaffinity(0)),
         "ignored_signals": [number for number in FORWARDED_SIGNALS if signal.getsignal(number) is signal.SIG_IGN],
         "surroundings": surroundings(),

@@ -19,6 +19,9 @@ BOOTSTRAP = "SLURM_FT_BOOTSTRAP"
 STEP = "SLURM_FT_STEP"
 TASK = "SLURM_FT_TASK"
 BASH_ENV = "SLURM_FT_BASH_ENV"
+ATTACH = "SLURM_FT_ATTACH"
+PORT_TAKEN = "SLURM_FT_PORT_TAKEN"
+LAYOUT_CHECK = "SLURM_FT_LAYOUT_CHECK"
 MIN_REPLICAS = "SLURM_FT_MIN_REPLICAS"
 MAJORITY = "SLURM_FT_MAJORITY"
 KEEPER = "SLURM_FT_KEEPER"
@@ -100,7 +103,10 @@ VARIABLES = (
     Variable(ATTEMPT, "agent", "the replica's attempt number: 1 at first, plus 1 for each restart"),
     Variable(HOST, "agent", "the node's name; identifies leftover processes, and is also set for health checks"),
     Variable(SOCKET, "agent", "the socket on which slurm_ft.train.progress reports to the agent"),
-    Variable(BOOTSTRAP, "agent", "the rank bootstrap, for wrapper scripts: python $SLURM_FT_BOOTSTRAP x.py"),
+    Variable(BOOTSTRAP, "agent", "attaches a Python that skips the hook: python -I $SLURM_FT_BOOTSTRAP x.py"),
+    Variable(ATTACH, "agent", "the rank that a wrapper's Python processes may be; unset it to run one unmodified"),
+    Variable(PORT_TAKEN, "agent", "the rendezvous port that a parent process uses, and which its ranks avoid"),
+    Variable(LAYOUT_CHECK, "agent", "the reason for a layout that the ranks have yet to confirm, if any"),
     Variable(TASK, "agent", "connects a launcher such as torchrun to the agent; unset it to run one unmodified"),
     Variable(BASH_ENV, "agent", "your BASH_ENV, which slurm-ft's own startup file for wrapper scripts sources"),
     Variable(JOB, "agent", "the run's job ID, so the srun wrapper can detect jobs that a rank submits"),

@@ -355,6 +355,7 @@ class RankActivity(_Message):
     jit: NotRequired[JitState]
     methods: NotRequired[list[str]]  # how the ranks can move; see `core.move_state.Method`
     pause: NotRequired[PauseStatus]
+    replica_use: NotRequired[str]  # a `core.layout.Use`, until an `Ack` has `layout_settled`
 
 
 class Heartbeat(RankActivity):
@@ -437,6 +438,7 @@ class Ack(_Message):
 
     type: Literal["alive"]
     got: NotRequired[int]  # reports up to this sequence number are on disk
+    layout_settled: NotRequired[bool]  # the run will not be relaunched
 
 
 class Identify(_Message):
@@ -473,7 +475,7 @@ class Shutdown(_Message):
     """Terminates the ranks, then the agent."""
 
     type: Literal["shutdown"]
-    grace: NotRequired[float]  # omitted for a standby agent, which has no ranks
+    grace: NotRequired[float]  # 0 kills the ranks at once; omitted for a standby agent, which has no ranks
     jit: NotRequired[bool]  # False: do not wait for a just-in-time checkpoint
 
 
@@ -590,6 +592,12 @@ class RankKeeper(TypedDict):
     path: str
 
 
+class RankProceed(TypedDict):
+    """Releases a rank that waits for the decision about the layout."""
+
+    type: Literal["proceed"]
+
+
 InProcessFault = Literal["exit", "hang", "gil-deadlock", "oom", "comm-abort"]
 
 
@@ -600,7 +608,7 @@ class RankFault(TypedDict):
     code: NotRequired[int]  # for `exit`
 
 
-RankCommand = Abort | RankSave | RankConfirmed | RankFault | RankKeeper | WriteJit | RankPause
+RankCommand = Abort | RankSave | RankConfirmed | RankFault | RankKeeper | WriteJit | RankPause | RankProceed
 
 
 # --- Between an agent and the user's launcher -------------------------------------------------------------------------

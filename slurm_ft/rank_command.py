@@ -2,7 +2,7 @@
 
 titan ARGS            runs the torchtitan adapter, `python -m slurm_ft.train.titan ARGS`
 python ... x.py       runs in the same interpreter, wrapped in train/bootstrap.py
-anything else         runs unchanged, with a hook (agent/hook) that attaches to torchrun, accelerate and deepspeed
+anything else         runs unchanged, with a hook (agent/hook) that attaches to its Python processes and launchers
 
 This module needs only the standard library.
 """
@@ -17,6 +17,8 @@ BOOTSTRAP = str(Path(__file__).with_name("train") / "bootstrap.py")
 ZYGOTE = str(Path(__file__).with_name("agent") / "zygote.py")
 HOOK_DIR = str(Path(__file__).with_name("agent") / "hook")
 BASH_HOOK = f"{HOOK_DIR}/bash_env.sh"
+WRAPPED = "--wrapped"
+"""Tells the bootstrap that its process may be a helper and not the rank."""
 IMAGE_PYTHON = "python3"
 """The interpreter in a container, unless the command names another."""
 
@@ -33,6 +35,7 @@ LAUNCHER_MODULES = {
     "composer.cli.launcher": "composer",
 }
 
+_HOOK_VARIABLES = ("SLURM_FT_TASK", "SLURM_FT_ATTACH", "SLURM_FT_PORT_TAKEN")
 _PYTHON = re.compile(r"python(3(\.\d+)?)?t?")
 _FLAGS_WITH_VALUE = frozenset("WX")
 _PROGRAM_FLAGS = frozenset("cm")
@@ -115,7 +118,7 @@ def with_launcher_hook(environ: Mapping[str, str]) -> dict[str, str]:
 
 def without_launcher_hook(environ: Mapping[str, str]) -> dict[str, str]:
     """Undoes `with_launcher_hook`, keeping what a wrapper script has changed since."""
-    result = {name: value for name, value in environ.items() if name not in ("SLURM_FT_TASK", "PYTHONPATH")}
+    result = {name: value for name, value in environ.items() if name not in (*_HOOK_VARIABLES, "PYTHONPATH")}
     if paths := [path for path in environ.get("PYTHONPATH", HOOK_DIR).split(":") if path != HOOK_DIR]:
         result["PYTHONPATH"] = ":".join(paths)
     if result.get("BASH_ENV") == BASH_HOOK:
@@ -123,6 +126,30 @@ def without_launcher_hook(environ: Mapping[str, str]) -> dict[str, str]:
     if "SLURM_FT_BASH_ENV" in result:
         result.setdefault("BASH_ENV", result.pop("SLURM_FT_BASH_ENV"))
     return result
+
+
+def rank_identity(environ: Mapping[str, str]) -> str:
+    """Returns the value of SLURM_FT_ATTACH. A process whose variables give another value is not that rank."""
+    return f"{environ.get('RANK')}/{environ.get('WORLD_SIZE')}"
+
+
+def attached_argv(argv: Sequence[str]) -> tuple[str, ...] | None:
+    """Returns the command line that runs a wrapper's Python through the bootstrap, or None if it must run unchanged."""
+    command = split_program_flag(argv)
+    index = program_index(command)
+    if index is None or detect_launcher(command):
+        return None
+    program = command[index]
+    if program in ("-m", "-c"):
+        is_valid = index + 1 < len(command)
+    else:
+        is_valid = (Path(program).is_file() or Path(program).is_dir()) and not program.endswith(".pyc")
+    # multiprocessing starts the workers of a data loader like this.
+    is_worker = program == "-c" and is_valid and command[index + 1].startswith("from multiprocessing.")
+    is_own = program.endswith("slurm_ft/train/bootstrap.py")
+    if not is_valid or is_worker or is_own:
+        return None
+    return (*command[:index], BOOTSTRAP, WRAPPED, *command[index:])
 
 
 def _with_hook_in_env_arguments(command: Sequence[str]) -> tuple[str, ...]:

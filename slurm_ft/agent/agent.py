@@ -26,6 +26,7 @@ from slurm_ft.agent.failover import HeadFailover
 from slurm_ft.agent.jit import JitWrites
 from slurm_ft.agent.keeper_requests import KeeperRequests
 from slurm_ft.agent.launched import LaunchedRanks
+from slurm_ft.agent.layout_reports import LayoutReports
 from slurm_ft.agent.leftovers import Cleaner
 from slurm_ft.agent.lighthouse_proxy import LighthouseProxy
 from slurm_ft.agent.network import free_port
@@ -36,6 +37,7 @@ from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.save_requests import SaveRequests
 from slurm_ft.agent.stacks import dump_stacks
+from slurm_ft.agent.unattached import WARNING_KEY, AttachmentWatch
 from slurm_ft.aio import wait_for
 from slurm_ft.channel import AgentClient
 from slurm_ft.core.move_state import Method
@@ -52,7 +54,6 @@ from slurm_ft.oom import OomWatch
 from slurm_ft.paths import RunPaths
 from slurm_ft.peer_stream import address_towards
 from slurm_ft.postmortem import read_rank_failure
-from slurm_ft.processes import has_signal_handler
 from slurm_ft.protocol import (
     AgentIdentity,
     Cleared,
@@ -140,6 +141,8 @@ class Agent:
         self._time_limit_warned = False
         self._heartbeat_due = asyncio.Event()  # set to send the next heartbeat early
         self._jit = self._new_jit_writes(accepted=False)
+        self._layout = LayoutReports(self._socket.broadcast, self._heartbeat_due.set)
+        self._attachment: AttachmentWatch | None = None
         self._keeper = KeeperRequests(self._paths, self._spec, host, self._heartbeat_due.set)
         self._start_done = asyncio.Event()  # set once this attempt has been started or canceled
         self._start_done.set()
@@ -183,6 +186,7 @@ class Agent:
             else Ranks(self._on_rank_exit, self._planner.preload())
         )
         self._ranks.on_exit = self._on_rank_exit
+        self._ranks.attached_pid = self._socket.attached_pid
         healthy, _ = await asyncio.gather(self._check_health(), self._prepare_node())
         if healthy:
             self._send_hello()
@@ -322,6 +326,8 @@ class Agent:
 
     def _on_rank_exit(self, rank_exit: Exit) -> None:
         self._socket.drain(rank_exit.rank)
+        if self._attachment is not None:
+            self._attachment.on_exit(self._socket.ever_connected)
         if rank_exit.code == 0 and not self._ranks.numbers:
             self._writes.close()
         self._aggregator.flush(last=True)
@@ -370,6 +376,8 @@ class Agent:
             self._writes.handle_packet(rank, packet)
         elif packet.get("type") == "jit":
             self._jit.handle_packet(rank, packet)
+        elif packet.get("type") == "replica_use":
+            self._layout.handle_packet(packet)
         elif packet.get("type") == "keeper":
             self._spawn(self._provide_keeper(rank, self._attempt))
         elif packet.get("type") == "paused":  # a move must not interrupt a checkpoint in the background
@@ -390,9 +398,21 @@ class Agent:
             self._socket.send(rank, {"type": "keeper", "path": path})
 
     def _signal_rank(self, number: int, rank: int) -> bool:
-        """Signals a rank only if it has a handler, since it could not save otherwise. Returns whether it was
-        signaled."""
-        return has_signal_handler(self._ranks.pids.get(rank, 0), number) and self._ranks.signal(number, rank)
+        return self._ranks.signal_if_handled(number, rank)
+
+    def _watch_attachment(self, attempt: int) -> None:
+        def warn(text: str) -> None:
+            self._report({"type": "warning", "attempt": attempt, "rank": 0, "key": WARNING_KEY, "text": text})
+
+        if self._attachment is not None:
+            self._attachment.cancel()
+        self._attachment = AttachmentWatch(
+            task=lambda: self._ranks.command_pids.get(0),
+            connected=self._socket.pids,
+            trains=lambda: self._socket.ever_trained or self._aggregator.trained,
+            warn=warn,
+        )
+        self._spawn(self._attachment.run())
 
     async def _check_health(self) -> bool:
         """Returns whether the node passes the run's health check. If not, reports the node and shuts the agent down."""
@@ -451,6 +471,8 @@ class Agent:
                 heartbeat["jit"] = jit
             if self._keeper.wanted:
                 heartbeat["keeper"] = True
+            if self._layout.use:
+                heartbeat["replica_use"] = self._layout.use
             self._pauses.add_status(heartbeat)
             self._client.send(heartbeat)
             silence = self._silence()
@@ -500,12 +522,14 @@ class Agent:
         if message["type"] == "alive":
             self._proxy.fenced = False  # the controller has not replaced this node
             self._outbox.acknowledge(int(message.get("got", 0)))
+            if message.get("layout_settled"):
+                self._layout.settle()
         elif message["type"] == "start":
             self._start_attempt(message)
         elif message["type"] == "clear":
             self._spawn(self._clear(message["attempt"], message["grace"], bool(message.get("stacks"))))
         elif message["type"] == "shutdown":
-            if not message.get("jit", True):
+            if not message.get("jit", True) or not message["grace"]:
                 self._jit.cancel()
             self._spawn(self._shut_down(message["grace"], 0))
         elif message["type"] == "jit":
@@ -573,6 +597,8 @@ class Agent:
         )
         if attempt == 1 and self._global_index == 0:
             self._spawn(self._launched.watch_for_unpatched())
+        if self._global_index == 0 and message.get("transfers"):  # the other nodes run the same command
+            self._watch_attachment(attempt)
         self._spawn(self._start_ranks(attempt, plans))
 
     async def _start_ranks(self, attempt: int, plans: list[RankPlan]) -> None:

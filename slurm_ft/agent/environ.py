@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from slurm_ft import env
-from slurm_ft.rank_command import BOOTSTRAP
+from slurm_ft.rank_command import BOOTSTRAP, rank_identity
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.hostlist import compress
 
@@ -62,6 +62,7 @@ class RankContext:
     saves: str = ""
     jit_dir: str = ""
     adapters: bool = True
+    layout_check: str = ""
 
     @property
     def hosts(self) -> int:
@@ -80,7 +81,7 @@ def rank_environment(
     if job_signals.checkpoint_signal(environ):
         del identity["TORCHELASTIC_RUN_ID"]  # Lightning would assume torchrun and ignore the job's signal
     result = _defaults(context) | _trackers(context) | dict(environ) | identity | dict(overrides)
-    return result | _no_proxy(result, hosts)
+    return result | {env.ATTACH: rank_identity(result)} | _no_proxy(result, hosts)
 
 
 def _defaults(context: RankContext) -> dict[str, str]:
@@ -197,6 +198,7 @@ def _slurm_ft(context: RankContext) -> dict[str, str]:
         env.SOCKET: context.socket,
         env.BOOTSTRAP: BOOTSTRAP,
         env.TIMEOUTS: context.timeouts,
+        env.LAYOUT_CHECK: context.layout_check,
         env.SAVES: context.saves,
         env.JIT_DIR: context.jit_dir,
         **({} if context.adapters else {env.ADAPTERS: "0"}),

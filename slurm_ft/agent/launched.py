@@ -144,7 +144,7 @@ class LaunchedRanks:
         with contextlib.closing(IOThread("launchers")) as proc:
             for _ in range(SCANS):
                 await asyncio.sleep(SCAN_INTERVAL)
-                before, seen = seen, await proc.do(partial(running_launchers, list(self._ranks.pids.values())))
+                before, seen = seen, await proc.do(partial(running_launchers, list(self._ranks.command_pids.values())))
                 if self._stages or not self._ranks.is_running(next(iter(self._tasks.values()))):
                     return
                 for pid in before.keys() & seen.keys():

@@ -26,8 +26,6 @@ TRAINER_MODULES = (DDP_HOOKS_MODULE, "torchdata.stateful_dataloader", "slurm_ft.
 LIGHTNING_MODULES = (DDP_HOOKS_MODULE, "slurm_ft.train.adapters.lightning")
 BOOTSTRAP_MODULES = ("slurm_ft.train.hooks", "slurm_ft.storage")
 
-FRAMEWORK_TRAINER = re.compile(r"(transformers|trl)\b.*Trainer$|(pytorch_)?lightning\b")
-
 GPU_DEVICES = ("/dev/kfd", "/dev/nvidiactl")
 
 
@@ -42,7 +40,7 @@ def modules_to_preload(command: Sequence[str], gpu: bool, environ: Mapping[str, 
 
         return titan.PRELOAD if gpu else titan.PRELOAD_WITHOUT_GPU
     with warnings.catch_warnings(action="ignore"):  # the program's syntax warnings belong in its own log
-        scan = None if needs_launcher_hook(command) else _scan(split_program_flag(command), environ)
+        scan = None if needs_launcher_hook(command) else scan_program(split_program_flag(command), environ)
     if scan is None:
         return ()
     if scan.skipped:
@@ -53,17 +51,8 @@ def modules_to_preload(command: Sequence[str], gpu: bool, environ: Mapping[str, 
     return (*scan.steps, *_implied_modules(scan))
 
 
-def is_framework_script(command: Sequence[str]) -> bool:
-    """Returns whether a command runs a Trainer or Lightning script that knows nothing of replicas."""
-    with warnings.catch_warnings(action="ignore"):
-        scan = _scan(split_program_flag(command), os.environ) if command else None
-    if scan is None or not any(FRAMEWORK_TRAINER.match(name) for name in (*scan.names, *scan.steps)):
-        return False
-    sources = (Path(file).read_bytes() for file in scan.files if os.access(file, os.R_OK))
-    return not any(re.search(rb"REPLICA|torchft|ReplicatedOptimizer", source) for source in sources)
-
-
-def _scan(command: Sequence[str], environ: Mapping[str, str]) -> ImportScan | None:
+def scan_program(command: Sequence[str], environ: Mapping[str, str]) -> ImportScan | None:
+    """Reads the source of a Python command line. Returns None if it has no script or module."""
     index = program_index(command)
     if index is None or command[index] == "-c" or list(command[index:]) == ["-m"]:
         return None

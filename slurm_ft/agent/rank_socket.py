@@ -18,12 +18,18 @@ from slurm_ft.protocol import LaunchRequest, Packet, RankCommand
 from slurm_ft.train.progress import MAX_QUEUED_PACKETS, PACKET_BYTES
 
 
+def _credentials(connection: socket.socket) -> tuple[int, int]:
+    """Returns the PID and the user ID of the peer, as this process's namespaces number them."""
+    pid, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return pid, uid
+
+
 class RankSocket:
     """Receives packets from ranks and sends them commands.
 
     The socket is in the abstract namespace, so it leaves no file behind, and it accepts only processes of the same
-    user. A rank's subprocess may also connect, under the rank number that it inherited. Commands go to the oldest
-    connection with that number, which is the rank itself.
+    user. Several processes of a rank's command may connect under its number. Commands go to the first one that has
+    started to train (train/attachment.py), and until then to the oldest.
     """
 
     def __init__(
@@ -35,7 +41,11 @@ class RankSocket:
         self._on_launcher = on_launcher
         self.name = f"@slurm-ft-{secrets.token_hex(12)}"
         self._on_packet = on_packet
-        self._connections: dict[int, list[socket.socket]] = {}  # by rank, oldest first
+        self._connections: dict[int, list[socket.socket]] = {}  # by rank; the first gets the commands
+        self._attached: set[socket.socket] = set()
+        self._training: set[socket.socket] = set()
+        self.ever_connected = False
+        self.ever_trained = False
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         self._socket.bind("\0" + self.name[1:])
         self._socket.listen(128)
@@ -44,8 +54,7 @@ class RankSocket:
     def _accept(self) -> None:
         connection, _ = self._socket.accept()
         connection.setblocking(False)
-        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-        _, uid, _ = struct.unpack("3i", credentials)
+        _, uid = _credentials(connection)
         if uid != os.getuid():
             connection.close()
             return
@@ -68,6 +77,9 @@ class RankSocket:
         elif hello:
             sender["rank"] = packet["rank"]
             self._connections.setdefault(sender["rank"], []).append(connection)
+            self.ever_connected = True
+        elif packet.get("type") == "attached":
+            self._attach(connection, sender["rank"], bool(packet.get("trains")))
         elif packet.get("type") == "launch":
             asyncio.get_running_loop().remove_reader(connection)
             self._on_launcher(connection, cast(LaunchRequest, packet))
@@ -77,6 +89,27 @@ class RankSocket:
             )
         else:
             self._on_packet(sender["rank"], packet)
+
+    def _attach(self, connection: socket.socket, rank: int, trains: bool) -> None:
+        """Directs the rank's commands to a process that has started to train, unless another one already does."""
+        connections = self._connections.get(rank, [])
+        if connection not in connections:
+            return
+        self._attached.add(connection)
+        if trains and self._training.isdisjoint(connections):
+            self._training.add(connection)
+            self.ever_trained = True
+            connections.remove(connection)
+            connections.insert(0, connection)
+
+    def attached_pid(self, rank: int) -> int | None:
+        """Returns the PID of the process that gets the rank's commands, if it runs with the bootstrap."""
+        connections = self._connections.get(rank)
+        return _credentials(connections[0])[0] if connections and connections[0] in self._attached else None
+
+    def pids(self) -> list[int]:
+        """Returns the PIDs of all connected processes."""
+        return [_credentials(connection)[0] for connection in itertools.chain(*self._connections.values())]
 
     def _deliver_if_connected(self, connection: socket.socket, rank: int, packet: Packet) -> None:
         """Delivers a crash report only if the process is still connected. Otherwise its exit code, or that of its
@@ -97,6 +130,8 @@ class RankSocket:
     def _drop(self, connection: socket.socket, rank: int) -> None:
         asyncio.get_running_loop().remove_reader(connection)
         connection.close()
+        self._attached.discard(connection)
+        self._training.discard(connection)
         remaining = [other for other in self._connections.pop(rank, []) if other is not connection]
         if remaining:
             self._connections[rank] = remaining

@@ -6,6 +6,8 @@ data loader workers. That happens before the rank is reaped, while its PID canno
 
 If such a process, a *task*, runs a launcher, the launcher's children are the ranks instead (launched.py). Their
 failures are reported at once, and their success when the task has exited too.
+
+If a task is a wrapper, signals go to the Python process behind it, its *program*. The task's exit code still decides.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.zygote_client import ZygoteClient, ZygoteSpec
 from slurm_ft.aio import wait_for
 from slurm_ft.files import write_json
-from slurm_ft.processes import die_with_parent, open_log, signal_main_thread, signal_name
+from slurm_ft.processes import die_with_parent, has_signal_handler, open_log, signal_main_thread, signal_name
 from slurm_ft.slurm import job_signals
 from slurm_ft.syscalls import ProcessHandle
 
@@ -60,6 +62,7 @@ class _Rank:
         self.task: _Rank | None = None  # set if a launcher has started this rank
         self.launched: Sequence[int] = ()  # the ranks of this task's latest launcher
         self.handle: ProcessHandle | None = None
+        self.program: ProcessHandle | None = None  # set while the rank is being stopped
         if process is not None:
             self.attach(process.pid)
 
@@ -107,6 +110,8 @@ class Ranks:
 
     def __init__(self, on_exit: Callable[[Exit], None], zygote_spec: ZygoteSpec | None = None) -> None:
         self.on_exit = on_exit
+        self.attached_pid: Callable[[int], int | None] = lambda number: None
+        """Returns the process that runs a rank's program with the bootstrap, if that is known."""
         self._ranks: dict[int, _Rank] = {}
         self._launched: dict[int, _Rank] = {}
         self._empty = asyncio.Event()
@@ -136,7 +141,26 @@ class Ranks:
     @property
     def pids(self) -> dict[int, int]:
         """The PID of each rank, omitting those that have not been forked yet."""
+        return {number: self.attached_pid(number) or pid for number, pid in self.command_pids.items()}
+
+    @property
+    def command_pids(self) -> dict[int, int]:
+        """Like `pids`, but with the wrappers in place of their programs."""
         return {number: rank.pid for number, rank in self._current().items() if rank.pid}
+
+    def _open_program(self, rank: _Rank) -> ProcessHandle | None:
+        """Returns the program behind a wrapper, or None if the rank's own process is all that is known."""
+        pid = self.attached_pid(rank.plan.rank)
+        with contextlib.suppress(ProcessLookupError):
+            return ProcessHandle(pid) if pid and rank.pid and pid != rank.pid else None
+        return None
+
+    def _signal_program(self, rank: _Rank, signum: int) -> bool:
+        program = self._open_program(rank)
+        if program is None:
+            return rank.signal(signum)
+        with contextlib.closing(program):
+            return program.send_signal(signum)
 
     def _start_zygote(self) -> ZygoteClient | None:
         if self._zygote_spec is None:
@@ -187,7 +211,16 @@ class Ranks:
 
     def _on_spawned_exit(self, rank: _Rank, process: subprocess.Popen[bytes]) -> None:
         at = time.monotonic()
-        asyncio.get_running_loop().remove_reader(rank)
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(rank)
+        if rank.program is not None:
+            loop.remove_reader(rank.program)
+            if not rank.program.wait(0):  # the wrapper has died of SIGTERM without passing it on
+                rank.program.send_signal(signal.SIGTERM)
+                rank.program.send_signal(signal.SIGCONT)
+                loop.add_reader(rank.program, self._on_spawned_exit, rank, process)
+                return
+            rank.program.close()
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         self._remove(rank, process.wait(), at)
@@ -251,6 +284,8 @@ class Ranks:
 
     def _terminate(self, rank: _Rank) -> None:
         """Sends SIGTERM, and SIGCONT so that a stopped process handles it."""
+        if rank.process is not None and not rank.launched and rank.program is None:
+            rank.program = self._open_program(rank)
         for signum in (signal.SIGTERM, signal.SIGCONT):
             if not rank.launched:
                 rank.signal(signum)
@@ -304,9 +339,16 @@ class Ranks:
             self._zygote.close()
             self._zygote = None
 
+    def signal_if_handled(self, signum: int, rank: int) -> bool:
+        """Signals a rank only if it has a handler, preferably its wrapper's. Returns whether it was signaled."""
+        item = self._current().get(rank)
+        if item is not None and has_signal_handler(item.pid, signum):
+            return item.signal(signum)
+        return has_signal_handler(self.pids.get(rank, 0), signum) and self.signal(signum, rank)
+
     def signal(self, signum: int, rank: int | None = None) -> bool:
         """Sends a signal to one rank, or to all by default. Returns whether any rank received it."""
-        sent = [item.signal(signum) for n, item in self._current().items() if rank in (None, n)]
+        sent = [self._signal_program(item, signum) for n, item in self._current().items() if rank in (None, n)]
         return any(sent)
 
     def interrupt(self, signum: int, rank: int) -> None:
@@ -317,19 +359,20 @@ class Ranks:
         """
         item = self._current().get(rank)
         if item is not None and item.signal(0):
-            if not signal_main_thread(item.pid, signum):
-                item.signal(signum)
-            item.signal(signal.SIGCONT)
+            if not signal_main_thread(self.pids[rank], signum):
+                self._signal_program(item, signum)
+            self._signal_program(item, signal.SIGCONT)
 
     async def clear(self, grace: float, before_signal: Callable[[], Awaitable[None]] | None = None) -> None:
         """Stops all ranks with SIGTERM, then SIGKILL after `grace` seconds, and waits for them. Does not call
-        `on_exit`. Awaits `before_signal` before each of the two, because SIGTERM itself may start a checkpoint."""
+        `on_exit`. Awaits `before_signal` before each of the two, because SIGTERM itself may start a checkpoint.
+        Without `grace` there is no SIGTERM."""
         self._clearing = True
         if before_signal:
             await before_signal()
         if not self:
             return
-        for rank in self._current().values():
+        for rank in self._current().values() if grace else ():
             self._terminate(rank)
         try:
             await wait_for(self._empty.wait(), grace)
@@ -337,6 +380,8 @@ class Ranks:
             if before_signal:
                 await before_signal()
             for rank in [*self._launched.values(), *self._ranks.values()]:
+                if rank.program is not None:
+                    rank.program.send_signal(signal.SIGKILL)
                 rank.signal(signal.SIGKILL)
             if self._zygote is not None and any(rank.handle is None for rank in self._ranks.values()):
                 self._zygote.kill()  # it is still importing, and would fork the requested ranks later

@@ -73,7 +73,6 @@ def submit_to_kubernetes(options: dict[str, Any]) -> None:
     spec = make_spec(
         {**options, "image": "", "spares": options["spares"] if is_explicit("spares") else 0},
         "kubernetes",
-        1 if options["replicas"] is None else options["replicas"],
         options["ranks_per_node"] or gpus or 1,
     )
     pod_options = PodOptions(

@@ -1,4 +1,4 @@
-"""Derives the options of a run from an `srun` or a launcher in its command. Explicit options take precedence."""
+"""Derives a run's layout, and its options from an `srun` or a launcher. Explicit options take precedence."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.agent.preload import is_framework_script
 from slurm_ft.cli.common import is_explicit, warn
 from slurm_ft.errors import UsageError
 from slurm_ft.rank_command import detect_launcher, rank_argv
 from slurm_ft.slurm import srun_syntax
 from slurm_ft.slurm.hostlist import expand
 from slurm_ft.submit import sbatch_lines, srun_options
+from slurm_ft.submit.layout import LayoutRequest, resolve_layout
 from slurm_ft.submit.wrappers import find_launcher, requested_nodes
 
 INHERITED = ("gpu-bind", "gpus-per-task")
@@ -29,34 +29,39 @@ def apply_launch_options(options: dict[str, Any], job_nodes: int | None = None, 
     """
     usable = max(1, job_nodes - options["spares"]) if job_nodes else None
     environ = os.environ if job_nodes else {}
-    srun = None
+    srun = tasks = launch_nodes = None
     if detect_launcher(options["command"]) == "srun":
         srun, options["command"] = srun_syntax.split(options["command"][1:])
         srun_options.check(srun, options["command"])
         listed = {"nodes": str(len(expand(srun["nodelist"])))} if "/" not in srun.get("nodelist", "/") else {}
-        nodes, tasks = srun_options.layout(listed | srun, environ, usable)
+        launch_nodes, tasks = srun_options.layout(listed | srun, environ, usable)
     elif launcher := find_launcher(options["command"], os.environ):
-        nodes, tasks = requested_nodes(launcher) or usable or 1, 1
-    else:
-        _default_to_one_replica(options, usable or 1, given)
+        nodes = requested_nodes(launcher) or usable or 1
+        launch_nodes = nodes if nodes > 1 else None  # a launcher for one node says nothing about the others
+        tasks = 1
+
+    def is_set(name: str) -> bool:
+        return name in given or is_explicit(name)
+
+    layout = resolve_layout(
+        LayoutRequest(
+            command=tuple(options["command"]),
+            replicas=options["replicas"],
+            nodes_per_replica=options["nodes_per_replica"] if is_set("nodes_per_replica") else None,
+            has_minimum=is_set("min_replicas"),
+            launch_nodes=launch_nodes,
+            nodes=usable,
+        )
+    )
+    options.update(replicas=layout.replicas, nodes_per_replica=layout.nodes_per_replica, layout=layout.origin)
+    if tasks is None:
         return
     options["output"] = "labeled" if "label" in (srun or ()) else "plain"
     if options["ranks_per_node"] is None:
         options["ranks_per_node"] = tasks
-    # A launcher for one node keeps the default of one replica per node, which torchft programs use.
-    if "nodes_per_replica" not in given and not is_explicit("nodes_per_replica") and (srun is not None or nodes > 1):
-        options["replicas"] = 1 if options["replicas"] is None else options["replicas"]
-        options["nodes_per_replica"] = max(1, min(nodes, usable // max(1, options["replicas"]))) if usable else nodes
     _keep_world_size(options, environ, job_nodes or 1)
     if srun is not None:
         _apply_srun(options, srun, environ)
-
-
-def _default_to_one_replica(options: dict[str, Any], nodes: int, given: Collection[str]) -> None:
-    """With one replica per node, a Trainer or Lightning script would train separate models into one directory."""
-    chosen = any(name in given or is_explicit(name) for name in ("nodes_per_replica", "min_replicas"))
-    if nodes > 1 and options["replicas"] is None and not chosen and is_framework_script(options["command"]):
-        options.update(replicas=1, nodes_per_replica=nodes)
 
 
 def _keep_world_size(options: dict[str, Any], environ: Mapping[str, str], job_nodes: int) -> None:

@@ -39,6 +39,7 @@ from slurm_ft.submit.batch_step import (
 )
 from slurm_ft.submit.job_log import stream_to_job_log
 from slurm_ft.submit.job_script import job_script_args, job_script_environ
+from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.placement import allocation_placement, check_gpus, local_placement, new_job_id
 from slurm_ft.submit.script import without_suffix
 from slurm_ft.submit.starting_point import warn_if_name_reused
@@ -92,8 +93,9 @@ def run_command(**options: Any) -> None:
     COMMAND may be your usual launch line: srun, torchrun, accelerate launch or deepspeed, with its options. That line
     then sets the nodes and ranks of the replica.
 
-    A Trainer or Lightning script is one replica on all nodes. Otherwise each node is one replica. Options can also be
-    set by lines such as `# SLURM_FT --replicas=4` at the top of the sbatch script; the command line overrides them.
+    By default a program trains one model on all nodes, as under torchrun, and a torchft program gets one replica per
+    node. Options can also be set by lines such as `# SLURM_FT --replicas=4` at the top of the sbatch script; the
+    command line overrides them.
     """
     if env.SOCKET in os.environ:
         raise UsageError(
@@ -109,7 +111,7 @@ def run_command(**options: Any) -> None:
     if not options["name"] and not local and os.environ.get("SLURM_JOB_NAME"):
         options["name"] = folder_name(without_suffix(os.environ["SLURM_JOB_NAME"]))
     apply_launch_options(options, len(location.hosts) if location else None, given)
-    spec = _spec(options, location)
+    spec = make_spec(options, options["cluster"], _ranks_per_node(options))
     check_program(spec.replica, sys.executable)
     check_launcher(spec.replica)
     runs = Path(options["runs"])
@@ -125,6 +127,7 @@ def run_command(**options: Any) -> None:
     job_id = os.environ.get("SLURM_JOB_ID", location.job_id)
     root = (options["run_dir"] or str(runs / f"{spec.name}-{location.job_id}")).replace("%j", job_id)
     paths = RunPaths(root) if local else folder_in_job(root, spec, location.job_id)
+    spec = with_recorded_layout(spec, paths)
     if options["dry_run"]:
         click.echo(dry_run(paths, spec, location))
         return
@@ -139,16 +142,12 @@ def run_command(**options: Any) -> None:
     sys.exit(_supervise(paths, spec, location, options))
 
 
-def _spec(options: dict[str, Any], location: HeadLocation | None) -> RunSpec:
-    """Builds the RunSpec. The numbers of replicas and ranks default to the allocation's nodes and GPUs."""
-    replicas, ranks = options["replicas"], options["ranks_per_node"]
-    if replicas is None:
-        hosts = len(location.hosts) if location else 1
-        replicas = max(1, (hosts - options["spares"]) // max(1, options["nodes_per_replica"]))
-    if ranks is None:
-        gpus = os.environ.get("SLURM_GPUS_ON_NODE", "")
-        ranks = max(1, int(gpus)) if gpus.isdigit() else 1
-    return make_spec(options, options["cluster"], replicas, ranks)
+def _ranks_per_node(options: dict[str, Any]) -> int:
+    """The default is one rank for each of the allocation's GPUs."""
+    if options["ranks_per_node"] is not None:
+        return int(options["ranks_per_node"])
+    gpus = os.environ.get("SLURM_GPUS_ON_NODE", "")
+    return max(1, int(gpus)) if gpus.isdigit() else 1
 
 
 def _supervise(paths: RunPaths, spec: RunSpec, location: HeadLocation, options: dict[str, Any]) -> int:

@@ -45,7 +45,8 @@ _OPTIONS = (
     click.option("--replicas", type=int, help="Number of data-parallel model replicas. Each restarts independently."),
     click.option("--min-replicas", type=int, default=1, show_default=True,
                  help="Minimum number of healthy replicas needed to keep training."),
-    click.option("--nodes-per-replica", type=int, default=1, show_default=True, help="Number of nodes per replica."),
+    click.option("--nodes-per-replica", type=int, default=1,
+                 help="Number of nodes per replica.  [default: 1, or all if `run` chooses one replica]"),
     click.option("--ranks-per-node", type=int, help="Training processes per node.  "
                                                    "[default: set by srun or the launcher, else one per GPU, or 1]"),
     click.option("--spares", type=int, default=0, show_default=True, help="Number of idle spare nodes that replace "
@@ -171,8 +172,8 @@ def _host_spec(options: Mapping[str, Any], cluster: str) -> HostSpec:
     )
 
 
-def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per_node: int) -> RunSpec:
-    """Builds the RunSpec from the options. Raises SpecError listing every problem."""
+def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> RunSpec:
+    """Builds the RunSpec from the options, after `apply_launch_options`. Raises SpecError listing every problem."""
     command = tuple(options["command"])
     image = options["image"] if cluster != "local" or is_explicit("image") else ""
     policy = Policy(
@@ -207,13 +208,14 @@ def make_spec(options: Mapping[str, Any], cluster: str, replicas: int, ranks_per
             adapters=options["adapters"],
             jit_dir=os.path.abspath(os.path.expanduser(options["jit_dir"])) if options["jit_dir"] else "",
         ),
-        replicas=replicas,
+        replicas=options["replicas"],
         spares=options["spares"],
         cluster=cluster,
         policy=with_timeouts(policy, options, cluster),
         host=_host_spec(options, cluster),
         on_event=options["on_event"],
         force_resume=options["force_resume"],
+        layout=options["layout"],
     ).validate()
 
 

@@ -104,7 +104,7 @@ def submit_command(**options: Any) -> None:
     asks first.
     """
     script = scripts.find(options["command"])
-    if script is None:
+    if script is None or options["cluster"] in ("local", "kubernetes"):  # only sbatch reads a script's options
         apply_launch_options(options)
     if options["cluster"] == "kubernetes":
         submit_to_kubernetes(options)
@@ -122,8 +122,7 @@ def submit_command(**options: Any) -> None:
         _reset_slurm_settings(options)
     given = (options["ranks_per_node"], _gpus(options, cluster), 1)
     ranks = next(number for number in given if number is not None)
-    replicas = 1 if options["replicas"] is None else options["replicas"]
-    spec = make_spec(options, cluster, replicas, ranks)
+    spec = make_spec(options, cluster, ranks)
     submit = _submit_local if cluster == "local" else _submit_slurm
     since = _existing_log_size(options["run_dir"])
     if options["no_wait"] or options["parsable"] or options["dry_run"]:  # otherwise the ranks' own warnings follow

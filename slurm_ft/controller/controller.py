@@ -24,7 +24,7 @@ from slurm_ft.controller.dispatch import Dispatcher
 from slurm_ft.controller.drains import watch_drains
 from slurm_ft.controller.effects import ClusterEffects
 from slurm_ft.controller.event_writer import EventWriter
-from slurm_ft.controller.exits import EXIT_DEPOSED
+from slurm_ft.controller.exits import EXIT_DEPOSED, EXIT_RELAUNCH
 from slurm_ft.controller.failure_detector import FailureDetector
 from slurm_ft.controller.host_probe import HostProber
 from slurm_ft.controller.injector import Injector
@@ -32,6 +32,7 @@ from slurm_ft.controller.jit import JitTracker
 from slurm_ft.controller.job_comment import JobComment
 from slurm_ft.controller.join_timeout import trains_between
 from slurm_ft.controller.keepers import Keepers
+from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.liveness import LivenessMonitor
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
@@ -60,6 +61,7 @@ from slurm_ft.io_thread import IOThread
 from slurm_ft.launch.base import Ended, Launcher
 from slurm_ft.lease import LeaseHolder
 from slurm_ft.paths import RunPaths
+from slurm_ft.storage import retry
 
 TICK = 0.25
 PAUSE_THRESHOLD = 2.0
@@ -100,6 +102,7 @@ class Controller:
         self.liveness = liveness = LivenessMonitor(spec, supervisor, peers, prober, launcher.can_probe_hosts)
         self.checkpoints = checkpoints = CheckpointManager(paths, spec, supervisor, peers, clock)
         self.jit = jit = JitTracker(supervisor, peers, training)
+        self.layout = LayoutCheck(spec, supervisor)
 
         # Actions
         self.standbys = standbys = Standbys(paths, spec, launcher, peers.send, tasks.spawn)
@@ -120,7 +123,7 @@ class Controller:
         self.dispatcher = dispatcher = Dispatcher(
             policy, supervisor, lease, recorder, peers, Deliveries(spec.replica.ranks_per_host), prober, steps,
             standbys, Confirmations(peers, lease, majority), training, failures, checkpoints, stopper, jit, keepers,
-            moves,
+            moves, self.layout,
         )  # fmt: skip
         self.startup = Startup(
             paths, spec, session, clock, files, lease, supervisor, recorder, peers, dispatcher, steps, keepers,
@@ -176,6 +179,9 @@ class Controller:
             self.supervisor.act()
             self.survivors.notify()  # after act(), because the restart takes longer and should begin first
             self.state_writer.log_changes()
+            if self.supervisor.state.ready_to_relaunch:
+                await self._relaunch()
+                return EXIT_RELAUNCH
             self._steady = is_steady(self.supervisor.state)
             if self.supervisor.state.ended is None:
                 wakeup.clear()
@@ -233,11 +239,24 @@ class Controller:
         self.staging.detach()
         self.server.close()
 
-    async def _shut_down(self) -> None:
+    async def _relaunch(self) -> None:
+        """Leaves the new layout to the next controller. If events are lost, that one repeats the relaunch."""
+        await self._end_services()
+        self.staging.detach()  # the next controller uses the same copies
+        await self.notifier.end()
+        self.server.close()
+        state = self.supervisor.state
+        if self.recorder.writer.close() and state.relaunch and state.ready_to_relaunch and self.lease.may_act():
+            await asyncio.to_thread(retry, self.layout.install, self.paths, state.relaunch)
+
+    async def _end_services(self) -> None:
         await self.standbys.end()
         await self.keepers.end()
         await self.tasks.cancel_all()
         await self.checkpoints.catalog.close()
+
+    async def _shut_down(self) -> None:
+        await self._end_services()
         await self.staging.end()
         self.files.post(partial(self.paths.stop.unlink, missing_ok=True))
         self.state_writer.queue_final_write()

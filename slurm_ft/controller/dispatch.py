@@ -18,6 +18,7 @@ from slurm_ft.controller.failure_detector import FailureDetector
 from slurm_ft.controller.host_probe import HostProber
 from slurm_ft.controller.jit import JitTracker
 from slurm_ft.controller.keepers import Keepers
+from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.controller.recorder import Recorder
@@ -54,6 +55,7 @@ class Dispatcher:
     jit: JitTracker
     keepers: Keepers
     moves: MoveCoordinator
+    layout: LayoutCheck
 
     def __post_init__(self) -> None:
         self._on_disk: dict[AgentKey, int] = {}  # sequence number of the last report written
@@ -155,6 +157,8 @@ class Dispatcher:
         peer.jit = message.get("jit", "")
         if message.get("keeper"):
             self.keepers.start_on_demand(self.supervisor.state)
+        if use := message.get("replica_use"):
+            self.layout.on_use(use)
         self.failures.on_heartbeat(peer, message, now)
         self.checkpoints.on_heartbeat(peer, message)
         received = self.deliveries.last(peer.key)
@@ -169,9 +173,14 @@ class Dispatcher:
             self.failures.missing_ranks.on_heartbeat(replica, peer.index, message, now)
             self.moves.on_heartbeat(peer, message)
             self._acks[name] = {"type": "alive", "got": self._on_disk.get(peer.key, 0)}
+            if use and self.layout.settled:
+                self._acks[name]["layout_settled"] = True
 
     def _on_hello(self, name: bytes, message: protocol.Hello) -> None:
         peer = Peer(message["replica"], message["step"], message["index"], message["host"], time.monotonic())
+        if peer.replica >= len(self.supervisor.state.replicas):  # left from before a relaunch
+            self.peers.send(name, {"type": "shutdown", "grace": 0.0, "jit": False})
+            return
         replica, highest_steps = self.supervisor.state.replicas[peer.replica], self.supervisor.highest_steps
         highest_steps[peer.replica] = max(peer.step, highest_steps.get(peer.replica, 0))
         if peer.step != replica.step or replica.state not in STEP_EXISTS:

@@ -8,6 +8,8 @@ from slurm_ft.errors import EXIT_TRY_AGAIN
 
 EXIT_CRASHED = 70
 """The controller itself has failed, and the head restarts it. This is EX_SOFTWARE from sysexits.h."""
+EXIT_RELAUNCH = 71
+"""The run's layout has changed. The head starts a new controller, as after any exit before the end of the run."""
 EXIT_DEPOSED = 76
 """Another head has taken over the run."""
 SIGNALS = {

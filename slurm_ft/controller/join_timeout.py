@@ -52,7 +52,8 @@ class JoinTimeout:
     maximum: float
     between: bool = False
     lowered: bool = False
-    """The run is stopping below `min_replicas`, and the survivors need a smaller quorum to reach their checkpoint."""
+    """`min_replicas` no longer applies: the survivors of a stopping run need a smaller quorum to reach their
+    checkpoint, or the run was relaunched as one replica."""
     _intervals: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_SAMPLES))
     _newest: Commits | None = None
     """The run's newest commit."""
@@ -73,7 +74,8 @@ class JoinTimeout:
     def observe(self, event: Event) -> None:
         self._now = event.t
         if event.kind in (Kind.QUORUM_LOWERED, Kind.RUN_STARTED, Kind.RUN_ENDED):
-            self.lowered = event.kind is Kind.QUORUM_LOWERED
+            became_one = bool(event.data.get("relaunched")) and len(event.data["replicas"]) == 1
+            self.lowered = event.kind is Kind.QUORUM_LOWERED or became_one
         if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
             self._newest, self._joined_at, self._training_since, self._first = None, {}, {}, 0.0
         if event.kind is Kind.COMMITS:

@@ -95,7 +95,7 @@ async def _main(options: argparse.Namespace) -> int:
         launcher = LocalLauncher(session.copy) if spec.cluster == "local" else SrunLauncher(allocation, session.copy)
         controller = Controller(paths, spec, launcher, server, session.id, holder, session.copy)
     code = await controller.run(list(session.hosts), session.job_id, options.host)
-    if not holder.deposed_by:
+    if not holder.deposed_by and controller.supervisor.state.ended is not None:
         with contextlib.suppress(BrokenPipeError):  # the head has died
             os.write(options.last_word, str(code).encode())
     return code

@@ -115,6 +115,8 @@ def ending(events: Iterable[Event], code: int) -> SessionEnding:
     ran_since: dict[int | None, float] = {}
     for event in events:
         if event.kind is Kind.RUN_STARTED:
+            if sessions and event.data.get("relaunched"):  # the same job, which had not trained yet
+                sessions.pop()
             sessions.append(_Session())
             reason, silent = Reason.OTHER, True
             ran_since.clear()

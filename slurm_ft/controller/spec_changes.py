@@ -77,7 +77,7 @@ def _titan_config(argv: Sequence[str], defaults: Mapping[str, Any]) -> str:
 def changes(old: RunSpec, new: RunSpec) -> list[str]:
     """Returns one phrase for each difference. A run keeps its `on_event` until another one is given."""
     new = dataclasses.replace(new, force_resume=old.force_resume, on_event=new.on_event or old.on_event)
-    return list(_field_changes(old, new))
+    return list(_field_changes(old, dataclasses.replace(new, layout=old.layout)))
 
 
 def _field_changes(old: Any, new: Any, prefix: str = "") -> Iterator[str]:

@@ -28,6 +28,7 @@ from slurm_ft.controller.staging import Staging
 from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
+from slurm_ft.core.layout import REASONS, describe
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import STEP_EXISTS, State
 from slurm_ft.event_log import SNAPSHOT_INTERVAL, Clock, Follower, fold_cached, last_timestamp
@@ -95,7 +96,7 @@ class Startup:
                 self.checkpoints.observe(event)  # the previous controller may have died before it wrote saved.json
             else:
                 self.checkpoints.catalog.observe(event, publish=False)
-        if history.started is None or not same_session:
+        if history.started is None or not same_session or self._is_relaunch(history):
             return False
         self.supervisor.state = history.state
         self.recorder.session_info = {**history.started.data, "started": history.started.t, "head_host": self._host}
@@ -106,11 +107,18 @@ class Startup:
             self.supervisor.note(f"slurm-ft {__version__} now supervises this run, which started with {version}")
         return True
 
+    def _is_relaunch(self, history: History) -> bool:
+        """Returns whether the last controller of this session has ended its job steps and changed the layout."""
+        same_session = history.started is not None and history.started.data.get("session") == self.session
+        return same_session and history.state.relaunch == self.spec.replicas
+
     def start_session(self, history: History, hosts: list[str], job_id: str, host: str) -> None:
         spec, previous = self.spec, history.state
         previous_start = history.started.data if history.started else {}
         bad_hosts = previous.bad_nodes
-        hosts = sorted(hosts, key=bad_hosts.__contains__)  # if Slurm has allocated them again, they are the last spares
+        relaunched = self._is_relaunch(history)
+        missing = {*previous.lost, *previous.removed} if relaunched else set()
+        hosts = sorted(hosts, key=(bad_hosts | missing).__contains__)  # those become the last spares
         layout = assign(hosts, spec.replicas, spec.replica.hosts, spec.spares, spec.replica.ranks_per_host)
         self.supervisor.record(
             Kind.RUN_STARTED,
@@ -131,7 +139,11 @@ class Startup:
             fencing=True,
             trained=previous.trained,
             bad_hosts=sorted(bad_hosts),
+            layout=spec.layout,
+            relaunched=relaunched,
         )
+        if reason := REASONS.get(spec.layout):
+            self.supervisor.note(f"running as {describe(spec.replicas, spec.hosts - spec.spares)}, {reason}")
         if warning := few_cpus_warning(spec.replica.ranks_per_host, os.environ):
             self.supervisor.note(warning)
         environ = {**os.environ, **spec.replica.environment}
@@ -173,7 +185,7 @@ class Startup:
         self.recorder.writer.flush(FLUSH_TIMEOUT)
 
     async def _record_resume(self, history: History) -> None:
-        if history.started is None:
+        if history.started is None or self._is_relaunch(history):
             return
         self.training.resume = resume = await asyncio.to_thread(Resume, self.paths, self.spec, history)
         for note in resume.notes:

@@ -160,6 +160,8 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
     """Returns the actions to perform now, and a status message for each replica that is not simply training."""
     if state.ended is not None or not state.replicas:
         return [], {}
+    if state.relaunch is not None and not state.stop:
+        return _end_for_relaunch(state)
     state = replace(state, spares=tuple(host for host in state.spares if host not in state.unhealthy))
     recovering = state if state.spares else replace(state, spares=move_decisions.last_resort_spares(state))
     why_end = _why_run_must_end(now, recovering, policy)
@@ -167,6 +169,14 @@ def decide(now: float, state: RunState, policy: Policy) -> tuple[list[Action], d
     move, move_reasons = move_decisions.decide(now, state, policy, bool(why_end))
     # The other actions assume the state before that of a move, so they are left to the next call.
     return [move] if move else actions, reasons | move_reasons
+
+
+def _end_for_relaunch(state: RunState) -> tuple[list[Action], dict[int, str]]:
+    """Kills the ranks without a grace period, in which they might save a checkpoint of the wrong layout."""
+    why = "the run is relaunched with another layout"
+    active = (r for r in state.replicas if r.state not in FINAL | {State.ENDING})
+    actions: list[Action] = [EndStep(r.id, State.STOPPED, why, 0.0, Reason.RELAUNCH) for r in active]
+    return actions, {r.id: why for r in state.replicas}
 
 
 def _supervise(now: float, state: RunState, policy: Policy, why_end: str) -> tuple[list[Action], dict[int, str]]:

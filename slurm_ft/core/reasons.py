@@ -15,4 +15,5 @@ class Reason(StrEnum):
     USER_STOP = "user_stop"  # `slurm-ft stop` or the stop file; not a signal
     PEERS_FINISHED = "peers_finished"  # another replica of a torchft run has finished the training
     MOVE = "move"  # the replica moves to spare nodes as planned
+    RELAUNCH = "relaunch"  # the run starts again with another layout
     OTHER = "other"

@@ -421,6 +421,8 @@ class RunSpec:
         host: Node settings.
         on_event: A shell command to run on important events. Empty for none. Ignored when specs are compared.
         force_resume: Allow a run folder that a different program has used. Ignored when specs are compared.
+        layout: Why the run has this number and size of replicas. `slurm-ft run` sets it, and corrects only a layout
+            that it has guessed. Ignored when specs are compared.
     """
 
     name: str
@@ -432,6 +434,7 @@ class RunSpec:
     host: HostSpec = field(default_factory=HostSpec)
     on_event: str = field(default="", compare=False)
     force_resume: bool = field(default=False, compare=False)
+    layout: str = field(default="", compare=False)
 
     @property
     def stage(self) -> str:
@@ -442,6 +445,26 @@ class RunSpec:
     def hosts(self) -> int:
         """The number of nodes that the run needs, including spare nodes."""
         return self.replicas * self.replica.hosts + self.spares
+
+    def with_replicas(self, replicas: int) -> RunSpec:
+        """Divides the same nodes among another number of replicas.
+
+        Args:
+            replicas: A divisor of the number of nodes, not counting the spares.
+
+        Returns:
+            The changed spec, whose `min_replicas` is at most `replicas`.
+        """
+        hosts = self.replicas * self.replica.hosts // replicas
+        environment = dict(self.replica.environment)
+        if environment.get("WORLD_SIZE", "").isdecimal():  # kept from the job script for the user's launcher
+            environment["WORLD_SIZE"] = str(int(environment["WORLD_SIZE"]) * hosts // self.replica.hosts)
+        return dataclasses.replace(
+            self,
+            replicas=replicas,
+            replica=dataclasses.replace(self.replica, hosts=hosts, environment=environment),
+            policy=dataclasses.replace(self.policy, min_replicas=min(self.policy.min_replicas, replicas)),
+        )
 
     def validate(self) -> RunSpec:
         """Checks all fields.

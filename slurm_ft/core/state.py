@@ -303,6 +303,8 @@ class RunState:
         nonfinite: The non-finite gradients of each node that has had one.
         nodes: On Kubernetes, maps each logical node (`pod0`) to the node of its latest pod.
         moves: Planned moves to spare nodes, and the nodes that Slurm drains.
+        layout_confirmed: A rank has shown that the guessed layout suits the program.
+        relaunch: The number of replicas with which the run is about to start again, if the guess was wrong.
     """
 
     replicas: tuple[Replica, ...] = ()
@@ -334,6 +336,12 @@ class RunState:
     longest_startup: float = 0.0
     nodes: Mapping[str, str] = field(default_factory=dict)
     moves: Moves = field(default_factory=Moves)
+    layout_confirmed: bool = False
+    relaunch: int | None = None
+
+    @property
+    def ready_to_relaunch(self) -> bool:
+        return self.relaunch is not None and not self.stop and all(r.state in FINAL for r in self.replicas)
 
     @property
     def bad_hosts(self) -> frozenset[str]:

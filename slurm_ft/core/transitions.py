@@ -451,6 +451,12 @@ def _host_placed(state: RunState, event: Event) -> RunState:
     return _end_straggler(replace(state, unhealthy=unhealthy), host, event.t)
 
 
+def _layout(state: RunState, event: Event) -> RunState:
+    if event.data.get("relaunch"):
+        return replace(state, relaunch=int(event.data["replicas"]))
+    return replace(state, layout_confirmed=True)
+
+
 def _weights(state: RunState, event: Event) -> RunState:
     data = event.data
     outliers = tuple((int(replica), int(rank)) for replica, rank in data.get("odd", ()))
@@ -495,6 +501,7 @@ RUN_HANDLERS: Mapping[Kind, Callable[[RunState, Event], RunState]] = {
     Kind.COMMITS: _commits,
     Kind.PHASES: _phases,
     Kind.SEPARATE: lambda state, _: replace(state, separate=True),
+    Kind.LAYOUT: _layout,
     Kind.WEIGHTS: _weights,
     Kind.NONFINITE: nonfinite.observe,
     Kind.SAVE_REQUESTED: lambda state, event: replace(state, save=saves.requested(event)),

@@ -331,6 +331,7 @@ _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.INJECTED: _injected,
     Kind.KEEPER: _keeper,
     Kind.SEPARATE: lambda data: describe_separate(_count(data, "replicas"), _count(data, "hosts")),
+    Kind.LAYOUT: lambda data: str(data.get("what", "")) or None,
     Kind.WEIGHTS: lambda data: str(data.get("what", "")),
     Kind.NOTE: lambda data: str(data.get("text", "")),
     Kind.RUN_ENDED: _run_ended,

@@ -20,6 +20,7 @@ from slurm_ft.launch.srun_command import array_task
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
+from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.time_limit import signal_warning
 
 
@@ -103,7 +104,7 @@ def folder_in_job(root: str, spec: RunSpec, job_id: str) -> RunPaths:
     Raises TryAgain if the job is being requeued for an earlier run, which has to finish first.
     """
     number, paths = 1, RunPaths(root)
-    while paths.session.exists() and RunSpec.from_json(read_json(paths.spec)) != spec:
+    while paths.session.exists() and RunSpec.from_json(read_json(paths.spec)) != with_recorded_layout(spec, paths):
         if Session.read(paths).job_id != job_id or _was_interrupted(paths, spec):
             break  # resume this run; `open_run` checks that it is compatible
         with contextlib.suppress(RunFolderError, KeyError):

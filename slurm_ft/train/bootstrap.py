@@ -1,10 +1,10 @@
 """Runs a rank's Python program as `python` would, with slurm-ft's hooks installed.
 
-    python bootstrap.py script.py ARGS | -m module ARGS | -c code ARGS
+    python bootstrap.py [--wrapped] script.py ARGS | -m module ARGS | -c code ARGS
 
-The agent inserts this file into every Python command. It installs the hooks (hooks.py), writes uncaught exceptions to
-an error file like torch elastic's `@record`, and runs the program in the real `__main__` with its own sys.argv and
-sys.path.
+The agent inserts this file into a Python command, and agent/hook into the `--wrapped` ones that another command starts.
+It installs the hooks (hooks.py), writes uncaught exceptions to an error file like torch elastic's `@record`, and runs
+the program in the real `__main__` with its own sys.argv and sys.path.
 
 It is run by path and needs only the standard library, so slurm-ft need not be installed in the program's environment.
 """
@@ -162,6 +162,11 @@ def _report_crash(progress: ModuleType, error: BaseException) -> None:
     code, grace = 1, CRASH_GRACE
     if isinstance(error, SystemExit):  # Hydra, for one, turns exceptions into sys.exit(1)
         code, grace = error.code % 256 if isinstance(error.code, int) else int(error.code is not None), EXIT_GRACE
+    if attachment := sys.modules.get("slurm_ft.train.attachment"):  # an older slurm-ft has none
+        if code:
+            attachment.remove_stale_error_file()
+        if not attachment.can_fail_rank():
+            return
     channel, on_crash = progress.channel(), getattr(progress, "on_crash", None)
     if channel is not None and code:
         if on_crash is not None:
@@ -172,11 +177,19 @@ def _report_crash(progress: ModuleType, error: BaseException) -> None:
 
 
 def main() -> None:
+    wrapped = sys.argv[1] == "--wrapped"
+    if wrapped:
+        del sys.argv[1]
+    else:
+        os.environ.pop("SLURM_FT_TASK", None)  # a launcher that the training program starts does not replace this rank
     faulthandler.enable()
-    os.environ.pop("SLURM_FT_TASK", None)  # a launcher that the training program starts does not replace this rank
     _hide_ignored_signals()
     find_own_package()
     directory = _import_train_package()
+    can_attach = os.path.exists(os.path.join(directory, "attachment.py"))
+    if wrapped and not can_attach:  # the hooks of an older slurm-ft would take a helper for the rank
+        _run(sys.argv[1:])
+        return
     if not os.path.exists(os.path.join(directory, "hooks.py")):
         # The program's environment has an older slurm-ft, whose hooks are in its own bootstrap.
         older = _load("_slurm_ft_older_bootstrap", os.path.join(directory, "bootstrap.py"))
@@ -186,6 +199,8 @@ def main() -> None:
     progress = importlib.import_module("slurm_ft.train.progress")
     channel = progress.channel()
     if channel is not None:
+        if can_attach:
+            importlib.import_module("slurm_ft.train.attachment").begin(wrapped)
         importlib.import_module("slurm_ft.train.hooks").install(channel)
         with contextlib.suppress(ImportError, SyntaxError):  # the program's Python is too old
             importlib.import_module("slurm_ft.storage").protect_output()

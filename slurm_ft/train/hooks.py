@@ -5,6 +5,7 @@ This module and its imports need only the standard library, so a program without
 
 from __future__ import annotations
 
+import contextlib
 import faulthandler
 import importlib
 import os
@@ -12,7 +13,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from slurm_ft.train import adapters, nccl, progress, survivors, utilization, weights
+from slurm_ft.train import adapters, attachment, nccl, progress, replica_use, survivors, utilization, weights
 from slurm_ft.train.address import state_address, url_host
 from slurm_ft.train.load_tracker import LoadTracker
 from slurm_ft.train.patches import torch as torch_patches
@@ -30,14 +31,25 @@ def install(channel: progress.Channel) -> None:
     """Installs all hooks in this rank."""
     faulthandler.register(progress.STACKS_SIGNAL, all_threads=True)
     forward_warnings(lambda key, text: channel.send("warning", key=key, text=text))
+    _announce(channel)
     watch_torchft(channel)
     _watch_training(channel)
-    # torchft's Manager expects a store at MASTER_ADDR:MASTER_PORT. Under torchrun, its agent serves one.
-    if os.environ["RANK"] == "0" and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
-        after_import("torch.distributed", _serve_store)
     _apply_patches()
+    _provide_store()
+    replica_use.watch(channel)
     _substitute_torchft_classes()
     adapters.install()
+
+
+def _announce(channel: progress.Channel) -> None:
+    """Tells the agent that this process has the hooks, and later that it is the one that trains."""
+
+    def claim() -> None:
+        attachment.claim()
+        channel.send("attached", trains=True)
+
+    channel.send("attached", trains=False)
+    channel.on_training = claim
 
 
 def watch_torchft(channel: progress.Channel) -> None:
@@ -69,10 +81,36 @@ def _watch_training(channel: progress.Channel) -> None:
     after_import("torch.nn.parallel.distributed", lambda module: torch_patches.on_ddp_created(module, weights.add_ddp))
 
 
-def _serve_store(distributed: ModuleType) -> None:
-    if distributed.is_available():
-        address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
-        _stores.append(distributed.TCPStore(address, port, is_master=True, wait_for_workers=False, multi_tenant=True))
+def _provide_store() -> None:
+    """Has rank 0 serve the store at MASTER_ADDR:MASTER_PORT, which torchft's Manager expects as under torchrun.
+
+    A wrapper's process serves it only on demand. If a preprocessing step did, faster ranks would connect to that one.
+    """
+    serves = os.environ["RANK"] == "0" and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
+
+    def serve() -> None:
+        distributed = sys.modules["torch.distributed"]
+        if serves and not _stores and distributed.is_available():
+            address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+            store = distributed.TCPStore(address, port, is_master=True, wait_for_workers=False, multi_tenant=True)
+            _stores.append(store)
+
+    def serve_from_start(_: ModuleType) -> None:
+        attachment.mark_port_taken()
+        serve()
+
+    def serve_on_demand() -> None:
+        attachment.on_rendezvous()
+        with contextlib.suppress(RuntimeError):  # the wrapper or the program has started a store of its own
+            serve()
+
+    if attachment.wrapped:
+        after_import(
+            "torch.distributed.rendezvous", lambda module: torch_patches.before_env_rendezvous(module, serve_on_demand)
+        )
+        after_import("torchft.manager", lambda module: torchft_patches.before_manager_init(module, serve_on_demand))
+    else:
+        after_import("torch.distributed", serve_from_start)
 
 
 def _apply_patches() -> None:

@@ -19,8 +19,16 @@ import time
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from slurm_ft import env
 from slurm_ft.processes import die_with_parent
-from slurm_ft.rank_command import rank_argv, without_launcher_hook
+from slurm_ft.rank_command import (
+    needs_launcher_hook,
+    rank_argv,
+    rank_identity,
+    with_launcher_hook,
+    without_launcher_hook,
+)
+from slurm_ft.train.attachment import PORT_OFFSET
 from slurm_ft.train.patches import launchers
 from slurm_ft.train.patches.launchers import Launch
 
@@ -100,7 +108,13 @@ def _spawn(launch: Launch, rank: LaunchedRank, redirected: bool) -> subprocess.P
     """Starts a rank. If the user has `redirected` the launcher's output, the rank's output goes there too."""
     environment = without_launcher_hook(os.environ)
     environment.update({name: new for name, (old, new) in rank["defaults"].items() if environment.get(name) == old})
-    worker = launch.worker({**environment, **rank["identity"]})
+    environment.update(rank["identity"])
+    if env.PORT_TAKEN in os.environ:  # the launchers have met there themselves
+        environment["MASTER_PORT"] = str(int(environment["MASTER_PORT"]) + PORT_OFFSET)
+    worker = launch.worker(environment)
+    environment = dict(worker.environment)
+    if needs_launcher_hook(worker.argv):  # a console script or a shell, with --no-python
+        environment = {**with_launcher_hook(environment), env.ATTACH: rank_identity(environment)}
     with contextlib.ExitStack() as stack:
         log = None
         with contextlib.suppress(OSError):
@@ -108,7 +122,7 @@ def _spawn(launch: Launch, rank: LaunchedRank, redirected: bool) -> subprocess.P
         prepare = die_with_parent(os.getpid(), cpus=() if worker.prefix else rank["cpus"])
         argv = [*worker.prefix, *rank_argv(worker.argv, sys.executable)]
         return subprocess.Popen(
-            argv, env=worker.environment, stdout=log, stderr=log, start_new_session=True, preexec_fn=prepare
+            argv, env=environment, stdout=log, stderr=log, start_new_session=True, preexec_fn=prepare
         )
 
 

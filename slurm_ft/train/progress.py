@@ -31,6 +31,8 @@ PACKET_BYTES = 60_000
 MAX_QUEUED_PACKETS = 10_000
 COMMANDS: dict[str, Callable[[Mapping[str, Any]], None]] = {}
 """Handlers for the agent's commands, by packet type. Each call runs in a new thread."""
+TRAINING_PACKETS = frozenset({"stepped", "optimizer_steps", "member", "can_save", "jit", "keeper", "checkpoint"})
+"""Besides those with a step, the packets that show that their process is the rank (attachment.py)."""
 
 
 def _to_scalar(value: Any) -> Any:
@@ -48,6 +50,8 @@ class Channel:
         self._queue: deque[bytes] = deque(maxlen=MAX_QUEUED_PACKETS)
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
+        self.on_training: Callable[[], None] | None = None
+        """Called once, when this process claims its rank."""
         with contextlib.suppress(OSError):
             connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
             connection.connect("\0" + name.removeprefix("@"))
@@ -59,6 +63,10 @@ class Channel:
         """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`."""
         if self._socket is None:
             return
+        if self.on_training is not None and (kind in TRAINING_PACKETS or fields.get("step") is not None):
+            callback, self.on_training = self.on_training, None
+            if callback is not None:  # another thread may have been faster
+                callback()
         packet = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()
         with self._lock:
             if self._socket is None or len(packet) > PACKET_BYTES:  # the agent could not parse a truncated packet

@@ -268,6 +268,11 @@ def _wait_for_listener(address: str, deadline: float, watched: WatchedManager | 
             return
 
 
+def has_manager() -> bool:
+    """Returns whether this process has created a torchft Manager."""
+    return bool(_managers)
+
+
 def _watch(manager: Any, report: Report) -> None:
     view = ManagerView(manager)
     watched = WatchedManager(view.process_group)

@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC1090,SC2048
 # bash reads this file (BASH_ENV) before a rank's wrapper script. Scripts often overwrite PYTHONPATH, which would hide
-# sitecustomize.py from the launcher, so a DEBUG trap puts this directory back before each command.
+# sitecustomize.py from Python, so a DEBUG trap puts this directory back before each command.
 if [ -r "${SLURM_FT_BASH_ENV-}" ]; then . "$SLURM_FT_BASH_ENV"; fi
 
 _slurm_ft_hook=${BASH_SOURCE[0]%/*}
@@ -32,31 +32,42 @@ _slurm_ft_exec() {
 }
 
 _slurm_ft_before_command() {
-    local _name _names='' _text=$1 _rest=$1 IFS=' '
+    local _name _text='' _rest=$1 _call IFS=' '
     _slurm_ft_restore_path
     for _name in ${_slurm_ft_wrapped[*]-}; do unset -f "$_name"; done
     _slurm_ft_wrapped=()
-    # In `PYTHONPATH=. torchrun ...` the assignment follows the trap. A function sees it, so define one for this command.
+    # In `PYTHONPATH=. python ...` the assignment follows the trap. A function sees it, so define one for this command.
     case $1 in *PYTHONPATH=*' '*) ;; *) return 0 ;; esac
-    # A function would also keep `bash -c` from replacing itself with a plain program, which needs its signals.
-    case $1 in *' -m torch.distributed.'* | *' -m accelerate.'* | *' -m deepspeed.'*) ;; *' python'*) return 0 ;; esac
-    while [[ $_rest == *'$'* ]]; do # the launcher may be in a variable
+    while [[ $_rest == *'$'* ]]; do # the program, or its directory, may be in a variable
+        _text+=${_rest%%'$'*}
         _rest=${_rest#*'$'}
-        _name=${_rest#'{'}
-        _name=${_name%%[![:alnum:]_]*}
-        if [[ $_name == [[:alpha:]]* ]]; then _text+=" ${!_name-}"; fi
+        _rest=${_rest#'{'}
+        _name=${_rest%%[![:alnum:]_]*}
+        if [[ $_name == [[:alpha:]]* ]]; then _text+=${!_name-}; fi
+        _rest=${_rest#"$_name"}
+        _rest=${_rest#'}'}
     done
-    case $_text in *torchrun* | *torch.distributed.* | *accelerate* | *deepspeed*)
-        _names='exec env nohup timeout numactl taskset nice stdbuf uv poetry pixi conda'
-        ;;
-    esac
-    for _name in torchrun accelerate deepspeed python python3 $_names; do
-        if declare -F "$_name" >/dev/null; then continue; fi
-        if [ "$_name" != exec ]; then
-            eval "function $_name { ({ set +x; } 2>/dev/null; _slurm_ft_exec $_name \"\$@\"); }"
-        elif [[ ! -o posix ]]; then
-            eval 'function exec { { set +x; } 2>/dev/null; _slurm_ft_exec "$@"; }'
-        fi
+    _text+=$_rest
+    _text=${_text//[\"\']/}
+    while [ -n "$_text" ]; do # any word may be the program
+        _name=${_text%% *}
+        _text=${_text#"$_name"}
+        _text=${_text# }
+        case $_name in '' | -* | *[![:alnum:]_./+-]*) continue ;; esac
+        if [[ -o posix && ($_name == exec || $_name == *[![:alnum:]_]*) ]]; then continue; fi # invalid names there
+        _call="{ set +x; } 2>/dev/null; _slurm_ft_exec"
+        case $_name:$(type -t "$_name" || true) in
+        exec:builtin) eval "function exec { $_call \"\$@\"; }" ;;
+        *:file)
+            # Like bash itself, let the only command of `bash -c` replace the shell.
+            if [ "$1" = "${BASH_EXECUTION_STRING-}" ]; then
+                eval "function $_name { $_call $_name \"\$@\"; }"
+            else
+                eval "function $_name { ($_call $_name \"\$@\"); }"
+            fi
+            ;;
+        *) continue ;;
+        esac
         _slurm_ft_wrapped+=("$_name")
     done
 }

@@ -1,8 +1,10 @@
 # mypy: allow-untyped-defs, allow-untyped-calls
-"""Patches torchrun, accelerate and deepspeed in whichever Python process of a rank's command imports them.
+"""Attaches slurm-ft to the Python processes of a rank's command, and to the launchers that they import.
 
-This directory is on the PYTHONPATH of commands that may start a launcher, so Python imports this file at startup. It
-must be valid in any Python version, and it then imports the `sitecustomize` module that it shadows.
+A process that may be the rank starts again through the bootstrap, before any of its program has run.
+
+This directory is on the PYTHONPATH until the rank is known, so Python imports this file at startup. It must be valid
+in any Python version, and it then imports the `sitecustomize` module that it shadows.
 """
 
 import os
@@ -17,7 +19,7 @@ LAUNCHER_MODULES = ("torch.distributed.launcher.api", "accelerate.utils.launch",
 def _load(path):
     import importlib.util
 
-    spec = importlib.util.spec_from_file_location("_slurm_ft_hook", os.path.join(TRAIN, path))
+    spec = importlib.util.spec_from_file_location("_slurm_ft_hook", os.path.normpath(os.path.join(TRAIN, path)))
     assert spec is not None and spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
@@ -33,12 +35,35 @@ def _patch(module):
     launcher.patch(module)
 
 
+def _arguments():
+    with open("/proc/self/cmdline", "rb") as file:
+        return [os.fsdecode(argument) for argument in file.read().split(b"\0")[:-1]]
+
+
+def _exec_bootstrap():
+    """Replaces this process, unless it cannot be the rank."""
+    import importlib.util
+
+    arguments = _arguments()
+    arguments[0] = "python"
+    is_embedded = os.path.realpath("/proc/self/exe") != os.path.realpath(sys.executable)
+    if is_embedded or importlib.util.find_spec("_ctypes") is None:
+        return
+    commands = _load("../rank_command.py")
+    argv = commands.attached_argv(arguments)
+    if argv and os.environ["SLURM_FT_ATTACH"] == commands.rank_identity(os.environ):
+        arguments[:] = argv
+        arguments[0] = sys.executable
+        os.execv(sys.executable, arguments)
+
+
 def _install():
     sys.path[:] = [path for path in sys.path if path != HERE]
+    if "SLURM_FT_ATTACH" in os.environ and sys.version_info >= OLDEST_PYTHON:
+        _exec_bootstrap()
     if "SLURM_FT_TASK" in os.environ and sys.version_info >= OLDEST_PYTHON:
         hooks = _load("patches/import_hooks.py")
-        with open("/proc/self/cmdline", "rb") as file:
-            runner_is_main = b"deepspeed.launcher.runner" in file.read().split(b"\0")
+        runner_is_main = "deepspeed.launcher.runner" in _arguments()
         for name in LAUNCHER_MODULES + (("deepspeed.launcher",) if runner_is_main else ()):
             hooks.after_import(name, _patch)
     this = sys.modules.pop(__name__)

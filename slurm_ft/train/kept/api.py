@@ -16,7 +16,7 @@ from slurm_ft import env, native
 from slurm_ft.errors import UsageError
 from slurm_ft.keeper.client import REPLY_TIMEOUT, KeeperClient
 from slurm_ft.keeper.protocol import KeeperRefused
-from slurm_ft.train import automatic
+from slurm_ft.train import automatic, survivors
 from slurm_ft.train.keeper_request import request_keeper
 from slurm_ft.train.kept import collectives, data_position, parallelism, selection
 from slurm_ft.train.kept.handover import Handover
@@ -120,7 +120,8 @@ def keep(
     schedule, jit = SnapshotSchedule(every, int(environ.get("WORLD_SIZE", "1"))), None
     if modes and parallelism.uses_deepspeed(sources):  # its parameters are views of flat buffers, which cannot move
         modes = frozenset({SNAPSHOT})
-    if mode != "off" and "torchft" not in sys.modules and automatic.applies(collectives.world_size()):
+    uses_torchft = manager is not None or sync is not None or survivors.has_manager()
+    if mode != "off" and not uses_torchft and automatic.applies(collectives.world_size()):
         if parallelism.is_sharded(sources) and not environ.get(env.KEEPER):
             environ, modes = with_keeper(environ), frozenset({SNAPSHOT})
             schedule = schedule if every else AgreedSchedule()

@@ -47,6 +47,12 @@ PATCHES = {
         reason="Records whether the program has loaded a checkpoint.",
         without="slurm-ft cannot tell whether a restarted program resumed or started over",
     ),
+    "save_tracking": Patch(
+        package="torch",
+        target="torch.save",
+        reason="Checks a guessed layout before the first checkpoint, if a torchft Manager could still follow.",
+        without="unconnected replicas may write a checkpoint before the run is relaunched as one",
+    ),
     "env_rendezvous": Patch(
         package="torch",
         target="the env:// rendezvous handler",

@@ -14,7 +14,7 @@ from typing import Any
 
 from slurm_ft.train.patches.registry import applying
 from slurm_ft.train.patches.torch_internals import fsdp_param_groups
-from slurm_ft.train.patches.wrapping import replace, wrap
+from slurm_ft.train.patches.wrapping import call_before, replace, wrap
 
 
 @applying("ddp_teardown")
@@ -52,6 +52,22 @@ def on_load(torch: Any, callback: Callable[[Any], None]) -> None:
         value = original(f, *args, **kwargs)
         callback(f)
         return value
+
+
+@applying("save_tracking")
+def before_save(torch: Any, callback: Callable[[], None]) -> None:
+    """Calls `callback()` before each torch.save()."""
+    call_before(torch, "save", callback)
+
+
+@applying("env_rendezvous")
+def before_env_rendezvous(module: Any, callback: Callable[[], None]) -> None:
+    """Calls `callback()` before init_process_group() uses MASTER_PORT. `module` is torch.distributed.rendezvous."""
+
+    @wrap(module._rendezvous_handlers, "env")
+    def handler(original: Any, url: str, **options: Any) -> Any:
+        callback()
+        return original(url, **options)
 
 
 @applying("env_rendezvous")

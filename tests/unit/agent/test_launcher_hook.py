@@ -21,7 +21,9 @@ def bash(script, **variables):
     ).strip()
 
 
-@pytest.mark.parametrize("line", ["export PYTHONPATH=/a; exec python", "run=python; PYTHONPATH=/a A=1 $run"])
+@pytest.mark.parametrize(
+    "line", ["export PYTHONPATH=/a; exec python", "run=python; PYTHONPATH=/a A=1 $run", "PYTHONPATH=/a python"]
+)
 @pytest.mark.parametrize("pipe", ["", "| cat"])
 def test_hook_survives_an_overwritten_python_path(line, pipe):
     assert bash(f"set -eu; {line} {SHOW} {pipe}") == f"{HOOK_DIR}:/a"
@@ -40,6 +42,8 @@ def test_hook_survives_an_overwritten_python_path(line, pipe):
         "main() (export PYTHONPATH=/a && torchrun $1 | cat); main",
         "source <(echo 'export PYTHONPATH=/a; torchrun $1')",
         "f() { trap : RETURN; }; f; export PYTHONPATH=/a; torchrun",
+        "PYTHONPATH=/a $(command -v true); d=${PATH%%:*}; PYTHONPATH='/a' \"${d}/torchrun\"",
+        "cd ${PATH%%:*}; A='b c' PYTHONPATH=/a ./torchrun",
         "set -o posix; env PYTHONPATH=/a torchrun",
     ],
 )

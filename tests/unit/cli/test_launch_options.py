@@ -7,8 +7,8 @@ import pytest
 
 from slurm_ft.agent.planner import Planner
 from slurm_ft.cli.launch_options import apply_launch_options
-from slurm_ft.cli.run import _spec, run_command
-from slurm_ft.controller.head import HeadLocation
+from slurm_ft.cli.run import _ranks_per_node, run_command
+from slurm_ft.cli.spec_options import make_spec
 from slurm_ft.errors import UsageError
 from slurm_ft.paths import RunPaths
 
@@ -30,7 +30,7 @@ def spec_of(monkeypatch, tmp_path):
             monkeypatch.setenv(f"SLURM_{name}", str(value))
         with run_command.make_context("run", shlex.split(line)) as context:
             apply_launch_options(context.params, 5)
-            return _spec(context.params, HeadLocation("7", tuple("abcde"), "a", "127.0.0.1"))
+            return make_spec(context.params, "slurm", _ranks_per_node(context.params))
 
     return build
 
@@ -38,7 +38,8 @@ def spec_of(monkeypatch, tmp_path):
 @pytest.mark.parametrize(
     ("line", "job", "replicas_nodes_tasks"),
     [
-        ("-- python a.py", {}, (5, 1, 4)),
+        ("-- python a.py", {}, (1, 5, 4)),
+        ("--min-replicas 4 -- python a.py", {}, (5, 1, 4)),
         ("--spares 1 -- python hf.py", {}, (1, 4, 4)),
         ("-- python pl.py", {}, (1, 5, 4)),
         ("--nodes-per-replica 1 -- python hf.py", {}, (5, 1, 4)),
@@ -55,13 +56,14 @@ def spec_of(monkeypatch, tmp_path):
         ("--spares 1 -- srun -N 5 -n 5 torchrun a.py", {}, (1, 4, 1)),
         ("--spares 1 --replicas 2 -- srun torchrun a.py", {}, (2, 2, 1)),
         ("--nodes-per-replica 1 -- srun torchrun a.py", {}, (5, 1, 1)),
-        ("-- torchrun --standalone a.py --num_nodes 3", {}, (5, 1, 1)),
+        ("-- torchrun --standalone a.py --num_nodes 3", {}, (1, 5, 1)),
+        ("-- torchrun --standalone sweep.py --num_nodes 3", {}, (5, 1, 1)),
         ("-- uv run torchrun --nnodes=1:3 a.py", {}, (1, 3, 1)),
         ("-- accelerate launch --config_file two.yaml a.py", {}, (1, 2, 1)),
         ("-- deepspeed --hostfile hosts a.py", {}, (1, 5, 1)),
         ("--spares 1 -- bash node.sh", {}, (1, 4, 1)),
         ("-- bash main.sh", {}, (1, 5, 1)),
-        ("-- bash maybe.sh", {}, (5, 1, 4)),
+        ("-- bash maybe.sh", {}, (1, 5, 4)),
     ],
 )
 def test_layout(spec_of, line, job, replicas_nodes_tasks):

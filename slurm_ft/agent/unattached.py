@@ -1,0 +1,154 @@
+"""Notices that a rank trains without slurm-ft's hooks (train/attachment.py), from the processes of its command."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from slurm_ft import env
+from slurm_ft.io_thread import IOThread
+from slurm_ft.rank_command import HOOK_DIR, detect_launcher, is_python, program_index
+
+WARNING_KEY = "not_attached"
+FIRST_INTERVAL = 0.5
+LAST_INTERVAL = 30.0
+"""Seconds between scans. The interval grows, because a program that reports nothing is scanned for the whole job."""
+PATIENCE = 120.0
+"""Seconds that a wrapper may spend outside Python, such as on copying data."""
+TRAINING_THREADS = ("pt_gloo", "pt_nccl", "pt_tcpstore", "pt_autograd")
+"""The names of torch's threads for a process group, and for a backward pass on a GPU."""
+COST = (
+    "a failure restarts it from its own last checkpoint, and it gets no progress reports, hang detection or "
+    "checkpoint requests (see docs/launchers.md)"
+)
+
+
+class Process(NamedTuple):
+    """A process without a connection to the agent. `cause` says why, as far as that can be seen."""
+
+    name: str
+    cause: str
+    trains: bool
+    is_launcher: bool
+
+
+class AttachmentWatch:
+    """Warns once if the first rank of an attempt is not attached.
+
+    Args:
+        task: Returns the PID of the rank's command, or None while it has none.
+        connected: Returns the PIDs that are connected to the agent.
+        trains: Returns whether a connected process has started to train.
+        warn: Sends the warning.
+    """
+
+    def __init__(
+        self,
+        task: Callable[[], int | None],
+        connected: Callable[[], Collection[int]],
+        trains: Callable[[], bool],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._task = task
+        self._connected = connected
+        self._trains = trains
+        self._warn = warn
+        self._last_seen: Process | None = None
+        self._ended = False
+
+    async def run(self) -> None:
+        interval = FIRST_INTERVAL
+        last_sign = time.monotonic()
+        with contextlib.closing(IOThread("attachment")) as proc:
+            while not self._ended and not self._trains():
+                await asyncio.sleep(interval)
+                interval = min(LAST_INTERVAL, interval * 1.1)
+                task = self._task()
+                before = set(self._connected())
+                others = await proc.do(partial(unattached_processes, task, before)) if task else []
+                if before != set(self._connected()):  # the result may include a process that has just connected
+                    continue
+                if training := next((process for process in others if process.trains), None):
+                    self._end(f"slurm-ft could not attach to {_describe(training)}: {COST}")
+                elif before or not others or any(process.is_launcher for process in others):
+                    last_sign = time.monotonic()
+                    self._last_seen = None
+                else:
+                    self._last_seen = next((process for process in others if process.cause), others[-1])
+                    if time.monotonic() - last_sign > PATIENCE:
+                        self._end(_suspicion(self._last_seen))
+
+    def on_exit(self, ever_connected: bool) -> None:
+        """Concludes when a rank has exited by itself."""
+        seen = self._last_seen
+        if seen is not None and (seen.cause or not ever_connected):
+            self._end(_suspicion(seen))
+        self._ended = True
+
+    def cancel(self) -> None:
+        self._ended = True
+
+    def _end(self, warning: str) -> None:
+        if not self._ended and not self._trains():
+            self._warn(warning)
+        self._ended = True
+
+
+def _suspicion(process: Process) -> str:
+    return f"slurm-ft could not attach to {_describe(process)}. If that is the training, {COST}"
+
+
+def _describe(process: Process) -> str:
+    return f"`{process.name}`, {process.cause or 'which is not a Python program'}"
+
+
+def unattached_processes(root: int, connected: Collection[int]) -> list[Process]:
+    """Returns the process `root` and its descendants, parents first, except those that are connected."""
+    found = []
+    for pid in _family(root):
+        with contextlib.suppress(OSError, IndexError):  # it has exited
+            if pid not in connected:
+                found.append(_inspect(Path("/proc", str(pid))))
+    return found
+
+
+def _family(pid: int) -> Iterator[int]:
+    yield pid
+    with contextlib.suppress(OSError):
+        for children in Path(f"/proc/{pid}/task").glob("*/children"):
+            for child in children.read_text().split():
+                yield from _family(int(child))
+
+
+def _inspect(proc: Path) -> Process:
+    argv = (proc / "cmdline").read_text(errors="replace").split("\0")[:-1]
+    threads = [path.read_text() for path in proc.glob("task/*/comm")]
+    name = Path(argv[0]).name
+    cause = ""
+    if is_python(argv[0]):
+        index = program_index(argv) or len(argv)
+        name = " ".join([name, *(Path(arg).name for arg in argv[1 : index + 1])])  # arguments may hold secrets
+        cause = _cause(argv[1:index], (proc / "environ").read_text(errors="replace").split("\0"))
+    return Process(
+        name=name,
+        cause=cause,
+        trains=any(thread.startswith(TRAINING_THREADS) for thread in threads),
+        is_launcher=bool(detect_launcher(argv)),
+    )
+
+
+def _cause(flags: list[str], variables: list[str]) -> str:
+    """Returns why a Python process has not loaded the hook."""
+    environ = dict(item.partition("=")[::2] for item in variables)
+    if any(not flag.startswith(("-W", "-X")) and flag.startswith("-") and set(flag) & set("IES") for flag in flags):
+        return "whose flags make Python skip the hook"
+    if env.ATTACH not in environ:
+        return "whose environment lacks slurm-ft's variables"
+    if HOOK_DIR not in environ.get("PYTHONPATH", "").split(":"):
+        return "whose PYTHONPATH was overwritten"
+    return "which is not a script or module that runs as this rank"

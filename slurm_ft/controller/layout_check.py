@@ -1,0 +1,58 @@
+"""Confirms a guessed layout from what the ranks do, or has the run relaunched with the right one (core/layout.py).
+
+A relaunch kills the ranks and ends all job steps. The controller then writes the new layout to `run.json` and exits,
+and its successor starts a new session on the same nodes. Whichever controller reads the event log continues from there.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.core.events import Kind
+from slurm_ft.core.layout import GUESSES, Origin, Use, describe, needed_replicas
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.files import write_json
+from slurm_ft.paths import RunPaths
+
+FINDINGS: dict[str, str] = {
+    Use.UNAWARE: "the program neither uses torchft nor reads the replica variables, so each node would train a copy",
+    Use.TORCHFT: "the program uses torchft",
+}
+READS_VARIABLES = (
+    "the program reads a replica variable, but has not used torchft: it trains as one replica. For one replica per "
+    "node, use --nodes-per-replica 1"
+)
+
+
+@dataclass
+class LayoutCheck:
+    spec: RunSpec
+    supervisor: Supervisor
+
+    @property
+    def settled(self) -> bool:
+        """Whether the layout stays as it is, so that ranks need not wait."""
+        state = self.supervisor.state
+        return state.relaunch is None and (state.layout_confirmed or self.spec.layout not in GUESSES)
+
+    def on_use(self, use: str) -> None:
+        """Decides on the first report of any rank."""
+        state = self.supervisor.state
+        if self.settled or state.relaunch is not None or state.stop:
+            return
+        nodes = self.spec.replicas * self.spec.replica.hosts
+        has_results = state.collective or state.first_done is not None
+        replicas = self.spec.replicas if has_results else needed_replicas(self.spec.replicas, nodes, use)
+        relaunch = replicas != self.spec.replicas
+        what = f"{FINDINGS[use]}: relaunching as {describe(replicas, nodes)}" if relaunch else ""
+        if relaunch and self.spec.policy.min_replicas > replicas:
+            what += "; --min-replicas does not apply"
+        if use == Use.AWARE and replicas == 1:
+            what = READS_VARIABLES
+        self.supervisor.record(Kind.LAYOUT, use=use, replicas=replicas, relaunch=relaunch, what=what)
+
+    def install(self, paths: RunPaths, replicas: int) -> None:
+        """Writes the new layout, which later controllers, heads and jobs read. No agent may be running."""
+        spec = replace(self.spec.with_replicas(replicas), layout=Origin.OBSERVED)
+        write_json(paths.spec, spec.to_json(), 0o600)

@@ -1,0 +1,137 @@
+"""Chooses the number and size of a run's replicas. Reading the program only yields a first guess (core/layout.py)."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import os
+import re
+import shutil
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from slurm_ft.agent.launchers import strip_launcher
+from slurm_ft.agent.preload import scan_program
+from slurm_ft.controller.resume import previous_spec
+from slurm_ft.core.layout import GUESSES, Origin
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.observe.ledger import ledger_of
+from slurm_ft.paths import RunPaths
+from slurm_ft.rank_command import detect_launcher, expand_titan, is_python, split_program_flag
+from slurm_ft.submit import wrappers
+from slurm_ft.train.replica_use import REPLICA_VARIABLES
+
+_TORCHFT_NAME = re.compile(
+    r"torchft\b|torchtitan\.experiments\.(torch)?ft\b|slurm_ft\.train\.(ReplicatedOptimizer|replicated|ft|local_sgd)\b"
+)
+_SHELL_VARIABLE = re.compile(rf"\$\{{?({'|'.join(sorted(REPLICA_VARIABLES))})\b")
+_SHELL_COMMENT = re.compile(r"(^|\s)#.*")
+_PYTHON_SHEBANG = re.compile(r"#!.*python")
+
+
+@dataclass(frozen=True)
+class LayoutRequest:
+    """What the user has said about the layout. None stands for an option that is not set.
+
+    Attributes:
+        command: The command of each rank, without `srun`.
+        replicas: `--replicas`.
+        nodes_per_replica: `--nodes-per-replica`.
+        has_minimum: Whether `--min-replicas` is set.
+        launch_nodes: The nodes of the user's `srun` line, or of a launcher for several nodes.
+        nodes: The nodes of the allocation, without the spares. None if the layout decides how many are needed.
+    """
+
+    command: tuple[str, ...]
+    replicas: int | None = None
+    nodes_per_replica: int | None = None
+    has_minimum: bool = False
+    launch_nodes: int | None = None
+    nodes: int | None = None
+
+
+@dataclass(frozen=True)
+class Layout:
+    replicas: int
+    nodes_per_replica: int
+    origin: Origin = Origin.GIVEN
+
+
+def resolve_layout(request: LayoutRequest, environ: Mapping[str, str] = os.environ) -> Layout:
+    """Returns the layout that a run starts with. Invalid numbers are left to `RunSpec.validate`."""
+    nodes = request.nodes or 1
+    if request.nodes_per_replica is not None:
+        fitting = max(1, nodes // max(1, request.nodes_per_replica))
+        return Layout(fitting if request.replicas is None else request.replicas, request.nodes_per_replica)
+    if request.launch_nodes is not None:
+        replicas = 1 if request.replicas is None else request.replicas
+        available = nodes // max(1, replicas) if request.nodes else request.launch_nodes
+        return Layout(replicas, max(1, min(request.launch_nodes, available)))
+    if request.replicas is not None:
+        return Layout(request.replicas, 1)
+    if nodes == 1:
+        return Layout(1, 1)
+    origin = _sign_of_replicas(request.command, environ)
+    if origin is None and request.has_minimum:
+        origin = Origin.MIN_REPLICAS
+    return Layout(1, nodes, Origin.DEFAULT) if origin is None else Layout(nodes, 1, origin)
+
+
+def with_recorded_layout(spec: RunSpec, paths: RunPaths) -> RunSpec:
+    """Replaces a guess by the layout of the run's last job, to which its checkpoints belong.
+
+    The node count may have changed. One replica then stays one, and several replicas keep their size.
+    """
+    previous = previous_spec(paths) if spec.layout in GUESSES else None
+    if previous is None or previous.layout == Origin.GIVEN:  # the user has removed the options on purpose
+        return spec
+    if previous.layout in GUESSES and not ledger_of(paths).state.trained:
+        return spec
+    nodes = spec.replicas * spec.replica.hosts
+    size = nodes if previous.replicas == 1 else previous.replica.hosts
+    had_one_node = previous.replicas * previous.replica.hosts == 1
+    if had_one_node or nodes % size:
+        return spec
+    replicas = nodes // size
+    return replace(spec.with_replicas(replicas), layout=Origin.RECORDED)
+
+
+def _sign_of_replicas(command: Sequence[str], environ: Mapping[str, str]) -> Origin | None:
+    """Returns what suggests that the command is written for several replicas, if anything does."""
+    if not command:
+        return None
+    if "slurm_ft.train.titan" in expand_titan(command, "python"):
+        return Origin.TORCHFT
+    script = wrappers.read_script(wrappers.called_script(command)) or ""
+    if _SHELL_VARIABLE.search(" ".join([*command, _SHELL_COMMENT.sub("", script)])):
+        return Origin.WRAPPER  # no rank could observe that a shell has read it
+    with warnings.catch_warnings(action="ignore"):  # the program's syntax warnings belong in its own log
+        scans = list(filter(None, (scan_program(argv, environ) for argv in _python_commands(command, environ))))
+        if any(_TORCHFT_NAME.match(name) for scan in scans for name in scan.names):
+            return Origin.TORCHFT
+        if any(_has_replica_variable(file) for scan in scans for file in scan.files):
+            return Origin.VARIABLE
+    return None
+
+
+def _python_commands(command: Sequence[str], environ: Mapping[str, str]) -> Iterator[tuple[str, ...]]:
+    """Yields the Python command lines that can be seen behind shells, prefixes and launchers."""
+    for program in wrappers.programs(command, environ):
+        argv = strip_launcher(program.argv) if detect_launcher(program.argv) else program.argv
+        argv = tuple(arg for arg in argv if not arg.endswith("/slurm_ft/train/bootstrap.py"))
+        if not argv:
+            continue
+        if is_python(argv[0]):
+            yield split_program_flag(argv)
+        elif (path := shutil.which(argv[0])) and _PYTHON_SHEBANG.match(wrappers.read_script(path) or ""):
+            yield "python", path
+
+
+def _has_replica_variable(path: str) -> bool:
+    """Returns whether the name of a replica variable is a string in the file's code."""
+    with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError):
+        nodes = ast.walk(ast.parse(Path(path).read_bytes()))
+        return any(isinstance(node, ast.Constant) and node.value in REPLICA_VARIABLES for node in nodes)
+    return False

@@ -1,0 +1,100 @@
+"""slurm-ft finds the Python process that trains behind any wrapper, or says that it cannot."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from slurm_ft.core.events import Kind
+from tests.local.running import PYTHON
+
+PROGRAM = """#!/usr/bin/env python
+import os, signal, subprocess, sys, time
+
+if sys.argv[1:] == ["again"]:
+    os.execv(sys.executable, [sys.executable, __file__])
+from slurm_ft.train import on_save, report
+
+def save(step):
+    open("saved-by", "w").write(str(os.getpid()))
+
+def stop(*_):
+    time.sleep(0.2)
+    open("stopped", "w").close()
+    sys.exit(1)
+
+signal.signal(signal.SIGTERM, stop)
+on_save(save)
+subprocess.run([sys.executable, "-c", "import sys; assert 'slurm_ft' not in sys.modules"], check=True)
+open("pid", "w").write(str(os.getpid()))
+step = 0
+while True:
+    step += 1
+    report(step=step)
+    if os.environ["SLURM_FT_ATTEMPT"] == "1" and step == 3:
+        raise ValueError("the real error")
+    time.sleep(0.02)
+"""
+HELPERS = """
+python -c 'raise OSError("a helper failed")' || true
+python -c 'import time; time.sleep(600)' &
+PYTHONPATH=. python train.py 2>/dev/null
+"""
+
+
+@pytest.fixture(autouse=True)
+def files(run):
+    (run.folder / "train.py").write_text(PROGRAM)
+    (run.folder / "train.py").chmod(0o755)
+    (run.folder / "train.sh").write_text(HELPERS)
+    (run.folder / "manager.py").write_text("import subprocess, sys\nsys.exit(subprocess.call(sys.argv[1:]))")
+    run.environment["PATH"] = f"{Path(PYTHON).parent}:{os.environ['PATH']}"
+
+
+def unattached(run):
+    return [event.data["text"] for event in run.events(Kind.NOTE) if event.data.get("warning") == "not_attached"]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "bash train.sh",
+        "env A=1 python manager.py ./train.py",
+        "python train.py again",
+        pytest.param("python manager.py python -m train", marks=pytest.mark.tier("long")),
+        pytest.param("env bare/bin/python train.py", marks=pytest.mark.tier("long")),
+    ],
+)
+def test_training_process_is_the_rank(run, command):
+    if "bare" in command:
+        subprocess.run([PYTHON, "-m", "venv", "--without-pip", run.folder / "bare"], check=True)
+    run.start(command=command.split())
+    failure = run.until(Kind.RANK_FAILED).data
+    assert "ValueError: the real error" in failure["what"]
+    run.wait_until(lambda: [event for event in run.events(Kind.PROGRESSED) if event.data["attempt"] == 2])
+    assert run.call("stop", str(run.paths.root)).returncode == 0
+    run.ended()
+    assert (run.folder / "saved-by").read_text() == (run.folder / "pid").read_text()
+    assert (run.folder / "stopped").exists()
+    assert not unattached(run)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "cause"),
+    [("env python -I", "whose flags make Python skip the hook"), (f"env -i {PYTHON}", "lacks slurm-ft's variables")],
+    ids=["isolated", "empty environment"],
+)
+def test_unattached_training_is_reported(run, prefix, cause):
+    # The main thread takes the name of gloo's.
+    program = "import os, time\nopen('/proc/self/comm', 'w').write('pt_gloo_runloop')\n"
+    (run.folder / "train.py").write_text(program + "while not os.path.exists('finish'): time.sleep(0.02)")
+    run.start(command=[*prefix.split(), "train.py"])
+    run.noted("could not attach", cause, "restarts it from its own last checkpoint")
+    assert run.finished() == 0
+
+
+@pytest.mark.parametrize(("script", "warnings"), [("sleep 2; true", 1), ("sleep 2; python -c pass", 0)])
+def test_slow_start_is_no_cause_for_a_warning(run, script, warnings):
+    assert run.start(command=["sh", "-c", script]).ended()[0] == 0
+    assert len(unattached(run)) == warnings

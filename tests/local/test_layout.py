@@ -1,0 +1,118 @@
+"""A guessed layout is confirmed or corrected by what the ranks do. Stand-ins for torch and torchft keep this quick."""
+
+import json
+import os
+import signal
+
+import pytest
+
+from slurm_ft.controller.session import open_run
+from slurm_ft.core.events import Kind
+from slurm_ft.core.layout import Origin
+from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from tests.local.running import PYTHON
+
+STAND_INS = {
+    "torch/__init__.py": """
+from types import SimpleNamespace
+__version__ = "2.13.0"
+compiler = SimpleNamespace(is_compiling=lambda: False)
+distributed = SimpleNamespace(is_available=lambda: False)
+def load(path): ...
+def save(value, path): open(path, "w").close()
+""",
+    "torch/optim/optimizer.py": """
+import torch
+hooks = []
+register_optimizer_step_pre_hook = hooks.append
+def register_optimizer_step_post_hook(hook): ...
+class Optimizer:
+    def step(self):
+        for hook in hooks:
+            hook(self, (), {})
+""",
+}
+PROGRAM = """
+import os, signal, sys, time, types
+import torch
+from torch.optim.optimizer import Optimizer
+from slurm_ft.train import report
+
+signal.signal(signal.SIGTERM, lambda *_: (torch.save(None, "checkpoint"), sys.exit(1)))
+optimizer = Optimizer()
+copy = dict(os.environ)
+{before}
+step = 0
+while step < 3 or not os.path.exists("finish"):
+    optimizer.step()
+    step += 1
+    with open("updates", "a") as file:
+        print(os.environ["WORLD_SIZE"], file=file)
+    report(step=step)
+    time.sleep(0.02)
+"""
+IMPORTS_TORCHFT = 'sys.modules["torchft"] = types.ModuleType("torchft")'
+READS = 'os.getenv("REPLICA_GROUP_ID")'
+
+
+def start(run, origin, replicas, before="", spares=0):
+    for name, text in STAND_INS.items():
+        (run.folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (run.folder / name).write_text(text)
+    run.program.write_text(PROGRAM.format(before=before))
+    replica = ReplicaSpec((PYTHON, str(run.program)), 2 // replicas, zygote=False)
+    policy = Policy(min_replicas=replicas)
+    open_run(run.paths, RunSpec("train", replica, replicas, spares, "local", policy, layout=origin).validate())
+    run._begin([PYTHON, "-m", "slurm_ft.submit.local_run", str(run.paths.root), "L1"])
+
+
+def layouts(run):
+    return [[len(hosts) for hosts in event.data["replicas"]] for event in run.events(Kind.RUN_STARTED)]
+
+
+def world_sizes(run):
+    return set((run.folder / "updates").read_text().split())
+
+
+def test_copies_become_one_replica_before_any_update_and_stay_so(run):
+    start(run, Origin.MIN_REPLICAS, 2, spares=1)
+    run.until(Kind.PROGRESSED)
+    os.kill(run.events(Kind.CONTROLLER_STARTED)[-1].data["pid"], signal.SIGKILL)
+    run.until(Kind.ADOPTED)
+    assert run.finished() == 0
+    assert layouts(run) == [[1, 1], [2]]
+    assert run.events(Kind.RUN_STARTED)[-1].data["spares"] == ["local2"]
+    assert world_sizes(run) == {"2"}
+    assert not (run.folder / "checkpoint").exists()
+    assert len(run.events(Kind.RUN_ENDED)) == 1
+    assert json.loads(run.paths.spec.read_text())["layout"] == "observed"
+    assert json.loads(run.call("report", "--json", str(run.paths.root)).stdout)["incidents"] == []
+
+
+@pytest.mark.parametrize(
+    ("origin", "replicas", "before", "expected"),
+    [
+        pytest.param(Origin.GIVEN, 2, "", [[1, 1]], id="on request"),
+        pytest.param(Origin.VARIABLE, 2, READS, [[1, 1]], id="sweep"),
+        pytest.param(Origin.TORCHFT, 2, f"optimizer.step(); {READS}", [[1, 1]], id="warm-up"),
+        pytest.param(Origin.DEFAULT, 1, f"{IMPORTS_TORCHFT}; {READS}", [[2], [1, 1]], id="hidden torchft"),
+        pytest.param(Origin.DEFAULT, 1, READS, [[2]], id="hidden variable"),
+        pytest.param(Origin.TORCHFT, 2, 'optimizer.step(); torch.save(None, "x")', [[1, 1], [2]], id="unused torchft"),
+    ],
+)
+def test_layout_follows_the_program(run, origin, replicas, before, expected):
+    run.finish()
+    start(run, origin, replicas, before)
+    assert run.ended()[0] == 0
+    assert layouts(run) == expected
+    assert world_sizes(run) == {str(expected[-1][0])}
+    assert bool(run.events(Kind.SEPARATE)) == (len(expected[-1]) > 1)
+
+
+def test_waiting_rank_continues_once_another_has_confirmed_the_layout(run):
+    confirmed = f'b\'"event":"layout"\' in open({str(run.paths.events)!r}, "rb").read()'
+    before = f'if copy["SLURM_FT_REPLICA"] == "0": {READS}\nwhile not {confirmed}: time.sleep(0.02)'
+    run.finish()
+    start(run, Origin.VARIABLE, 2, before)
+    assert run.ended()[0] == 0
+    assert layouts(run) == [[1, 1]]

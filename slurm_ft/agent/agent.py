@@ -327,7 +327,7 @@ class Agent:
     def _on_rank_exit(self, rank_exit: Exit) -> None:
         self._socket.drain(rank_exit.rank)
         if self._attachment is not None:
-            self._attachment.on_exit(self._socket.ever_connected)
+            self._attachment.on_exit()
         if rank_exit.code == 0 and not self._ranks.numbers:
             self._writes.close()
         self._aggregator.flush(last=True)
@@ -409,6 +409,7 @@ class Agent:
         self._attachment = AttachmentWatch(
             task=lambda: self._ranks.command_pids.get(0),
             connected=self._socket.pids,
+            connections=lambda: self._socket.hellos,
             trains=lambda: self._socket.ever_trained or self._aggregator.trained,
             warn=warn,
         )

@@ -44,7 +44,7 @@ class RankSocket:
         self._connections: dict[int, list[socket.socket]] = {}  # by rank; the first gets the commands
         self._attached: set[socket.socket] = set()
         self._training: set[socket.socket] = set()
-        self.ever_connected = False
+        self.hellos = 0
         self.ever_trained = False
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         self._socket.bind("\0" + self.name[1:])
@@ -77,7 +77,7 @@ class RankSocket:
         elif hello:
             sender["rank"] = packet["rank"]
             self._connections.setdefault(sender["rank"], []).append(connection)
-            self.ever_connected = True
+            self.hellos += 1
         elif packet.get("type") == "attached":
             self._attach(connection, sender["rank"], bool(packet.get("trains")))
         elif packet.get("type") == "launch":

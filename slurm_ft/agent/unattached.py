@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from slurm_ft import env
 from slurm_ft.io_thread import IOThread
-from slurm_ft.rank_command import HOOK_DIR, detect_launcher, is_python, program_index
+from slurm_ft.rank_command import BOOTSTRAP, HOOK_DIR, ZYGOTE, detect_launcher, is_python, program_index
 
 WARNING_KEY = "not_attached"
 FIRST_INTERVAL = 0.5
@@ -29,12 +29,19 @@ COST = (
 
 
 class Process(NamedTuple):
-    """A process without a connection to the agent. `cause` says why, as far as that can be seen."""
+    """A process without a connection to the agent.
+
+    Attributes:
+        name: Its program, without arguments.
+        cause: Why it has not loaded the hook, or '' if it is not Python.
+        trains: Whether it has threads that only a training has.
+        is_expected: Whether it is a launcher, or a bootstrap that is starting or exiting.
+    """
 
     name: str
     cause: str
     trains: bool
-    is_launcher: bool
+    is_expected: bool
 
 
 class AttachmentWatch:
@@ -43,6 +50,7 @@ class AttachmentWatch:
     Args:
         task: Returns the PID of the rank's command, or None while it has none.
         connected: Returns the PIDs that are connected to the agent.
+        connections: Returns how many processes have connected so far.
         trains: Returns whether a connected process has started to train.
         warn: Sends the warning.
     """
@@ -51,11 +59,14 @@ class AttachmentWatch:
         self,
         task: Callable[[], int | None],
         connected: Callable[[], Collection[int]],
+        connections: Callable[[], int],
         trains: Callable[[], bool],
         warn: Callable[[str], None],
     ) -> None:
         self._task = task
         self._connected = connected
+        self._connections = connections
+        self._connections_at_scan = 0
         self._trains = trains
         self._warn = warn
         self._last_seen: Process | None = None
@@ -69,13 +80,15 @@ class AttachmentWatch:
                 await asyncio.sleep(interval)
                 interval = min(LAST_INTERVAL, interval * 1.1)
                 task = self._task()
-                before = set(self._connected())
-                others = await proc.do(partial(unattached_processes, task, before)) if task else []
-                if before != set(self._connected()):  # the result may include a process that has just connected
+                connected = set(self._connected())
+                connections = self._connections()
+                others = await proc.do(partial(unattached_processes, task, connected)) if task else []
+                if connections != self._connections():  # the result may include a process that has just connected
                     continue
+                self._connections_at_scan = connections
                 if training := next((process for process in others if process.trains), None):
                     self._end(f"slurm-ft could not attach to {_describe(training)}: {COST}")
-                elif before or not others or any(process.is_launcher for process in others):
+                elif connected or not others or any(process.is_expected for process in others):
                     last_sign = time.monotonic()
                     self._last_seen = None
                 else:
@@ -83,10 +96,11 @@ class AttachmentWatch:
                     if time.monotonic() - last_sign > PATIENCE:
                         self._end(_suspicion(self._last_seen))
 
-    def on_exit(self, ever_connected: bool) -> None:
+    def on_exit(self) -> None:
         """Concludes when a rank has exited by itself."""
         seen = self._last_seen
-        if seen is not None and (seen.cause or not ever_connected):
+        connections = self._connections()
+        if seen is not None and connections == self._connections_at_scan and (seen.cause or not connections):
             self._end(_suspicion(seen))
         self._ended = True
 
@@ -138,7 +152,7 @@ def _inspect(proc: Path) -> Process:
         name=name,
         cause=cause,
         trains=any(thread.startswith(TRAINING_THREADS) for thread in threads),
-        is_launcher=bool(detect_launcher(argv)),
+        is_expected=bool(detect_launcher(argv)) or BOOTSTRAP in argv or ZYGOTE in argv,
     )
 
 

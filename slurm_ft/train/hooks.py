@@ -49,7 +49,7 @@ def _announce(channel: progress.Channel) -> None:
         channel.send("attached", trains=True)
 
     channel.send("attached", trains=False)
-    channel.on_training = claim
+    channel.call_on_training(claim)
 
 
 def watch_torchft(channel: progress.Channel) -> None:

@@ -50,8 +50,7 @@ class Channel:
         self._queue: deque[bytes] = deque(maxlen=MAX_QUEUED_PACKETS)
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
-        self.on_training: Callable[[], None] | None = None
-        """Called once, when this process claims its rank."""
+        self._on_training: list[Callable[[], None]] = []
         with contextlib.suppress(OSError):
             connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
             connection.connect("\0" + name.removeprefix("@"))
@@ -59,14 +58,17 @@ class Channel:
             threading.Thread(target=self._listen, args=(connection,), name="slurm-ft", daemon=True).start()
             self.send("hello", rank=int(os.environ.get("RANK", "0")), pid=os.getpid())
 
+    def call_on_training(self, callback: Callable[[], None]) -> None:
+        """Calls `callback()` once, before the first packet that shows that this process trains."""
+        self._on_training = [callback]
+
     def send(self, kind: str, **fields: Any) -> None:
         """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`."""
         if self._socket is None:
             return
-        if self.on_training is not None and (kind in TRAINING_PACKETS or fields.get("step") is not None):
-            callback, self.on_training = self.on_training, None
-            if callback is not None:  # another thread may have been faster
-                callback()
+        if self._on_training and (kind in TRAINING_PACKETS or fields.get("step") is not None):
+            with contextlib.suppress(IndexError):  # another thread was faster
+                self._on_training.pop()()
         packet = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()
         with self._lock:
             if self._socket is None or len(packet) > PACKET_BYTES:  # the agent could not parse a truncated packet

@@ -1,0 +1,125 @@
+"""However an ordinary script is started on two nodes, it trains torchrun's model, and a failure loses no update."""
+
+import functools
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from slurm_ft.core.events import Kind
+from slurm_ft.event_log import read_expanded
+
+PROGRAMS = Path(__file__).with_name("programs")
+BIN = Path(sys.executable).parent
+HEADER = "#!/bin/bash\n#SBATCH --nodes=2 --ntasks-per-node=1 --gpus-per-node=1 --time=10 --no-kill --output=job.log\n"
+WRAPPER = "python -c 'print(\"preprocessing\")'\nexport PYTHONPATH=/nowhere\npython train.py\n"
+CONSOLE_SCRIPT = f"#!{sys.executable}\nimport sys\nfrom train import main\nsys.exit(main())\n"
+WAYS = {
+    "min-replicas": "--min-replicas 2 -- python train.py",
+    "wording": "-- python worded.py",
+    "executable": "-- ./train.py",
+    "bash": "-- bash train.sh",
+    "srun-bash": "-- srun bash train.sh",
+    "env": "-- env A=1 python train.py",
+    "micromamba": "-- micromamba run --prefix ./conda python train.py",
+    "uv": "-- uv run --no-project --offline --no-cache python train.py",
+    "console-script": "-- ./fine-tune",
+}
+IN_CI = {("trainer", "min-replicas"), ("trainer", "bash"), ("loop", "console-script"), ("loop", "wording")}
+
+
+@pytest.fixture(scope="module")
+def torchrun_weights(tmp_path_factory):
+    @functools.cache
+    def train(program):
+        folder = tmp_path_factory.mktemp(program)
+        command = [BIN / "torchrun", "--standalone", "--nproc-per-node=2", PROGRAMS / f"ordinary_{program}.py"]
+        subprocess.run(command, cwd=folder, check=True)
+        return (folder / "weights.0").read_bytes()
+
+    return train
+
+
+def write_project(folder, program):
+    source = (PROGRAMS / f"ordinary_{program}.py").read_text()
+    files = {
+        "train.py": source,
+        "worded.py": f"{source}\n# TODO: try torchft\nNUM_REPLICAS = 2\n",
+        "train.sh": WRAPPER,
+        "fine-tune": CONSOLE_SCRIPT,
+    }
+    for name, text in files.items():
+        (folder / name).write_text(text)
+        (folder / name).chmod(0o755)
+    (folder / "conda" / "conda-meta").mkdir(parents=True)  # an empty environment, so `python` stays this one
+
+
+@pytest.mark.parametrize(
+    ("program", "way"),
+    [
+        pytest.param(program, way, marks=pytest.mark.tier("ci" if (program, way) in IN_CI else "long"))
+        for program in ("trainer", "loop")
+        for way in WAYS
+    ],
+)
+def test_one_protected_model(devcluster, torchrun_weights, tmp_path, program, way):
+    environ = {**devcluster.environ, "PATH": f"{BIN}:{devcluster.environ['PATH']}", "KILL": "1"}
+    if way in ("micromamba", "uv") and not shutil.which(way, path=environ["PATH"]):
+        pytest.skip(f"needs {way}")
+    write_project(tmp_path, program)
+    (tmp_path / "job.sbatch").write_text(f"{HEADER}exec slurm-ft run --run-dir run {WAYS[way]}\n")
+    code = subprocess.run(["sbatch", "--wait", "job.sbatch"], cwd=tmp_path, env=environ).returncode
+    log = (tmp_path / "job.log").read_text()
+    assert code == 0, log
+    assert [(tmp_path / f"weights.{rank}").read_bytes() for rank in (0, 1)] == [torchrun_weights(program)] * 2
+    assert (tmp_path / "killed").exists()
+    assert (tmp_path / "updates").read_text().split() == [str(step) for step in range(1, 9)], log
+    assert ("relaunching as one replica on 2 nodes" in log) == (way == "min-replicas"), log
+    assert "warning" not in log, log
+    events = list(read_expanded(tmp_path / "run" / "events.jsonl"))
+    assert len([event for event in events if event.kind is Kind.CLEARING]) == 1
+
+
+HIDDEN_TORCHFT = """
+import importlib
+import os
+from pathlib import Path
+
+import torch
+
+model = torch.nn.Linear(8, 1)
+warm_up = torch.optim.SGD(model.parameters(), lr=0.0)
+model(torch.randn(4, 8)).sum().backward()
+warm_up.step()
+ft = importlib.import_module("torchft")
+manager = ft.Manager(
+    pg=ft.ProcessGroupGloo(),
+    load_state_dict=model.load_state_dict,
+    state_dict=model.state_dict,
+    min_replica_size=2,
+    use_async_quorum=False,
+)
+optimizer = ft.Optimizer(manager, torch.optim.SGD(model.parameters(), lr=0.1))
+while manager.current_step() < 5:
+    optimizer.zero_grad()
+    model(torch.randn(4, 8)).square().mean().backward()
+    for parameter in model.parameters():
+        manager.allreduce(parameter.grad).wait()
+    optimizer.step()
+Path(f"weights.{os.environ['REPLICA_GROUP_ID']}").write_bytes(model.weight.detach().numpy().tobytes())
+"""
+
+
+@pytest.mark.tier("long")
+def test_torchft_program_that_the_scan_cannot_see_gets_its_replicas(devcluster, tmp_path):
+    (tmp_path / "train.py").write_text(HIDDEN_TORCHFT)
+    (tmp_path / "train.sh").write_text(WRAPPER)
+    (tmp_path / "job.sbatch").write_text(f"{HEADER}exec slurm-ft run --run-dir run -- bash train.sh\n")
+    environ = {**devcluster.environ, "PATH": f"{BIN}:{devcluster.environ['PATH']}"}
+    code = subprocess.run(["sbatch", "--wait", "job.sbatch"], cwd=tmp_path, env=environ).returncode
+    log = (tmp_path / "job.log").read_text()
+    assert code == 0, log
+    assert "the program uses torchft: relaunching as 2 replicas on 2 nodes" in log
+    assert (tmp_path / "weights.0").read_bytes() == (tmp_path / "weights.1").read_bytes()

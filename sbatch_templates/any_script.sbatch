@@ -1,5 +1,5 @@
 #!/bin/bash
-# Any training script: four replicas of one node each, with one rank per GPU.
+# Any training script: one model on four nodes, with one rank per GPU. A torchft program gets one replica per node.
 # Submit it with `sbatch any_script.sbatch` or `slurm-ft submit any_script.sbatch`.
 #SBATCH --job-name=any_script
 #SBATCH --nodes=4
@@ -11,7 +11,7 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --signal=B:USR2@120            # warn slurm-ft 120 s before the time limit, to save a checkpoint
-# SLURM_FT --replicas=4 --min-replicas=3
+# SLURM_FT --spares=0
 
 # module load rocm                     # load your modules and Python environment here
 exec slurm-ft run -- python train.py "$@"

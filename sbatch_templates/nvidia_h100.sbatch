@@ -12,7 +12,7 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --signal=B:USR2@120            # warn slurm-ft 120 s before the time limit, to save a checkpoint
-# SLURM_FT --replicas=4 --min-replicas=3
+# SLURM_FT --spares=0
 
 export SLURM_FT_SITE=${SLURM_FT_SITE:-h100-infiniband}
 # export NCCL_SOCKET_IFNAME=... NCCL_IB_HCA=...     # if your device names differ from the profile's

@@ -13,7 +13,7 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --signal=B:USR2@120            # warn slurm-ft 120 s before the time limit, to save a checkpoint
-# SLURM_FT --replicas=4 --min-replicas=3
+# SLURM_FT --spares=0
 
 export SLURM_FT_SITE=${SLURM_FT_SITE:-lumi-g}
 # module load rocm rccl-net-plugin     # RCCL's libfabric plugin; without it RCCL falls back to TCP

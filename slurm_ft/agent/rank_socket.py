@@ -79,7 +79,7 @@ class RankSocket:
             self._connections.setdefault(sender["rank"], []).append(connection)
             self.hellos += 1
         elif packet.get("type") == "attached":
-            self._attach(connection, sender["rank"], bool(packet.get("trains")))
+            self._attach(connection, sender["rank"], packet)
         elif packet.get("type") == "launch":
             asyncio.get_running_loop().remove_reader(connection)
             self._on_launcher(connection, cast(LaunchRequest, packet))
@@ -90,17 +90,19 @@ class RankSocket:
         else:
             self._on_packet(sender["rank"], packet)
 
-    def _attach(self, connection: socket.socket, rank: int, trains: bool) -> None:
-        """Directs the rank's commands to a process that has started to train, unless another one already does."""
+    def _attach(self, connection: socket.socket, rank: int, packet: Packet) -> None:
+        """Directs the rank's commands to a process that trains, or that a launcher has started as the rank."""
         connections = self._connections.get(rank, [])
         if connection not in connections:
             return
         self._attached.add(connection)
-        if trains and self._training.isdisjoint(connections):
+        if packet.get("wrapped") or not self._training.isdisjoint(connections):
+            return
+        connections.remove(connection)
+        connections.insert(0, connection)
+        if packet.get("trains"):
             self._training.add(connection)
             self.ever_trained = True
-            connections.remove(connection)
-            connections.insert(0, connection)
 
     def attached_pid(self, rank: int) -> int | None:
         """Returns the PID of the process that gets the rank's commands, if it runs with the bootstrap."""

@@ -217,7 +217,8 @@ class Dispatcher:
         elif replica.state is State.CLEARING:
             self.supervisor.effects.clear_ranks(replica)
         elif replica.state is State.ENDING:
-            self.peers.send_to_replica(replica, {"type": "shutdown", "grace": self.policy.kill_grace})
+            grace = replica.ending_grace(self.policy.kill_grace)
+            self.peers.send_to_replica(replica, {"type": "shutdown", "grace": grace})
 
 
 def _is_report(message: protocol.AgentMessage) -> TypeGuard[protocol.Report]:

@@ -161,7 +161,7 @@ class Startup:
             # An agent on the failed head node has already had `head_timeout`, so it gets only the time to reconnect.
             self.peers.expect(replica, self._failed_head_host(), policy.agent_timeout - RECONNECT_TIMEOUT)
             if replica.state is State.ENDING:
-                self.supervisor.effects.end_step(replica, policy.kill_grace)
+                self.supervisor.effects.end_step(replica, replica.ending_grace(policy.kill_grace))
             self.staging.busy = False  # the nodes still have the environment that was staged for this job step
         self._adopting = True
 

@@ -185,6 +185,10 @@ class Replica:
     def complete(self) -> bool:
         return len(self.agents) == len(self.hosts)
 
+    def ending_grace(self, usual: float) -> float:
+        """Returns the seconds between SIGTERM and SIGKILL for repeating the command that ends its job step."""
+        return 0.0 if self.reason_code is Reason.RELAUNCH else usual
+
     def to(self, state: State, t: float, **changes: Any) -> Replica:
         return replace(self, state=state, since=t, **changes)
 

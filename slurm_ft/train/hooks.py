@@ -48,7 +48,7 @@ def _announce(channel: progress.Channel) -> None:
         attachment.claim()
         channel.send("attached", trains=True)
 
-    channel.send("attached", trains=False)
+    channel.send("attached", wrapped=attachment.wrapped)
     channel.call_on_training(claim)
 
 

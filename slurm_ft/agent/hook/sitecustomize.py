@@ -47,7 +47,7 @@ def _exec_bootstrap():
     arguments = _arguments()
     arguments[0] = "python"
     is_embedded = os.path.realpath("/proc/self/exe") != os.path.realpath(sys.executable)
-    if is_embedded or importlib.util.find_spec("_ctypes") is None:
+    if is_embedded or sys.stderr is None or importlib.util.find_spec("_ctypes") is None:
         return
     commands = _load("../rank_command.py")
     argv = commands.attached_argv(arguments)

@@ -147,7 +147,8 @@ def test_program_receives_the_jobs_signal_before_the_run_stops(submit, tmp_path:
 def test_under_srun_only_one_head_supervises_the_run(devcluster: DevCluster, tmp_path: Path) -> None:
     folder = Folder(devcluster, tmp_path)
     (tmp_path / "job.sbatch").write_text(
-        "#!/bin/bash\n#SBATCH -N 2 --no-kill --signal=B:USR2@120\nsrun slurm-ft run --replicas 2 -- python train.py 20\n"
+        "#!/bin/bash\n#SBATCH -N 2 --no-kill --signal=B:USR2@120\n"
+        "srun slurm-ft run --replicas 2 -- python train.py 20\n"
     )
     out = folder.call(SLURM_FT, "submit", "--local-run-dir", "job.sbatch")
     assert "2 of 2 replicas finished" in out

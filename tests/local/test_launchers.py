@@ -161,3 +161,14 @@ def test_conflicting_process_counts_fail(run, option, count, message):
     command = ["sh", "-c", f'python quick.py {count} "$0"', str(run.program)]
     code, output = run.start(option, "--restarts-in-place=0", "--restarts-by-step=0", command=command).ended()
     assert code != 0 and message in output, output
+
+
+@needs("torch")
+def test_launcher_that_uses_the_rendezvous_leaves_it_to_its_ranks(run):
+    """`trl sft` creates a process group while it parses its arguments."""
+    join = "import torch.distributed as dist\ndist.init_process_group('gloo')\n"
+    (run.folder / "cli.py").write_text(join + QUICK_LAUNCHER)
+    (run.folder / "record.py").write_text(join + RECORD + "dist.destroy_process_group()")
+    code, output = run.start("--restarts-in-place=0", command=["env", "python", "cli.py", "1", "record.py"]).ended()
+    assert code == 0, output
+    assert [view["observed"] for view in views(run, "ours")] == [True]

@@ -22,7 +22,7 @@ from slurm_ft.agent.preload import host_has_gpu, modules_to_preload
 from slurm_ft.agent.zygote_client import ZygoteSpec
 from slurm_ft.containers.environ import drop_host_variables
 from slurm_ft.core import timeouts
-from slurm_ft.core.layout import GUESSES
+from slurm_ft.core.layout import CHECKED
 from slurm_ft.core.spec import RunSpec, parse_cpus
 from slurm_ft.gpu_visibility import apply_visibility, step_mask, visibility
 from slurm_ft.interfaces import GLOO
@@ -224,7 +224,7 @@ class Planner:
             tracked_as=self._tracked_as,
             jit_dir=self._jit_dir,
             adapters=replica.adapters,
-            layout_check=self.spec.layout if self.spec.layout in GUESSES else "",
+            layout_check=self.spec.layout if self.spec.layout in CHECKED else "",
         )
         visible = visibility(os.environ, local_rank, replica.ranks_per_host, self.platform)
         environ, no_proxy_hosts = apply_visibility(os.environ, visible), [*self.hosts, first_host]

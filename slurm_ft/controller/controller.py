@@ -247,7 +247,8 @@ class Controller:
         self.server.close()
         state = self.supervisor.state
         if self.recorder.writer.close() and state.relaunch and state.ready_to_relaunch and self.lease.may_act():
-            await asyncio.to_thread(retry, self.layout.install, self.paths, state.relaunch)
+            minimum = self.recorder.session_info["requested_min_replicas"]
+            await asyncio.to_thread(retry, self.layout.install, self.paths, state.relaunch, minimum)
 
     async def _end_services(self) -> None:
         await self.standbys.end()

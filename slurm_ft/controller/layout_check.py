@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.events import Kind
-from slurm_ft.core.layout import GUESSES, Origin, Use, describe, needed_replicas
+from slurm_ft.core.layout import CHECKED, Origin, Use, describe, needed_replicas
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.files import write_json
 from slurm_ft.paths import RunPaths
@@ -34,7 +34,7 @@ class LayoutCheck:
     def settled(self) -> bool:
         """Whether the layout stays as it is, so that ranks need not wait."""
         state = self.supervisor.state
-        return state.relaunch is None and (state.layout_confirmed or self.spec.layout not in GUESSES)
+        return state.relaunch is None and (state.layout_confirmed or self.spec.layout not in CHECKED)
 
     def on_use(self, use: str) -> None:
         """Decides on the first report of any rank."""
@@ -52,7 +52,8 @@ class LayoutCheck:
             what = READS_VARIABLES
         self.supervisor.record(Kind.LAYOUT, use=use, replicas=replicas, relaunch=relaunch, what=what)
 
-    def install(self, paths: RunPaths, replicas: int) -> None:
+    def install(self, paths: RunPaths, replicas: int, min_replicas: int) -> None:
         """Writes the new layout, which later controllers, heads and jobs read. No agent may be running."""
-        spec = replace(self.spec.with_replicas(replicas), layout=Origin.OBSERVED)
+        spec = replace(self.spec, policy=replace(self.spec.policy, min_replicas=min_replicas))
+        spec = replace(spec.with_replicas(replicas), layout=Origin.MERGED if replicas == 1 else Origin.SPLIT)
         write_json(paths.spec, spec.to_json(), 0o600)

@@ -141,6 +141,7 @@ class Startup:
             bad_hosts=sorted(bad_hosts),
             layout=spec.layout,
             relaunched=relaunched,
+            requested_min_replicas=previous_start["requested_min_replicas"] if relaunched else spec.policy.min_replicas,
         )
         if reason := REASONS.get(spec.layout):
             self.supervisor.note(f"running as {describe(spec.replicas, spec.hosts - spec.spares)}, {reason}")

@@ -15,7 +15,8 @@ class Origin(StrEnum):
     UNKNOWN = ""  # the Python API or an earlier release
     GIVEN = "given"
     RECORDED = "recorded"
-    OBSERVED = "observed"
+    MERGED = "merged"  # relaunched as one replica
+    SPLIT = "split"  # relaunched as one replica per node
     WRAPPER = "wrapper"
     DEFAULT = "default"
     MIN_REPLICAS = "min-replicas"
@@ -25,6 +26,8 @@ class Origin(StrEnum):
 
 GUESSES = frozenset({Origin.DEFAULT, Origin.MIN_REPLICAS, Origin.TORCHFT, Origin.VARIABLE})
 """The origins of layouts that the ranks have yet to confirm."""
+CHECKED = GUESSES | {Origin.MERGED}
+"""A merged run is split again if its first step was a warm-up before torchft, which would wait for peers forever."""
 
 REASONS: dict[str, str] = {
     Origin.RECORDED: "as in the run's earlier jobs",

@@ -109,11 +109,11 @@ def _sign_of_replicas(command: Sequence[str], environ: Mapping[str, str]) -> Ori
         return Origin.WRAPPER  # no rank could observe that a shell has read it
     with warnings.catch_warnings(action="ignore"):  # the program's syntax warnings belong in its own log
         scans = list(filter(None, (scan_program(argv, environ) for argv in _python_commands(command, environ))))
-        if any(_TORCHFT_NAME.match(name) for scan in scans for name in scan.names):
-            return Origin.TORCHFT
-        if any(_has_replica_variable(file) for scan in scans for file in scan.files):
-            return Origin.VARIABLE
-    return None
+        strings = {text for scan in scans for file in scan.files for text in _strings(file)}
+    imports_torchft = any(_TORCHFT_NAME.match(name) for scan in scans for name in scan.names)
+    if imports_torchft or "torchft" in strings:  # the latter as in import_module("torchft")
+        return Origin.TORCHFT
+    return Origin.VARIABLE if strings & REPLICA_VARIABLES else None
 
 
 def _python_commands(command: Sequence[str], environ: Mapping[str, str]) -> Iterator[tuple[str, ...]]:
@@ -129,9 +129,9 @@ def _python_commands(command: Sequence[str], environ: Mapping[str, str]) -> Iter
             yield "python", path
 
 
-def _has_replica_variable(path: str) -> bool:
-    """Returns whether the name of a replica variable is a string in the file's code."""
+def _strings(path: str) -> set[str]:
+    """Returns the string literals in a file's code."""
     with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError):
         nodes = ast.walk(ast.parse(Path(path).read_bytes()))
-        return any(isinstance(node, ast.Constant) and node.value in REPLICA_VARIABLES for node in nodes)
-    return False
+        return {node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str)}
+    return set()

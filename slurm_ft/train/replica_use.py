@@ -35,7 +35,8 @@ def watch(channel: progress.Channel) -> None:
     check = os.environ.get(env.LAYOUT_CHECK)
     if not check:
         return
-    observer = _Observer(channel, started_as_one=check == "default", expects_torchft=check == "torchft")
+    started_as_one = check in ("default", "merged")
+    observer = _Observer(channel, started_as_one, expects_torchft=check == "torchft")
     progress.COMMANDS["proceed"] = lambda command: observer.proceed.set()
     environ_patches.on_read(REPLICA_VARIABLES, observer.on_read)
     after_import("torch", lambda module: torch_patches.before_save(module, observer.before_checkpoint))

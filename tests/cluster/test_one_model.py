@@ -66,6 +66,7 @@ def write_project(folder, program):
 )
 def test_one_protected_model(devcluster, torchrun_weights, tmp_path, program, way):
     environ = {**devcluster.environ, "PATH": f"{BIN}:{devcluster.environ['PATH']}", "KILL": "1"}
+    environ["OMP_NUM_THREADS"] = "1"  # as under torchrun with two ranks; the thread count affects rounding
     if way in ("micromamba", "uv") and not shutil.which(way, path=environ["PATH"]):
         pytest.skip(f"needs {way}")
     write_project(tmp_path, program)
@@ -114,7 +115,8 @@ Path(f"weights.{os.environ['REPLICA_GROUP_ID']}").write_bytes(model.weight.detac
 
 @pytest.mark.tier("long")
 def test_torchft_program_that_the_scan_cannot_see_gets_its_replicas(devcluster, tmp_path):
-    (tmp_path / "train.py").write_text(HIDDEN_TORCHFT)
+    (tmp_path / "hidden.py").write_text(HIDDEN_TORCHFT)
+    (tmp_path / "train.py").write_text("__import__('hidden')")
     (tmp_path / "train.sh").write_text(WRAPPER)
     (tmp_path / "job.sbatch").write_text(f"{HEADER}exec slurm-ft run --run-dir run -- bash train.sh\n")
     environ = {**devcluster.environ, "PATH": f"{BIN}:{devcluster.environ['PATH']}"}

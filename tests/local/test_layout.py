@@ -53,6 +53,7 @@ while step < 3 or not os.path.exists("finish"):
 """
 IMPORTS_TORCHFT = 'sys.modules["torchft"] = types.ModuleType("torchft")'
 READS = 'os.getenv("REPLICA_GROUP_ID")'
+LATE_TORCHFT = f"optimizer.step(); {IMPORTS_TORCHFT}; {READS}"
 
 
 def start(run, origin, replicas, before="", spares=0):
@@ -85,7 +86,7 @@ def test_copies_become_one_replica_before_any_update_and_stay_so(run):
     assert world_sizes(run) == {"2"}
     assert not (run.folder / "checkpoint").exists()
     assert len(run.events(Kind.RUN_ENDED)) == 1
-    assert json.loads(run.paths.spec.read_text())["layout"] == "observed"
+    assert json.loads(run.paths.spec.read_text())["layout"] == "merged"
     assert json.loads(run.call("report", "--json", str(run.paths.root)).stdout)["incidents"] == []
 
 
@@ -96,6 +97,7 @@ def test_copies_become_one_replica_before_any_update_and_stay_so(run):
         pytest.param(Origin.VARIABLE, 2, READS, [[1, 1]], id="sweep"),
         pytest.param(Origin.TORCHFT, 2, f"optimizer.step(); {READS}", [[1, 1]], id="warm-up"),
         pytest.param(Origin.DEFAULT, 1, f"{IMPORTS_TORCHFT}; {READS}", [[2], [1, 1]], id="hidden torchft"),
+        pytest.param(Origin.MIN_REPLICAS, 2, LATE_TORCHFT, [[1, 1], [2], [1, 1]], id="torchft after a warm-up"),
         pytest.param(Origin.DEFAULT, 1, READS, [[2]], id="hidden variable"),
         pytest.param(Origin.TORCHFT, 2, 'optimizer.step(); torch.save(None, "x")', [[1, 1], [2]], id="unused torchft"),
     ],
@@ -105,6 +107,8 @@ def test_layout_follows_the_program(run, origin, replicas, before, expected):
     start(run, origin, replicas, before)
     assert run.ended()[0] == 0
     assert layouts(run) == expected
+    started = run.events(Kind.RUN_STARTED)
+    assert started[-1].data["min_replicas"] == min(replicas, len(expected[-1]))
     assert world_sizes(run) == {str(expected[-1][0])}
     assert bool(run.events(Kind.SEPARATE)) == (len(expected[-1]) > 1)
 

@@ -27,6 +27,7 @@ TORCHFT = Layout(4, 1, Origin.TORCHFT)
         ("from slurm_ft.train import keep", ONE),
         ("from torchft import Manager", TORCHFT),
         ("import helper", TORCHFT),
+        ('importlib.import_module("torchft")', TORCHFT),
         ("from slurm_ft.train import ReplicatedOptimizer", TORCHFT),
         ("import slurm_ft.train as ft\nft.ReplicatedOptimizer()", TORCHFT),
         ('seed = os.environ["REPLICA_GROUP_ID"]', Layout(4, 1, Origin.VARIABLE)),
@@ -62,7 +63,7 @@ def test_options_take_precedence(command, options, layout):
     [
         (Origin.UNKNOWN, False, (4, 1), (6, 1)),
         (Origin.UNKNOWN, True, (2, 2), (3, 2)),
-        (Origin.OBSERVED, False, (1, 4), (1, 6)),
+        (Origin.MERGED, False, (1, 4), (1, 6)),
         (Origin.DEFAULT, True, (1, 6), (1, 6)),
         (Origin.DEFAULT, False, (1, 6), None),
         (Origin.GIVEN, True, (1, 6), None),

@@ -5,6 +5,7 @@ from operator import attrgetter
 import pytest
 
 from slurm_ft.cli import run
+from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.spec_options import make_spec
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
@@ -24,7 +25,8 @@ def settings(tmp_path, monkeypatch):
 
 def policy_of(*argv, cluster="slurm"):
     with run.run_command.make_context("run", [*argv, "--", "true"]) as context:
-        return make_spec(context.params, cluster, 1, 1).policy
+        apply_launch_options(context.params)
+        return make_spec(context.params, cluster, 1).policy
 
 
 @pytest.mark.parametrize("cluster", ["slurm", "local", "kubernetes"])

@@ -147,7 +147,7 @@ def test_spec_round_trips_through_json(spec: RunSpec) -> None:
         (changed("replcas", to=3), ["run.replcas is unknown", "did you mean `replicas`?"]),
         (
             changed("zzz", to=3),
-            ["run.zzz is unknown", "known: cluster, force_resume, host, name, on_event, policy"],
+            ["run.zzz is unknown", "known: cluster, force_resume, host, layout, name, on_event, policy"],
         ),
         (changed("policy", "kill_grase", to=3), ["run.policy.kill_grase is unknown", "`kill_grace`"]),
         (changed("policy", "in_place", "seconds", to="10"), ["run.policy.in_place.seconds is '10'", "give a number"]),

@@ -44,7 +44,8 @@ def test_job_submitted_by_a_rank_does_not_inherit_its_identity() -> None:
     rank_environ = rank_environment({"SLURM_JOB_ID": "7"}, context, {})
     rank_environ |= {env.MAJORITY: "2", env.STATE_ADDRESS: "10.0.0.1"}  # the Planner adds these
     names = {item.name for item in env.VARIABLES if item.set_by == "agent"}
-    assert names <= set(variables_to_drop(rank_environ | {env.TASK: "0@s", env.BASH_ENV: "a.sh"})) | {env.STEP}
+    of_wrappers = {env.TASK: "0@s", env.BASH_ENV: "a.sh", env.PORT_TAKEN: "1"}
+    assert names <= set(variables_to_drop(rank_environ | of_wrappers)) | {env.STEP}
     assert variables_to_drop({"RANK": "0", "MASTER_ADDR": "x", env.LIGHTHOUSE: "mine", env.RUNS: "r"}) == {}
     assert "TORCHELASTIC_RUN_ID" in variables_to_drop({"TORCHELASTIC_RUN_ID": "none"})
 

@@ -176,6 +176,15 @@ def _report_crash(progress: ModuleType, error: BaseException) -> None:
         channel.flush()
 
 
+def _hooks_can_load() -> bool:
+    """Returns False in a Python that is too old or incomplete. A wrapper's helper, such as conda, must still run."""
+    try:
+        importlib.import_module("slurm_ft.train.hooks")
+    except Exception:
+        return False
+    return True
+
+
 def main() -> None:
     wrapped = sys.argv[1] == "--wrapped"
     if wrapped:
@@ -187,7 +196,8 @@ def main() -> None:
     find_own_package()
     directory = _import_train_package()
     can_attach = os.path.exists(os.path.join(directory, "attachment.py"))
-    if wrapped and not can_attach:  # the hooks of an older slurm-ft would take a helper for the rank
+    # The hooks of an older slurm-ft would take a helper for the rank.
+    if wrapped and not (can_attach and _hooks_can_load()):
         _run(sys.argv[1:])
         return
     if not os.path.exists(os.path.join(directory, "hooks.py")):

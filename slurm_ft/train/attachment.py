@@ -11,9 +11,6 @@ import contextlib
 import os
 from collections.abc import MutableMapping
 
-from slurm_ft import env
-from slurm_ft.rank_command import HOOK_DIR, without_launcher_hook
-
 PORT_OFFSET = 100
 """Even, because Linux gives bind(0) every second port, and beyond the ports of a script's successive launchers."""
 
@@ -28,12 +25,14 @@ def begin(is_wrapped: bool) -> None:
     global wrapped, _is_rank, _error_file_is_stale
     wrapped = is_wrapped
     _is_rank = not is_wrapped
-    _error_file_is_stale = is_wrapped and os.path.exists(os.environ.get(env.ERROR_FILE, ""))
+    _error_file_is_stale = is_wrapped and os.path.exists(os.environ.get("TORCHELASTIC_ERROR_FILE", ""))
     if is_wrapped:
         avoid_taken_port(os.environ)
-    elif env.ATTACH in os.environ and HOOK_DIR not in os.environ.get("PYTHONPATH", "").split(":"):
-        # The program may turn out to be a wrapper, or exec itself.
-        os.environ["PYTHONPATH"] = ":".join(filter(None, [HOOK_DIR, os.environ.get("PYTHONPATH")]))
+    elif "SLURM_FT_ATTACH" in os.environ:  # the program may turn out to be a wrapper, or exec itself
+        from slurm_ft.rank_command import HOOK_DIR  # like hooks.py, this module loads without the rest of slurm-ft
+
+        if HOOK_DIR not in os.environ.get("PYTHONPATH", "").split(":"):
+            os.environ["PYTHONPATH"] = ":".join(filter(None, [HOOK_DIR, os.environ.get("PYTHONPATH")]))
 
 
 def claim() -> None:
@@ -41,6 +40,10 @@ def claim() -> None:
     global _is_rank
     _is_rank = True
     remove_stale_error_file()
+    if "SLURM_FT_ATTACH" not in os.environ:
+        return
+    from slurm_ft.rank_command import without_launcher_hook
+
     cleaned = without_launcher_hook(os.environ)
     for name in os.environ.keys() - cleaned.keys():
         del os.environ[name]
@@ -58,13 +61,13 @@ def remove_stale_error_file() -> None:
     if _error_file_is_stale:
         _error_file_is_stale = False
         with contextlib.suppress(OSError, KeyError):
-            os.unlink(os.environ[env.ERROR_FILE])
+            os.unlink(os.environ["TORCHELASTIC_ERROR_FILE"])
 
 
 def mark_port_taken() -> None:
     """Tells the processes that this one starts that it uses MASTER_PORT itself, as `trl sft` does before torchrun."""
-    if env.ATTACH in os.environ:
-        os.environ[env.PORT_TAKEN] = os.environ.get("MASTER_PORT", "")
+    if "SLURM_FT_ATTACH" in os.environ:
+        os.environ["SLURM_FT_PORT_TAKEN"] = os.environ.get("MASTER_PORT", "")
 
 
 def on_rendezvous() -> None:
@@ -76,6 +79,6 @@ def on_rendezvous() -> None:
 
 def avoid_taken_port(environ: MutableMapping[str, str]) -> None:
     """Moves the rendezvous off a parent's port. The parents of all ranks have met there, so all ranks move."""
-    taken = environ.get(env.PORT_TAKEN, "")
+    taken = environ.get("SLURM_FT_PORT_TAKEN", "")
     if taken.isdecimal() and taken == environ.get("MASTER_PORT"):
         environ["MASTER_PORT"] = str(int(taken) + PORT_OFFSET)

@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
-from slurm_ft import env
 from slurm_ft.train import automatic, progress
 from slurm_ft.train.patches import environ as environ_patches
 from slurm_ft.train.patches import torch as torch_patches
@@ -22,7 +21,7 @@ from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.import_hooks import after_import
 
 REPLICA_VARIABLES = frozenset(
-    {env.REPLICA_GROUP_ID, env.NUM_REPLICA_GROUPS, env.REPLICA, env.MIN_REPLICAS, env.LIGHTHOUSE}
+    {"REPLICA_GROUP_ID", "NUM_REPLICA_GROUPS", "SLURM_FT_REPLICA", "SLURM_FT_MIN_REPLICAS", "TORCHFT_LIGHTHOUSE"}
 )
 WARM_UP_STEPS = 50
 """Optimizer steps that a program which may use torchft can take before it creates its Manager."""
@@ -32,7 +31,7 @@ _STANDARD_READERS = ("os", "collections.abc", "_collections_abc", environ_patche
 
 def watch(channel: progress.Channel) -> None:
     """Starts to observe the program, if the agent asks for that."""
-    check = os.environ.get(env.LAYOUT_CHECK)
+    check = os.environ.get("SLURM_FT_LAYOUT_CHECK")
     if not check:
         return
     started_as_one = check in ("default", "merged")

@@ -295,7 +295,7 @@ def observed(
             while packet := connection.recv(60_000):
                 packets.append(json.loads(packet))
             out, _ = process.communicate(timeout=20)
-    return packets, out
+    return [packet for packet in packets if packet["type"] != "attached"], out  # see tests/local/test_attachment.py
 
 
 TORCHFT = """

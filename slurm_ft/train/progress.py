@@ -33,6 +33,8 @@ MAX_TEXT_LENGTH = 4096
 MAX_QUEUED_PACKETS = 10_000
 COMMANDS: dict[str, Callable[[Mapping[str, Any]], None]] = {}
 """Handlers for the agent's commands, by packet type. Each call runs in a new thread."""
+TRAINING_PACKETS = frozenset({"stepped", "optimizer_steps", "member", "can_save", "jit", "keeper", "checkpoint"})
+"""Besides those with a step, the packets that show that their process is the rank (attachment.py)."""
 
 
 def _to_scalar(value: Any) -> Any:
@@ -58,6 +60,7 @@ class Channel:
         self._queue: deque[bytes] = deque(maxlen=MAX_QUEUED_PACKETS)
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
+        self._on_training: list[Callable[[], None]] = []
         with contextlib.suppress(OSError):
             connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
             connection.connect("\0" + name.removeprefix("@"))
@@ -65,10 +68,17 @@ class Channel:
             threading.Thread(target=self._listen, args=(connection,), name="slurm-ft", daemon=True).start()
             self.send("hello", rank=int(os.environ.get("RANK", "0")), pid=os.getpid())
 
+    def call_on_training(self, callback: Callable[[], None]) -> None:
+        """Calls `callback()` once, before the first packet that shows that this process trains."""
+        self._on_training = [callback]
+
     def send(self, kind: str, **fields: Any) -> None:
         """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`. Long text is truncated."""
         if self._socket is None:
             return
+        if self._on_training and (kind in TRAINING_PACKETS or fields.get("step") is not None):
+            with contextlib.suppress(IndexError):  # another thread was faster
+                self._on_training.pop()()
         fields = {name: _truncated(value) for name, value in fields.items()}
         packet = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()
         with self._lock:

@@ -27,7 +27,7 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft import channel, gpus, lease, oom, peer_stream, processes, state_network, stdio, syscalls
-from slurm_ft.agent import leftovers, network, rank_socket, stacks
+from slurm_ft.agent import leftovers, network, rank_socket, stacks, unattached
 from slurm_ft.controller import event_writer, lighthouse
 from slurm_ft.launch import process, srun
 from slurm_ft.launch.process import WatchedProcess
@@ -124,6 +124,7 @@ def _slurm_ft(net: Network, slurm: Slurm) -> list[tuple[object, Callable]]:
         (leftovers.SharedMemory, lambda: SimpleNamespace(scan=_nothing)),
         (oom.OomWatch, lambda: SimpleNamespace(reset=_nothing, describe_kill=str)),
         (stacks.dump_stacks, lambda logs: asyncio.sleep(0)),
+        (unattached.unattached_processes, lambda root, connected: []),
         (gpus.all_gpus, list),
         (lighthouse.extension_path, lambda: Path("torchft")),
         (client.choose, lambda commands: client.Choice(CommandReader(commands), "")),

@@ -202,14 +202,23 @@ class RankSocket:
         self._loop = asyncio.get_running_loop()
         self._on_packet = on_packet
         self._connected: dict[int, Process] = {}
+        self.hellos = 0
+        self.ever_trained = False
         network.rank_sockets[self.name] = self
 
     def deliver(self, rank: int, packet) -> None:
         self._connected[rank] = this_process()
+        self.ever_trained = True
         self._loop.post(partial(self._on_packet, rank, packet))
 
     def ranks(self) -> list[int]:
         return sorted(rank for rank, process in self._connected.items() if process.alive)
+
+    def pids(self) -> list[int]:
+        return [self._connected[rank].pid for rank in self.ranks()]
+
+    def attached_pid(self, rank: int) -> int | None:
+        return self._connected[rank].pid if rank in self.ranks() else None
 
     def send(self, rank: int, packet) -> bool:
         return rank in self.ranks()

@@ -167,7 +167,8 @@ def test_under_srun_only_one_head_supervises_the_run(devcluster: DevCluster, tmp
 def test_in_a_heterogeneous_job_the_run_uses_the_first_component(devcluster: DevCluster, tmp_path: Path) -> None:
     folder = Folder(devcluster, tmp_path)
     (tmp_path / "job.sbatch").write_text(
-        "#!/bin/bash\n#SBATCH -N 2 --no-kill\n#SBATCH hetjob\n#SBATCH -N 1\nexec slurm-ft run -- python train.py 3\n"
+        "#!/bin/bash\n#SBATCH -N 2 --no-kill\n#SBATCH hetjob\n#SBATCH -N 1\n"
+        "exec slurm-ft run --nodes-per-replica 1 -- python train.py 3\n"
     )
     out = folder.call(SLURM_FT, "submit", "--local-run-dir", "job.sbatch")
     assert "the run uses only its first component" in out and "2 of 2 replicas finished" in out

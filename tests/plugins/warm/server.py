@@ -237,6 +237,7 @@ def become_zygote(request):
     sys.orig_argv[2] = str(agent)
     sys.argv = sys.orig_argv[1:]
     zygote = load("_slurm_ft_zygote", sys.argv[0])
+    load("_slurm_ft_bootstrap", sys.argv[2]).OWN_FILES.add(__file__)  # hides this file from tracebacks
     zygote._load = load  # keeps this preloader, which knows the random generators to reseed
     zygote.main()
 

@@ -158,6 +158,7 @@ def test_run_exits_with_0_when_all_replicas_succeed(submit) -> None:
     assert "incidents: 0" in job.slurm_ft("report", str(job.run))
 
 
+@pytest.mark.tier("long")
 def test_titan_survives_rank_and_agent_kills_while_peers_commit(submit) -> None:
     """The final loss must also be close to that of an undisturbed run with the same seed."""
     titan = ("--replicas", "3", "--min-replicas", "2", "--", "titan", "--seed", "1", "--steps")
@@ -288,7 +289,7 @@ def test_more_replicas_than_nodes_stay_pending_with_a_warning(submit) -> None:
     assert "Requested node configuration is not available" in out
 
 
-def test_run_in_a_batch_script_defaults_to_one_replica_per_node(devcluster: DevCluster, tmp_path: Path) -> None:
+def test_run_in_a_batch_script_defaults_to_one_replica_on_all_nodes(devcluster: DevCluster, tmp_path: Path) -> None:
     script = tmp_path / "job.sh"
     script.write_text(
         "#!/bin/bash\n#SBATCH -N 3 --no-kill\n"
@@ -298,6 +299,9 @@ def test_run_in_a_batch_script_defaults_to_one_replica_per_node(devcluster: DevC
         ["sbatch", "--wait", "--output=/dev/null", str(script)],
         env=devcluster.environ, check=True, timeout=90, capture_output=True,
     )  # fmt: skip
-    ended = [event for event in event_log.read(tmp_path / "run" / "events.jsonl") if event.kind is Kind.RUN_ENDED]
+    events = list(event_log.read(tmp_path / "run" / "events.jsonl"))
+    ended = [event for event in events if event.kind is Kind.RUN_ENDED]
     assert ended[-1].data["code"] == 0
-    assert "3 of 3 replicas" in ended[-1].data["why"]
+    assert "1 of 1 replicas" in ended[-1].data["why"]
+    (started,) = [event for event in events if event.kind is Kind.RUN_STARTED]
+    assert [len(hosts) for hosts in started.data["replicas"]] == [3]

@@ -50,6 +50,7 @@ nav:
       - titan.md
   - How-to guides:
       - frameworks.md
+      - protection.md
       - sbatch-scripts.md
       - launchers.md
       - saving.md

@@ -355,6 +355,7 @@ class RankActivity(_Message):
     jit: NotRequired[JitState]
     methods: NotRequired[list[str]]  # how the ranks can move; see `core.move_state.Method`
     pause: NotRequired[PauseStatus]
+    protection: NotRequired[list[Packet]]  # the ranks' distinct `core.protection.Description`s
     replica_use: NotRequired[str]  # a `core.layout.Use`, until an `Ack` has `layout_settled`
 
 

@@ -33,6 +33,7 @@ from slurm_ft.agent.network import free_port
 from slurm_ft.agent.outbox import Outbox
 from slurm_ft.agent.pauses import Pauses
 from slurm_ft.agent.planner import Planner, RankPlan
+from slurm_ft.agent.protection_reports import ProtectionReports
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.save_requests import SaveRequests
@@ -142,6 +143,7 @@ class Agent:
         self._heartbeat_due = asyncio.Event()  # set to send the next heartbeat early
         self._jit = self._new_jit_writes(accepted=False)
         self._layout = LayoutReports(self._socket.broadcast, self._heartbeat_due.set)
+        self._protection = ProtectionReports(self._index == 0, self._heartbeat_due.set)
         self._attachment: AttachmentWatch | None = None
         self._keeper = KeeperRequests(self._paths, self._spec, host, self._heartbeat_due.set)
         self._start_done = asyncio.Event()  # set once this attempt has been started or canceled
@@ -379,6 +381,8 @@ class Agent:
             self._jit.handle_packet(rank, packet)
         elif packet.get("type") == "replica_use":
             self._layout.handle_packet(packet)
+        elif packet.get("type") == "protection":
+            self._protection.handle_packet(rank, packet)
         elif packet.get("type") == "keeper":
             self._spawn(self._provide_keeper(rank, self._attempt))
         elif packet.get("type") == "paused":  # a move must not interrupt a checkpoint in the background
@@ -413,6 +417,7 @@ class Agent:
             connections=lambda: self._socket.hellos,
             trains=lambda: self._socket.ever_trained or self._aggregator.trained,
             warn=warn,
+            on_training=self._protection.on_unattached,
         )
         self._spawn(self._attachment.run())
 
@@ -475,6 +480,8 @@ class Agent:
                 heartbeat["keeper"] = True
             if self._layout.use:
                 heartbeat["replica_use"] = self._layout.use
+            if self._protection.descriptions:
+                heartbeat["protection"] = self._protection.descriptions
             self._pauses.add_status(heartbeat)
             self._client.send(heartbeat)
             silence = self._silence()
@@ -576,6 +583,7 @@ class Agent:
         self._attempt = attempt
         self._injected.clear()
         self._saves.begin_attempt()
+        self._protection = ProtectionReports(self._index == 0, self._heartbeat_due.set)
         self._pauses = Pauses(self._local_ranks, self._socket.broadcast)
         # Controllers of earlier releases support neither longer heartbeat intervals nor batching.
         self._heartbeat_interval = float(message.get("every", 1.0))

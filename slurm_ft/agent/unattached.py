@@ -53,6 +53,7 @@ class AttachmentWatch:
         connections: Returns how many processes have connected so far.
         trains: Returns whether a connected process has started to train.
         warn: Sends the warning.
+        on_training: Called with the reason once a process without the hooks is seen to train.
     """
 
     def __init__(
@@ -62,6 +63,7 @@ class AttachmentWatch:
         connections: Callable[[], int],
         trains: Callable[[], bool],
         warn: Callable[[str], None],
+        on_training: Callable[[str], None],
     ) -> None:
         self._task = task
         self._connected = connected
@@ -69,6 +71,8 @@ class AttachmentWatch:
         self._connections_at_scan = 0
         self._trains = trains
         self._warn = warn
+        self._on_training = on_training
+        self._has_warned = False
         self._last_seen: Process | None = None
         self._ended = False
 
@@ -87,30 +91,37 @@ class AttachmentWatch:
                     continue
                 self._connections_at_scan = connections
                 if training := next((process for process in others if process.trains), None):
-                    self._end(f"slurm-ft could not attach to {_describe(training)}: {COST}")
+                    self._end_with(training)
                 elif connected or not others or any(process.is_expected for process in others):
                     last_sign = time.monotonic()
                     self._last_seen = None
                 else:
                     self._last_seen = next((process for process in others if process.cause), others[-1])
                     if time.monotonic() - last_sign > PATIENCE:
-                        self._end(_suspicion(self._last_seen))
+                        self._warn_once(_suspicion(self._last_seen))  # it may be copying data, so keep watching
 
     def on_exit(self) -> None:
         """Concludes when a rank has exited by itself."""
         seen = self._last_seen
         connections = self._connections()
         if seen is not None and connections == self._connections_at_scan and (seen.cause or not connections):
-            self._end(_suspicion(seen))
+            self._warn_once(_suspicion(seen))
         self._ended = True
 
     def cancel(self) -> None:
         self._ended = True
 
-    def _end(self, warning: str) -> None:
+    def _end_with(self, training: Process) -> None:
+        reason = f"slurm-ft could not attach to {_describe(training)}"
+        self._warn_once(f"{reason}: {COST}")
         if not self._ended and not self._trains():
-            self._warn(warning)
+            self._on_training(reason)
         self._ended = True
+
+    def _warn_once(self, warning: str) -> None:
+        if not self._has_warned and not self._ended and not self._trains():
+            self._has_warned = True
+            self._warn(warning)
 
 
 def _suspicion(process: Process) -> str:

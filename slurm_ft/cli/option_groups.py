@@ -43,6 +43,7 @@ GROUPS = {
         "--force-resume",
     ),
     "Failure handling": (
+        "--require-protection",
         "--restarts-in-place",
         "--restarts-by-step",
         "--hang-after",

@@ -75,6 +75,8 @@ _OPTIONS = (
     click.option("--timeout", "timeouts", type=TIMEOUT, multiple=True, metavar="NAME=DURATION",
                  help="Set one of the timeouts in docs/timeouts.md, such as collective=5m. Repeatable."),
     click.option("--replace-slow", is_flag=True, help="Replace stragglers with spare nodes."),
+    click.option("--require-protection", is_flag=True,
+                 help="End the run after its first steps unless a restart is known to resume the training."),
     click.option("--on-divergence", type=click.Choice(ON_DIVERGENCE), default=_DEFAULTS.on_divergence,
                  show_default=True, help="What to do when the replicas' weights diverge."),
     click.option("--save-every", default="", metavar="INTERVAL",
@@ -185,6 +187,7 @@ def make_spec(options: Mapping[str, Any], cluster: str, ranks_per_node: int) -> 
         save_every=options["save_every"],
         keep_saves=_DEFAULTS.keep_saves if options["keep_saves"] is None else options["keep_saves"],
         requeue=options["requeue"],
+        require_protection=options["require_protection"],
     )
     return RunSpec(
         name=options["name"] or default_name(command),

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from slurm_ft import protocol
 from slurm_ft.controller.agents import Peer, Peers
 from slurm_ft.controller.checkpoints import Collector, Schedule
@@ -20,6 +23,11 @@ class CheckpointManager:
         self._collector = Collector(self._state, supervisor.record)
         self.catalog = Catalog(paths, self._state, self._retention_count, supervisor.note)
         self._schedule = Schedule(spec, self.catalog.index, peers.send_to_replica, supervisor.note)
+
+    @property
+    def program_defaults(self) -> Mapping[str, Any]:
+        """The program's own values for `every` and `keep`; empty until a rank accepts checkpoint requests."""
+        return self._collector.defaults
 
     def observe(self, event: Event) -> None:
         if event.kind in Index.KINDS:

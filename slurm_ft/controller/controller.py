@@ -38,6 +38,7 @@ from slurm_ft.controller.liveness import LivenessMonitor
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.controller.notify import Notifier
+from slurm_ft.controller.protection import ProtectionTracker
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.requests import poll_requests
 from slurm_ft.controller.save_deadline import SaveDeadline
@@ -118,13 +119,14 @@ class Controller:
         self.save_deadline = SaveDeadline(spec, save_time, stopper, training, clock)
         self.moves = moves = MoveCoordinator(policy, supervisor, peers, checkpoints.catalog)
         self.survivors = SurvivorNotifier(supervisor, peers, training, tasks.spawn)
+        self.protection = ProtectionTracker(spec, supervisor, peers, checkpoints, keepers.copies)
 
         # Input
         majority = 0 if spec.cluster == "local" else agent_count // 2 + 1  # one machine cannot be partitioned
         self.dispatcher = dispatcher = Dispatcher(
             policy, supervisor, lease, recorder, peers, Deliveries(spec.replica.ranks_per_host), prober, steps,
             standbys, Confirmations(peers, lease, majority), training, failures, checkpoints, stopper, jit, keepers,
-            moves, self.layout,
+            moves, self.layout, self.protection,
         )  # fmt: skip
         self.startup = Startup(
             paths, spec, session, clock, files, lease, supervisor, recorder, peers, dispatcher, steps, keepers,
@@ -225,6 +227,7 @@ class Controller:
         self.jit.check_all()
         self.checkpoints.request_if_due()
         self.save_deadline.check()
+        self.protection.check()
 
     def _on_step_exit(self, replica: int, step: int, ended: Ended) -> None:
         self.failures.on_step_exit(replica, step, ended)

@@ -21,6 +21,7 @@ from slurm_ft.controller.keepers import Keepers
 from slurm_ft.controller.layout_check import LayoutCheck
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
+from slurm_ft.controller.protection import ProtectionTracker
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.standbys import Standbys
 from slurm_ft.controller.steps import Steps
@@ -56,6 +57,7 @@ class Dispatcher:
     keepers: Keepers
     moves: MoveCoordinator
     layout: LayoutCheck
+    protection: ProtectionTracker
 
     def __post_init__(self) -> None:
         self._on_disk: dict[AgentKey, int] = {}  # sequence number of the last report written
@@ -161,6 +163,7 @@ class Dispatcher:
             self.layout.on_use(use)
         self.failures.on_heartbeat(peer, message, now)
         self.checkpoints.on_heartbeat(peer, message)
+        self.protection.on_heartbeat(peer, message.get("protection", []))
         received = self.deliveries.last(peer.key)
         # Acknowledge only what is on disk: the agent must resend the rest if this process crashes.
         if not self.supervisor.pending_phases and self.recorder.writer.flush(0.0):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from slurm_ft.controller.deliveries import Deliveries
 from slurm_ft.core.checkpoints import Index
@@ -36,6 +38,10 @@ class History:
     """Whether any session has made progress."""
     earlier_step: int = 0
     jit: JitIndex = field(default_factory=JitIndex)
+    protection: Mapping[str, Any] | None = None
+    """The last session's latest statement of protection."""
+    protection_verified: bool = False
+    """Whether any session has passed --require-protection."""
 
     @property
     def step_reached(self) -> int:
@@ -55,6 +61,7 @@ class History:
         self.trained = self.trained or event.kind is Kind.PROGRESSED
         if event.kind is Kind.RUN_STARTED:
             self.earlier_step = self.step_reached
+            self.protection = None
             self.started, self.state, self.training, self.keepers = event, RunState(), RunProgress(), []
             self.deliveries = Deliveries(int(event.data["ranks_per_host"]))
         if self.started is None:
@@ -64,3 +71,7 @@ class History:
         self.deliveries.replay(event)
         if event.kind is Kind.KEEPER:
             self.keepers.append(event)
+        elif event.kind is Kind.PROTECTION:
+            self.protection = event.data
+        elif event.kind is Kind.NOTE and event.data.get("protection_verified"):
+            self.protection_verified = True

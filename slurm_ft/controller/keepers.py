@@ -30,7 +30,7 @@ class Keepers:
     def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, record: Record) -> None:
         self._paths, self._spec, self._record = paths, spec, record
         self._enabled = spec.replica.keeper != "off"
-        self._copies = spec.replica.copies if self._enabled else min(spec.replica.on_demand_copies, spec.hosts)
+        self.copies = spec.replica.copies if self._enabled else min(spec.replica.on_demand_copies, spec.hosts)
         self._launcher, self._allocation = launcher, launcher.allocation
         self._running: dict[int, Mapping[str, Any]] = {}
         self._handles: list[StepHandle] = []
@@ -61,14 +61,14 @@ class Keepers:
 
     def start_on_demand(self, state: RunState) -> None:
         """Starts the keepers for a rank that has asked for them. Skips lost nodes, which would fail the job step."""
-        if self._enabled or self._ending or not self._copies:
+        if self._enabled or self._ending or not self.copies:
             return
         self._enabled = True
         hosts = [host for r in state.replicas for host in r.hosts if host not in (*r.suspects, *r.unreachable)]
         self._launch([host for host in (*hosts, *state.spares) if host not in state.removed])
 
     def _request(self, hosts: list[str], start: int) -> KeeperRequest:
-        return KeeperRequest.of(self._paths, hosts, start, self._spec.policy.orphan_timeout, self._copies)
+        return KeeperRequest.of(self._paths, hosts, start, self._spec.policy.orphan_timeout, self.copies)
 
     def _launch(self, hosts: list[str]) -> None:
         if not self._starts:  # the memory of an earlier job's keepers no longer exists

@@ -14,7 +14,9 @@ from slurm_ft.controller.loop import REPLICA_LOCAL
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.lease import LeaseHolder
 
-PASSIVE = frozenset({Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS, Kind.NOTE, Kind.KEEPER, Kind.SURVIVORS_TOLD})
+PASSIVE = frozenset(
+    {Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS, Kind.NOTE, Kind.KEEPER, Kind.SURVIVORS_TOLD, Kind.PROTECTION}
+)
 """Events that do not wake the decision loop."""
 ROUTINE = REPLICA_LOCAL | PASSIVE | {Kind.CHECKPOINT_STARTED, Kind.CHECKPOINT_ENDED}
 """Events that do not interrupt the steady state."""

@@ -96,6 +96,7 @@ class Startup:
                 self.checkpoints.observe(event)  # the previous controller may have died before it wrote saved.json
             else:
                 self.checkpoints.catalog.observe(event, publish=False)
+        self.dispatcher.protection.restore(history, same_session and not self._is_relaunch(history))
         if history.started is None or not same_session or self._is_relaunch(history):
             return False
         self.supervisor.state = history.state

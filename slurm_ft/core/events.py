@@ -92,6 +92,7 @@ class Kind(StrEnum):
     DATA_MODE = "data_mode"
     SURVIVORS_TOLD = "survivors_told"  # the other replicas were notified of a failure
     LAYOUT = "layout"  # the ranks have confirmed a guessed layout, or the run is relaunched with another
+    PROTECTION = "protection"  # what failures will cost, whenever that changes
     SEPARATE = "separate"  # several replicas train without torchft
     WEIGHTS = "weights"  # the weights have diverged, or are equal again
     INJECTED = "injected"

@@ -16,4 +16,5 @@ class Reason(StrEnum):
     PEERS_FINISHED = "peers_finished"  # another replica of a torchft run has finished the training
     MOVE = "move"  # the replica moves to spare nodes as planned
     RELAUNCH = "relaunch"  # the run starts again with another layout
+    UNPROTECTED = "unprotected"  # --require-protection, and a restart would start over
     OTHER = "other"

@@ -220,6 +220,7 @@ class Policy:
         on_event_timeout: How long one call of the `on_event` command may take.
         jit_timeout: How long a just-in-time checkpoint may stall before its ranks are stopped.
         drain_interval: The time between two checks for nodes that Slurm drains. 0 ignores drains.
+        require_protection: End the run after its first steps unless a restart is known to resume the training.
     """
 
     min_replicas: int = 1
@@ -262,6 +263,7 @@ class Policy:
     on_event_timeout: float = 30.0
     jit_timeout: float = 60.0
     drain_interval: float = 60.0
+    require_protection: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "save_every", str(self.save_every))  # a number of steps may be given as an int

@@ -14,6 +14,7 @@ from typing import Any
 from slurm_ft.core.commits import Commits, from_record
 from slurm_ft.core.divergence import describe_separate
 from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number
+from slurm_ft.core.protection import lines_of
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import BY_STEP, FREE, SPARE, State, with_node_names
 from slurm_ft.errors import (
@@ -67,7 +68,7 @@ class EventFormatter:
         self._lost_updates = copy.deepcopy(lost_updates)
 
     def line(self, event: Event) -> str | None:
-        """Returns the line for an event, or None if the event is not shown."""
+        """Returns the line for an event, or None if the event is not shown. A statement of protection may have two."""
         if self.start is None or event.kind is Kind.RUN_STARTED:
             self.start = event.t
         self._pace.observe(event)
@@ -85,7 +86,9 @@ class EventFormatter:
         if not message or (not self._verbose and self._is_routine(event)):
             return None
         replica = "-" if event.replica is None else str(event.replica)
-        return f"{pad(f'{event.t - self.start:.1f}s', 8, right=True)} {pad(replica, 3, right=True)}  {clean(message)}"
+        prefix = f"{pad(f'{event.t - self.start:.1f}s', 8, right=True)} {pad(replica, 3, right=True)}  "
+        parts = lines_of(event.data) if event.kind is Kind.PROTECTION else [message]
+        return "\n".join(prefix + clean(part) for part in parts)
 
     def _is_routine(self, event: Event) -> bool:
         """Returns whether an event is neither a milestone nor needed to follow an incident."""
@@ -364,6 +367,7 @@ _FORMATTERS: dict[Kind, Callable[[Data], str | None]] = {
     Kind.KEEPER: _keeper,
     Kind.SEPARATE: lambda data: describe_separate(_count(data, "replicas"), _count(data, "hosts")),
     Kind.LAYOUT: lambda data: str(data.get("what", "")) or None,
+    Kind.PROTECTION: lambda data: " ".join(lines_of(data)),
     Kind.WEIGHTS: lambda data: str(data.get("what", "")),
     Kind.NOTE: lambda data: str(data.get("text", "")),
     Kind.RUN_ENDED: _run_ended,

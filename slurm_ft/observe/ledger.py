@@ -100,6 +100,8 @@ class Ledger:
         self.jit = JitIndex()
         self.last_save: Event | None = None
         """The end of the latest session's last checkpoint request."""
+        self.protection: dict[str, Any] | None = None
+        """The latest statement of protection, of any session."""
         self.transfers = Transfers()
         self.moves: list[Event] = []
         """The end of each completed move."""
@@ -143,6 +145,8 @@ class Ledger:
             self.end_reason = str(event.data.get("why", ""))
         elif event.kind is Kind.SAVE_ENDED:
             self.last_save = event
+        elif event.kind is Kind.PROTECTION:
+            self.protection = dict(event.data)
         elif event.kind is Kind.TRANSFER:
             self.transfers.add(event)
         elif event.kind is Kind.MOVE_ENDED and event.data.get("spares") and not event.data.get("error"):

@@ -118,7 +118,7 @@ class View:
         for event in events:
             if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
                 self.ended = get_int(event.data, "code")
-        return [line for event in events if (line := self._formatter.line(event)) is not None]
+        return [line for event in events for line in (self._formatter.line(event) or "").splitlines()]
 
     def _print(self, lines: list[str], changed: bool) -> None:
         if self._is_tty:
@@ -145,7 +145,7 @@ class View:
         snapshot = with_newest(from_ledger(self._ledger, now, self._policy), self._paths)
         if not snapshot.replicas:
             return [text.fit("waiting for the run to start", columns - 1)]
-        summary = training.lines(training.summarize(self._ledger, snapshot))
+        summary = training.wrapped_lines(training.summarize(self._ledger, snapshot), columns - 1)
         shown = choose(snapshot, max(1, rows - 5 - len(summary)))
         lines = table(shown, now, COLUMNS)
         top = text.paint(text.fit(headline(snapshot, now), columns - 1), color(snapshot.state()), self._use_color)
@@ -157,7 +157,7 @@ class View:
             counts = sorted(Counter(row.state for row in snapshot.replicas).items())
             rest = f"and {hidden} more; total: " + ", ".join(f"{count} {state}" for state, count in counts)
             body.append(text.fit(rest, columns - 1))
-        return ["", top, *(text.fit(line, columns - 1) for line in summary), *body]
+        return ["", top, *summary, *body]
 
 
 def choose(snapshot: Snapshot, room: int) -> list[ReplicaRow]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from slurm_ft.core.protection import lines_of
 from slurm_ft.core.state import State
 from slurm_ft.observe import text
 from slurm_ft.observe.event_text import describe_progress
@@ -27,6 +28,7 @@ class Training:
         eta: The seconds of training that remain at the recent pace. None unless the run is active.
         lost: The updates that restarts have undone.
         has_failed: Whether the run has had a failure or has lost updates. If not, views show no cost of failures.
+        protection: The latest statement of protection (core/protection.py).
     """
 
     step: int | None = None
@@ -35,6 +37,7 @@ class Training:
     eta: float | None = None
     lost: LostUpdates = field(default_factory=LostUpdates)
     has_failed: bool = False
+    protection: dict[str, Any] | None = None
 
 
 def summarize(ledger: Ledger, snapshot: Snapshot, alive: bool | None = None) -> Training:
@@ -57,6 +60,7 @@ def summarize(ledger: Ledger, snapshot: Snapshot, alive: bool | None = None) -> 
         eta=ledger.pace.seconds_left(step, total_steps) if snapshot.ended is None else None,
         lost=lost,
         has_failed=has_failed,
+        protection=ledger.protection,
     )
     return of_dead_run(training) if snapshot.state(alive) == "DEAD" else training
 
@@ -81,7 +85,13 @@ def lines(training: Training) -> list[str]:
     """Returns the leading block of `status`, `report`, `top` and the report page."""
     lost = training.lost if training.has_failed else None
     progress = describe_progress(training.step, training.total_steps, training.eta, training.loss, lost)
-    return [progress] if progress else []
+    protection = [text.clean(line) for line in lines_of(training.protection or {})]
+    return [progress, *protection] if progress else protection
+
+
+def wrapped_lines(training: Training, cells: int) -> list[str]:
+    """Like `lines`, for a screen of this width."""
+    return [part for line in lines(training) for part in text.wrap(line, cells, 2)]
 
 
 def to_json(training: Training) -> dict[str, Any]:
@@ -93,4 +103,5 @@ def to_json(training: Training) -> dict[str, Any]:
         "loss": text.finite(training.loss),
         "updates_lost": training.lost.at_least if training.lost.exact else None,
         "updates_lost_at_least": training.lost.at_least,
+        "protection": training.protection,
     }

@@ -25,7 +25,7 @@ from torch.distributed.tensor import DTensor
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.train import fencing, lighthouse, pause, survivors, utilization
+from slurm_ft.train import fencing, lighthouse, pause, protection, survivors, utilization
 from slurm_ft.train.address import own_address, state_address, url_host
 from slurm_ft.train.catch_up.directory import Directory
 from slurm_ft.train.catch_up.interval import Interval
@@ -301,6 +301,7 @@ class Manager(ManagerBase):
         if self.interval is None and view.ranks_per_replica > 1:
             view.client.inner = SingleDonorClient(view.client.inner, view.store, view.rank)
         self.interval, self.computes_before_quorum = interval, True
+        protection.update(local_steps=True)
         self._guard, self.checks_gradients = IntervalGuard(interval), False
         if self._directory is not None:
             transport = self._directory.transport

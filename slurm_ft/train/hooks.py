@@ -13,7 +13,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from slurm_ft.train import adapters, attachment, nccl, progress, replica_use, survivors, utilization, weights
+from slurm_ft.train import adapters, attachment, nccl, progress, protection, replica_use, survivors, utilization, weights
 from slurm_ft.train.address import state_address, url_host
 from slurm_ft.train.load_tracker import LoadTracker
 from slurm_ft.train.patches import torch as torch_patches
@@ -37,6 +37,7 @@ def install(channel: progress.Channel) -> None:
     _apply_patches()
     _provide_store()
     replica_use.watch(channel)
+    protection.watch()
     _substitute_torchft_classes()
     adapters.install()
 

@@ -133,6 +133,8 @@ def _faults() -> Any:
 _channel: Channel | None = None
 at_step: Callable[[int], None] | None = None
 """A callback that `report(step)` runs in the training thread. `on_save` sets it."""
+on_step: Callable[[], None] | None = None
+"""Follows each reported training step and each commit. protection.py sets it."""
 on_crash: Callable[[], None] | None = None
 """Starts a just-in-time checkpoint after an uncaught exception."""
 latest: dict[str, Any] = {}
@@ -149,8 +151,8 @@ def channel() -> Channel | None:
 
 
 def _forget_after_fork() -> None:
-    global _channel, at_step, on_crash
-    _channel = at_step = on_crash = None
+    global _channel, at_step, on_step, on_crash
+    _channel = at_step = on_step = on_crash = None
     os.environ.pop("SLURM_FT_SOCKET", None)
 
 
@@ -180,10 +182,13 @@ def report(
     """
     agent = channel()
     if agent is not None:
+        previous_step = latest.get("step")
         for name, value in (("step", step), ("loss", loss)):
             if value is not None:
                 latest[name] = value if isinstance(value, (int, float)) else _to_scalar(value)
         agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase, total_steps=total_steps)
+        if on_step is not None and latest.get("step") not in (previous_step, 0):
+            on_step()
         if at_step is not None and step is not None:
             at_step(step)
 
@@ -247,6 +252,8 @@ class TorchftHandler(logging.Handler):
         elif record.name == "torchft_commits":
             committed = bool(fields.get("commit_result"))
             self._channel.send("commit", step=fields.get("step"), committed=committed, **common)
+            if committed and on_step is not None:
+                on_step()
         else:
             self._channel.send("torchft_error", error=str(fields.get("error", ""))[:500], **common)
 

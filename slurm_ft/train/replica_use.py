@@ -19,12 +19,11 @@ from slurm_ft.train.patches import environ as environ_patches
 from slurm_ft.train.patches import torch as torch_patches
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.protection import WARM_UP_STEPS
 
 REPLICA_VARIABLES = frozenset(
     {"REPLICA_GROUP_ID", "NUM_REPLICA_GROUPS", "SLURM_FT_REPLICA", "SLURM_FT_MIN_REPLICAS", "TORCHFT_LIGHTHOUSE"}
 )
-WARM_UP_STEPS = 50
-"""Optimizer steps that a program which may use torchft can take before it creates its Manager."""
 FRAMEWORK_LOOPS = ("transformers.trainer", "lightning.pytorch.", "pytorch_lightning.")
 _STANDARD_READERS = ("os", "collections.abc", "_collections_abc", environ_patches.__name__)
 

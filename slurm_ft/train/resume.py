@@ -14,7 +14,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.storage import retry
-from slurm_ft.train import progress
+from slurm_ft.train import progress, protection
 from slurm_ft.train.patches.torch_internals import default_store
 
 _lookups = itertools.count()  # calls of last_save(): the first one, before any step, chooses the resume point
@@ -47,6 +47,8 @@ def last_save(run: str | os.PathLike[str] | None = None) -> LastSave | None:
     folder = run or os.environ.get("SLURM_FT_RUN")
     if not folder:
         return None
+    if not run:
+        protection.update(resumes=True)
     newest = _newest_save(folder)
     return newest if run or progress.latest or next(_lookups) > 0 else _same_in_all_ranks(newest)
 

@@ -11,7 +11,7 @@ import os
 
 from slurm_ft.core import interval
 from slurm_ft.errors import UsageError
-from slurm_ft.train import progress
+from slurm_ft.train import progress, protection
 from slurm_ft.train.saver import Callback, local_saver
 
 
@@ -36,6 +36,7 @@ def on_save(save: Callback, *, every: str | int = "", keep: int = 0) -> None:
     saver = local_saver()
     if saver is not None:
         saver.used_by_script = True
+        protection.update(resumes=True)
         saver.register(str(every), keep)
         saver.callback = save
         progress.at_step = saver.at_step
@@ -50,6 +51,8 @@ def save_requested() -> bool:
     saver = local_saver()
     if saver is None:
         return False
+    if not saver.used_by_script:
+        protection.update(resumes=True)
     saver.used_by_script = True
     saver.register()
     return saver.due()
@@ -70,4 +73,6 @@ def saved(
         final: Whether the checkpoint is the final result of the training.
     """
     if saver := local_saver():
+        if not final and not saver.is_answering:
+            protection.update(resumes=True, own_checkpoints=True)
         saver.answer(step, os.fspath(path), wrote, error, final)

@@ -22,7 +22,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.core import interval
-from slurm_ft.train import pause, progress, survivors
+from slurm_ft.train import pause, progress, protection, survivors
 from slurm_ft.train.pending_checkpoint import PendingCheckpoint, absolute, describe
 
 STEPS_AHEAD = 2
@@ -159,6 +159,11 @@ class Saver:
         return id
 
     @property
+    def is_answering(self) -> bool:
+        """Whether the script is writing a checkpoint that was requested."""
+        return self._current is not None
+
+    @property
     def waiting(self) -> str:
         """The ID of the unanswered request, or "". For trainers that coordinate their ranks themselves."""
         return self.requested or self.periodic
@@ -198,6 +203,7 @@ class Saver:
         if not write.done():
             pending.announce(folder)
         if pending.own:
+            protection.update(resumes=True, own_checkpoints=not final)
             self._last_own = pending
             if final or not write.done():
                 pending.finish(folder)
@@ -288,6 +294,7 @@ def saver() -> Saver | None:
     instance = local_saver()
     if instance is not None:
         instance.register(DEFAULT_INTERVAL)
+        protection.update(resumes=True)
     return instance
 
 

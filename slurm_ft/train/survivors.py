@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any
 
+from slurm_ft.train import protection
 from slurm_ft.train.connections import bytes_moved, open_connections, shut_down
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
@@ -279,4 +280,5 @@ def _watch(manager: Any, report: Report) -> None:
     torchft_patches.wrap_configure(view.process_group, watched.configure)
     view.client = _SurvivorClient(view.client, watched)
     _managers[manager] = watched
+    protection.update(peers=True, min_replicas=view.min_replica_size)
     report("member", id=view.replica_id, timeouts=view.timeouts)

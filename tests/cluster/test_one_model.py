@@ -27,6 +27,7 @@ WAYS = {
     "uv": "-- uv run --no-project --offline --no-cache python train.py",
     "console-script": "-- ./fine-tune",
 }
+LOST_JOB = {"trainer": "everything", "loop": "everything that the script does not save and load itself"}
 IN_CI = {("trainer", "min-replicas"), ("trainer", "bash"), ("loop", "console-script"), ("loop", "wording")}
 
 
@@ -70,7 +71,7 @@ def test_one_protected_model(devcluster, torchrun_weights, tmp_path, program, wa
     if way in ("micromamba", "uv") and not shutil.which(way, path=environ["PATH"]):
         pytest.skip(f"needs {way}")
     write_project(tmp_path, program)
-    (tmp_path / "job.sbatch").write_text(f"{HEADER}exec slurm-ft run --run-dir run {WAYS[way]}\n")
+    (tmp_path / "job.sbatch").write_text(f"{HEADER}exec slurm-ft run --run-dir run --require-protection {WAYS[way]}\n")
     code = subprocess.run(["sbatch", "--wait", "job.sbatch"], cwd=tmp_path, env=environ).returncode
     log = (tmp_path / "job.log").read_text()
     assert code == 0, log
@@ -81,6 +82,13 @@ def test_one_protected_model(devcluster, torchrun_weights, tmp_path, program, wa
     assert "warning" not in log, log
     events = list(read_expanded(tmp_path / "run" / "events.jsonl"))
     assert len([event for event in events if event.kind is Kind.CLEARING]) == 1
+    # The weights and the updates above show that this is what happened.
+    (statement,) = [event.data for event in events if event.kind is Kind.PROTECTION]
+    assert statement["lines"][0] == (
+        "protection: 2 ranks train one model. A failed rank or node costs no update; a lost job costs "
+        f"{LOST_JOB[program]}. The state goes to just-in-time checkpoints in the run folder."
+    )
+    assert all(line in log for line in statement["lines"]), log
 
 
 HIDDEN_TORCHFT = """
@@ -124,4 +132,5 @@ def test_torchft_program_that_the_scan_cannot_see_gets_its_replicas(devcluster, 
     log = (tmp_path / "job.log").read_text()
     assert code == 0, log
     assert "the program uses torchft: relaunching as 2 replicas on 2 nodes" in log
+    assert "protection: 2 ranks train one model. A failed rank or node costs no update" in log
     assert (tmp_path / "weights.0").read_bytes() == (tmp_path / "weights.1").read_bytes()

@@ -13,11 +13,10 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 pytest.importorskip("lightning")
 
-from slurm_ft.train import automatic, progress, saver  # noqa: E402
+from slurm_ft.train import automatic, progress, protection, saver  # noqa: E402
 from slurm_ft.train.adapters import lightning as lightning_adapter  # noqa: E402
 from slurm_ft.train.adapters import session  # noqa: E402
 from slurm_ft.train.adapters import trainer as trainer_adapter  # noqa: E402
-from slurm_ft.train.adapters.session import Level  # noqa: E402
 from slurm_ft.train.kept import collectives  # noqa: E402
 from slurm_ft.train.kept.jit import catalog, trigger  # noqa: E402
 from slurm_ft.train.patches import registry  # noqa: E402
@@ -53,6 +52,8 @@ class Script:
         """Runs the script as a new process would, and returns its weights, or None if it fails."""
         self.steps = []
         self.monkeypatch.setattr(saver, "_saver", None)
+        self.monkeypatch.setattr(protection, "_reporter", protection.Reporter())
+        self.monkeypatch.setattr(progress, "on_step", protection._reporter.on_step)
         catalog._opened.clear()
         torch.manual_seed(0)
         try:
@@ -217,7 +218,9 @@ def test_unknown_version_with_the_same_hooks_loses_no_update(script, monkeypatch
     script.fail()
     weights = script.attempt()
     assert script.steps == [8, 9, 10]
-    assert session.protection == (Level.JUST_IN_TIME, "", "")
+    (stated,) = script.sent("protection")[-1]["states"]
+    assert stated["jit"] and stated["own_checkpoints"] and not stated["reason"]
+    assert {packet["total_steps"] for packet in script.sent("progress") if packet.get("step")} == {STEPS}
     assert weights == script.undisturbed()
 
 
@@ -288,8 +291,9 @@ def test_changed_hook_leaves_the_frameworks_checkpoints(script, change, reason, 
     weights = script.attempt()
     assert script.steps == [6, 7, 8, 9, 10]
     assert [(saved["step"], saved["error"]) for saved in script.sent("saved")] == [(8, "")]
-    assert session.protection.level is Level.CHECKPOINTS and reason in session.protection.reason
-    assert capsys.readouterr().err.count(f"repeats the steps since then; {session.protection.remedy}") == 1
+    (stated,) = script.sent("protection")[-1]["states"]
+    assert stated["resumes"] and not stated["jit"] and reason in stated["reason"]
+    assert capsys.readouterr().err.count(f"repeats the steps since then; {stated['remedy']}") == 1
     assert weights == script.undisturbed()
 
 

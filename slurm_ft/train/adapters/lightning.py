@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 import os
 import signal
 import threading
@@ -77,6 +78,19 @@ def _name(trainer: Any) -> str:
 
 def _with_directories(trainer: Any) -> list[Any]:
     return [callback for callback in trainer.checkpoint_callbacks if hasattr(callback, "dirpath")]
+
+
+def _writes_full_checkpoints(callback: Any) -> bool:
+    saves = getattr(callback, "save_top_k", 0) != 0 or getattr(callback, "save_last", False)
+    return bool(saves) and not getattr(callback, "save_weights_only", False)
+
+
+def _total_steps(trainer: Any) -> int:
+    """Returns 0 if the end is unknown. Before the first batch, this would make Lightning set up the data loader."""
+    if not trainer.lightning_module.automatic_optimization:  # `global_step` counts the steps of each optimizer
+        return max(0, int(trainer.max_steps))
+    estimate = trainer.estimated_stepping_batches
+    return max(0, int(estimate)) if math.isfinite(estimate) else 0
 
 
 def _find_checkpoint(session: Session, requested: Any) -> Checkpoint | None:
@@ -194,6 +208,7 @@ class LightningAdapter:
         self._has_begun = True
         self.step = self._trainer.global_step
         self.session.catalog.note(started=True)
+        self.session.describe_checkpoints(any(map(_writes_full_checkpoints, self._trainer.checkpoint_callbacks)))
         self._restore_sigterm()
 
     def _restore_sigterm(self) -> None:
@@ -219,6 +234,8 @@ class LightningAdapter:
         if self._trainer.global_step <= self.step:
             return
         self.step = self._trainer.global_step
+        if session.total_steps is None:
+            session.total_steps = _total_steps(self._trainer)
         own_loss = self._own_loss(outputs)
         logged_loss = self._logged_loss()
         session.report(self.step, own_loss if logged_loss is None else logged_loss, own_loss)

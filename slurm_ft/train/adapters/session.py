@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-import enum
 import itertools
 import math
 import os
@@ -24,9 +23,9 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from slurm_ft import env
-from slurm_ft.train import automatic, progress
+from slurm_ft.train import automatic, progress, protection
 from slurm_ft.train.kept import collectives, parallelism
-from slurm_ft.train.kept.api import Kept, with_keeper
+from slurm_ft.train.kept.api import MORE_CHECKPOINTS, NO_KEEPER, USE_KEEPER, Kept, watch_jit, with_keeper
 from slurm_ft.train.kept.jit.catalog import MAX_RESUMES, Catalog, JitCheckpoint, open_catalog
 from slurm_ft.train.kept.jit.rank_state import Items, RankState
 from slurm_ft.train.kept.jit.store import JitStore
@@ -41,6 +40,8 @@ from slurm_ft.train.saver import Saver, local_saver, replica_store
 
 UPDATED, CALLBACKS_DONE, STEP_DONE = range(3)
 """The stages of a training step at which its state can be taken."""
+OWNER = "adapter"
+"""Names the current training in the description of the rank's protection."""
 REMEMBERED_CHECKPOINTS = 20
 ARRIVAL_TIMEOUT = datetime.timedelta(days=1)
 """How long a rank waits for the others to begin a training. Hang detection ends a run that is stuck."""
@@ -64,36 +65,8 @@ class Part(NamedTuple):
     load_state_dict: Callable[[Any], Any]
 
 
-class Level(enum.Enum):
-    """What a training resumes from after a rank has failed."""
-
-    JUST_IN_TIME = "just-in-time"
-    SNAPSHOTS = "snapshots"
-    CHECKPOINTS = "checkpoints"
-    """Only the framework's own checkpoints."""
-    OFF = "off"
-    """Whatever the script loads by itself."""
-
-
-class Protection(NamedTuple):
-    """Any level but the best has a reason, and a remedy if there is one."""
-
-    level: Level
-    reason: str = ""
-    remedy: str = ""
-
-
-protection: Protection | None = None
-"""The protection of this process's current training, which is equal in all ranks. None if no adapter handles it."""
-
-
-def _set_protection(new: Protection | None) -> None:
-    global protection
-    protection = new
-
-
 def turn_off(adapter: str, why: str, remedy: str) -> None:
-    _set_protection(Protection(Level.OFF, why, remedy))
+    protection.update(OWNER, reason=why, remedy=remedy)
     warn(f"{adapter}_off", f"{why}, so the adapter is off: {PATCHES[adapter].without}; {remedy}")
 
 
@@ -125,7 +98,7 @@ def open_session(adapter: str, name: str, world_size: int) -> Session | None:
     """Returns None if the adapter must leave this training alone. A collective."""
     while _failed:
         _failed.pop().close()
-    _set_protection(None)
+    protection.withdraw(OWNER)
     saver = local_saver()
     if saver is None or not automatic.enabled():
         return None
@@ -157,6 +130,8 @@ class Session:
         self._phase = "train"
         self._logged_loss: float | None = None
         self._loss_was_finite = True
+        self._protection: dict[str, Any] = {"resumes": True}
+        self.total_steps: int | None = None
 
     # The private hooks
 
@@ -188,9 +163,18 @@ class Session:
             self.check_hooks(missing and f"the training loop of {self._package} does not use {missing} as expected")
 
     def _use_checkpoints(self, reason: str, remedy: str) -> None:
-        _set_protection(Protection(Level.CHECKPOINTS, reason, remedy))
+        self._describe(reason=reason, remedy=remedy)
         cost = "a restart uses the last ordinary checkpoint and repeats the steps since then"
         warn("jit_state", f"{reason}, so {cost}; {remedy}")
+
+    def _describe(self, **fields: Any) -> None:
+        """Updates the rank's protection. The fields are repeated, because `close` withdraws them."""
+        self._protection.update(fields)
+        protection.update(OWNER, **self._protection)
+
+    def describe_checkpoints(self, are_written: bool, interval: str = "") -> None:
+        """Notes whether the framework writes checkpoints by itself from which it can resume, and how often."""
+        self._describe(own_checkpoints=are_written, own_interval=interval if are_written else "")
 
     # Resuming
 
@@ -228,7 +212,7 @@ class Session:
         """Starts protecting the state, and restores it if one newer than the framework's `step` exists."""
         self._saver.register()
         if why := max(collectives.gather(unsupported or parallelism.unsupported(sources))):
-            self._use_checkpoints(why, "write checkpoints more often, with --save-every")
+            self._use_checkpoints(why, MORE_CHECKPOINTS)
         elif (wrappers := parallelism.replicating_wrappers(sources)) is not None:
             self.jit = JitStore(sources, self.catalog, wrappers, strict=False)
         checkpoint, stage = self._jit_checkpoint, None
@@ -245,17 +229,14 @@ class Session:
         if stage is not None:
             state = RankState(sources)
             self._replay = state, state.capture(), stage
-        if not why:
-            _set_protection(self._protection())
+        if self.jit and len(sources.optimizers) > 1:
+            reason = "between the steps of two optimizers, no just-in-time checkpoint can be written"
+            protection.update(OWNER, reason=reason, remedy="use one optimizer")
+        elif self.jit:
+            watch_jit(self.jit, OWNER)
+        elif not why and not self._kept:
+            protection.update(OWNER, reason=NO_KEEPER, remedy=USE_KEEPER)
         self.set_phase("train" if stage is None else "restore")
-
-    def _protection(self) -> Protection:
-        if self.jit:
-            return Protection(Level.JUST_IN_TIME)
-        reason = "no other rank has a copy of a rank's state"
-        if self._kept:
-            return Protection(Level.SNAPSHOTS, reason)
-        return Protection(Level.CHECKPOINTS, f"{reason}, and the run has no keeper", "pass --keeper snapshot")
 
     def _restore_snapshot(self, sources: Sources, newer_than: int) -> bool:
         needed = not self.jit or len(sources.optimizers) > 1  # between two optimizers' steps, no survivor is consistent
@@ -266,7 +247,8 @@ class Session:
             return False
         while _old_snapshots:
             Kept(Sources([], []), frozenset({SNAPSHOT}), AgreedSchedule(), environ, _old_snapshots.pop()).close()
-        self._kept = Kept(sources, frozenset({SNAPSHOT}), AgreedSchedule(), environ, self.catalog.folder.name)
+        name = self.catalog.folder.name
+        self._kept = Kept(sources, frozenset({SNAPSHOT}), AgreedSchedule(), environ, name, owner=OWNER)
         resumes = self.catalog.notes.get("snapshot_resumes", 0)
         if resumes >= MAX_RESUMES:
             warn("snapshot_dropped", f"dropped the snapshot: training failed {resumes} times after resuming from it")
@@ -330,7 +312,7 @@ class Session:
             elif not self._loss_was_finite:
                 loss = own_loss if self._logged_loss is None else self._logged_loss
             self._loss_was_finite = is_finite
-        progress.report(step, loss, tokens)
+        progress.report(step, loss, tokens, total_steps=self.total_steps)
 
     def _wait_for_snapshot(self) -> None:
         if self._kept:
@@ -429,3 +411,4 @@ class Session:
             self._kept.close(drop=False)
             _old_snapshots.append(self.catalog.folder.name)
         self.jit = self._kept = None
+        protection.withdraw(OWNER)

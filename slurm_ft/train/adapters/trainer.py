@@ -104,12 +104,22 @@ class TrainerAdapter(TrainerCallback):  # type: ignore[misc]
             self.replay.start(None)
         if not session.hooked:
             session.start_without_hooks(state.global_step)
+        session.total_steps = state.max_steps
+        self._describe_checkpoints(args, state)
         self._last_step = state.global_step + session.replaying
         if self._resumed_from and self._last_step < self._resumed_from.step:
             warn("not_resumed", f"{type(self._trainer).__name__} ignores the checkpoint {self._resumed_from.path}")
         if not session.replaying and 0 < state.max_steps <= state.global_step:  # Trainer would make one more update
             self._cleanup.enter_context(patches.without_batches(self._trainer))
             control.should_training_stop = True
+
+    def _describe_checkpoints(self, args: Any, state: Any) -> None:
+        interval = ""
+        if args.save_strategy == "steps":
+            interval = f"{state.save_steps} steps"
+        elif args.save_strategy == "epoch":
+            interval = "epoch"
+        self.session.describe_checkpoints(args.save_strategy != "no" and not self._only_model, interval)
 
     def on_step_begin(self, *args: Any, **kwargs: Any) -> None:
         self.session.change_phase("train")

@@ -7,7 +7,7 @@ import functools
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeGuard
 
 import torch
@@ -16,7 +16,7 @@ from slurm_ft import env, native
 from slurm_ft.errors import UsageError
 from slurm_ft.keeper.client import REPLY_TIMEOUT, KeeperClient
 from slurm_ft.keeper.protocol import KeeperRefused
-from slurm_ft.train import automatic, survivors
+from slurm_ft.train import automatic, protection, survivors
 from slurm_ft.train.keeper_request import request_keeper
 from slurm_ft.train.kept import collectives, data_position, parallelism, selection
 from slurm_ft.train.kept.handover import Handover
@@ -42,6 +42,9 @@ logger = logging.getLogger(__name__)
 FAILURES = (OSError, KeeperRefused, UnsupportedValue, InvalidState, native.NativeError)
 """Errors after which training continues without the keeper."""
 SETTLED, PENDING = "settled", "pending"
+NO_KEEPER = "no other rank has a copy of a rank's state, and the run has no keeper"
+USE_KEEPER = "pass --keeper snapshot"
+MORE_CHECKPOINTS = "write checkpoints more often, with --save-every"
 _in_use: set[str] = set()
 
 
@@ -128,15 +131,28 @@ def keep(
         elif LIVE not in modes and (wrappers := parallelism.replicating_wrappers(sources)):
             catalog = open_catalog(name)
             jit = JitStore(sources, catalog, wrappers, strict=True) if catalog else None
-    if modes and parallelism.uses_deepspeed(sources) and (why := parallelism.unsupported(sources)):
+    why = parallelism.unsupported(sources) if modes and parallelism.uses_deepspeed(sources) else ""
+    if why:
         warn("no_snapshots", f"snapshots are off: {why}")
-        modes = frozenset()
-    kept = Kept(sources, modes if environ.get(env.KEEPER) else frozenset(), schedule, environ, name, jit)
+    modes = modes if environ.get(env.KEEPER) and not why else frozenset()
+    kept = Kept(sources, modes, schedule, environ, name, jit)
+    if why:
+        protection.update(kept.owner, reason=f"snapshots are off: {why}", remedy=MORE_CHECKPOINTS)
+    elif jit is not None:
+        watch_jit(jit, kept.owner)
+    elif not modes and not uses_torchft:
+        protection.update(kept.owner, reason=NO_KEEPER, remedy=USE_KEEPER)
     if sync is not None:
         kept.in_flight = functools.partial(in_flight, sync)
     if manager is not None and kept.active:
         kept.watch(manager)
     return kept
+
+
+def watch_jit(jit: JitStore, owner: Hashable) -> None:
+    """Counts `jit` as protection of `owner`'s state, until it turns itself off."""
+    protection.update(owner, jit=True)
+    jit.on_off = lambda reason: protection.update(owner, jit=False, reason=reason, remedy=USE_KEEPER)
 
 
 def _is_several(optimizer: Any) -> TypeGuard[Iterable[Any]]:
@@ -167,7 +183,10 @@ class Kept:
         environ: Mapping[str, str],
         name: str,
         jit: JitStore | None = None,
+        owner: Hashable = None,
     ) -> None:
+        self.owner = owner or ("keep", name)
+        """Names this state in the description of the rank's protection."""
         self._sources, self._key, self._environ, self._name = sources, _key(environ, name), environ, name
         self._schedule, self._jit, self._epoch_started = schedule, jit, False
         self.in_flight: Callable[[], bool] = bool
@@ -180,6 +199,8 @@ class Kept:
         self._watched: ManagerView | None = None
         self.count = 0
         """The number of completed training steps, including those of a checkpoint that the script has loaded."""
+        protection.withdraw(("keep", name))  # an earlier state of this name that was never closed
+        protection.update(self.owner, live=LIVE in modes, snapshots=SNAPSHOT in modes, snapshot_steps=schedule.longest)
         if modes:
             _in_use.add(self._key)
             self._connect(modes, schedule)
@@ -208,6 +229,8 @@ class Kept:
         uses them."""
         logger.warning("slurm-ft: continuing without the keeper: %s", reason)
         self._reasons.append(reason)
+        why = f"the keeper is unavailable: {reason}"
+        protection.update(self.owner, live=False, snapshots=False, reason=why, remedy="see keeper.log")
         live, self._live, self._snapshots = self._live, None, None
         if live is not None:
             with contextlib.suppress(*FAILURES):
@@ -391,6 +414,7 @@ class Kept:
             self._jit = None
         stores = [store for store in (self._live, self._snapshots) if store is not None]
         self._live = self._snapshots = None
+        protection.withdraw(self.owner)
         self._handover.close()
         for store in stores:
             try:

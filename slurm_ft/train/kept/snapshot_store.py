@@ -38,6 +38,11 @@ class SnapshotSchedule:
         self._last: float | None = None
         self.interval = self._fixed or 1
 
+    @property
+    def longest(self) -> int:
+        """The most training steps between two snapshots, or 0 if the interval only follows their cost."""
+        return self._fixed or 0
+
     def record_step(self, now: float) -> None:
         """Records the end of a training step. The step time is smoothed, so that one long wait for a peer has little
         effect."""
@@ -71,6 +76,10 @@ class AgreedSchedule(SnapshotSchedule):
         super().__init__(None)
         self.single_rank = collectives.world_size() == 1
         self._next = 0
+
+    @property
+    def longest(self) -> int:
+        return MULTI_RANK_INTERVAL
 
     def due(self, step: int) -> bool:
         return step >= self._next

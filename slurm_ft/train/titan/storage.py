@@ -28,6 +28,7 @@ from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.pending_checkpoint import describe
 from slurm_ft.train.progress import report_phase
 from slurm_ft.train.resume import last_save
+from slurm_ft.train import protection
 from slurm_ft.train.saver import NOT_FINITE, interval_steps, keep_saves
 from slurm_ft.train.saver import saver as request_saver
 from slurm_ft.train.shards import State, local_shard
@@ -69,6 +70,8 @@ class Storage:
             with contextlib.suppress(FileExistsError):  # its time is that of the first start
                 self._marker.touch(exist_ok=False)
         self._writer: threading.Thread | None = None
+        if self._enabled:
+            protection.update(own_checkpoints=True, own_interval=f"{self._config.interval} steps")
 
     # -- resume
 

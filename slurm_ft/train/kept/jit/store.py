@@ -71,6 +71,13 @@ class JitStore:
         self._passes_write: bool | None = None
         self._pinned: dict[str, torch.Tensor] | None = None
         self._resumed: JitCheckpoint | None = None
+        self.on_off: Callable[[str], None] = lambda why: None
+        """Called with the reason when it turns out that no checkpoint can be written."""
+
+    def _report_off(self, why: str) -> None:
+        reason = f"just-in-time checkpoints are off: {why}"
+        warn("jit_state", reason)
+        self.on_off(reason)
 
     # The training thread
 
@@ -78,7 +85,7 @@ class JitStore:
     def update(self, step: int) -> Iterator[None]:
         """Wraps all code that completes a training step. A collective."""
         if any(map(allows_uneven_inputs, self._wrappers)):
-            warn("jit_state", "just-in-time checkpoints are off, because DDP's join() is in use")
+            self._report_off("DDP's join() is in use")
             self.close()
             yield
             return
@@ -107,7 +114,7 @@ class JitStore:
         if self._passes_write is None and self._commit is not None:
             self._passes_write = self._sample() != self._commit.sample
             if self._passes_write:
-                warn("jit_state", f"just-in-time checkpoints are off: {CHANGED_OUTSIDE}")
+                self._report_off(CHANGED_OUTSIDE)
 
     def _invalidate(self) -> None:
         """Marks the tensors as changing. Waits while a checkpoint is being written."""
@@ -125,7 +132,7 @@ class JitStore:
             return
         own = self._state.capture()
         if rank_state.ERROR in own:
-            warn("jit_state", f"just-in-time checkpoints are off: {own[rank_state.ERROR].decode()}")
+            self._report_off(own[rank_state.ERROR].decode())
         # Sampling waits for the device, which proves that the update is complete.
         self._commit = Commit(step, stage, own, self._ranks, self._sample())
         self.leave()

@@ -1,0 +1,39 @@
+"""Passes on what a node's ranks say of their protection (train/protection.py).
+
+The descriptions are part of every heartbeat, so a controller that takes over learns them without a record of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from slurm_ft.protocol import Packet
+
+
+class ProtectionReports:
+    """The descriptions of one attempt. `on_change` is called when `descriptions` has changed."""
+
+    def __init__(self, is_first_node: bool, on_change: Callable[[], None]) -> None:
+        self._is_first_node = is_first_node
+        self._on_change = on_change
+        self._by_rank: dict[int, list[Packet]] = {}
+        self.descriptions: list[Packet] = []
+        """The distinct descriptions. The first node has none before rank 0, which may be the only rank that saves."""
+
+    def handle_packet(self, rank: int, packet: Packet) -> None:
+        states = packet.get("states")
+        if not isinstance(states, list):
+            return
+        common = {"world": packet.get("world"), "settled": packet.get("settled")}
+        self._by_rank[rank] = [state | common for state in states if isinstance(state, dict)]
+        if self._is_first_node and 0 not in self._by_rank:
+            return
+        distinct = {repr(state): state for _, states in sorted(self._by_rank.items()) for state in states}
+        if list(distinct.values()) != self.descriptions:
+            self.descriptions = list(distinct.values())
+            self._on_change()
+
+    def on_unattached(self, reason: str) -> None:
+        """Speaks for a rank 0 that trains without slurm-ft's hooks."""
+        state = {"reason": reason, "remedy": "see docs/launchers.md"}
+        self.handle_packet(0, {"states": [state], "world": 0, "settled": True})

@@ -1,0 +1,111 @@
+"""Records the statement of protection whenever it changes (core/protection.py), and enforces --require-protection."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.checkpoint_manager import CheckpointManager
+from slurm_ft.controller.history import History
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.core.events import Kind
+from slurm_ft.core.protection import Description, Setup, assess
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.state import State
+from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.protocol import Packet
+
+
+class ProtectionTracker:
+    """A node's descriptions hold until it sends others, so a restart alone changes nothing.
+
+    `copies` is the number of nodes that hold each of the keepers' snapshots.
+    """
+
+    def __init__(
+        self, spec: RunSpec, supervisor: Supervisor, peers: Peers, checkpoints: CheckpointManager, copies: int
+    ) -> None:
+        self._spec = spec
+        self._supervisor = supervisor
+        self._peers = peers
+        self._checkpoints = checkpoints
+        self._copies = copies
+        self._by_node: dict[tuple[int, int], list[Packet]] = {}
+        self._descriptions: Counter[Description] = Counter()
+        self._described_replica: int | None = None  # the first one whose rank 0 has trained
+        self._stated: Mapping[str, Any] | None = None
+        self._must_verify = spec.policy.require_protection
+
+    def restore(self, history: History, same_session: bool) -> None:
+        """Each job's log gets the statement, but a run is verified only once."""
+        self._stated = history.protection if same_session else None
+        self._must_verify = self._must_verify and not history.protection_verified
+
+    def on_heartbeat(self, peer: Peer, descriptions: list[Packet]) -> None:
+        node = peer.replica, peer.index
+        previous = self._by_node.get(node, [])
+        if not descriptions or descriptions == previous:
+            return
+        self._by_node[node] = descriptions
+        known = set(self._descriptions)
+        self._descriptions += Counter(map(Description.from_json, descriptions))
+        self._descriptions -= Counter(map(Description.from_json, previous))
+        is_first = self._described_replica is None and peer.index == 0
+        if is_first:
+            self._described_replica = peer.replica
+        if is_first or known != set(self._descriptions):  # most nodes repeat what another has said
+            self.check()
+
+    def check(self) -> None:
+        """Records the statement if it has changed. The cost grows with the number of replicas."""
+        state = self._supervisor.state
+        is_ending = state.stop or state.ended is not None or state.relaunch is not None
+        if self._described_replica is None or is_ending:
+            return
+        if self._peers.missing:  # the weakest rank may have yet to reconnect to this controller
+            return
+        setup = self._setup(self._described_replica)
+        statement = assess(self._descriptions, setup).to_json()
+        if statement != self._stated:
+            self._stated = statement
+            self._supervisor.record(Kind.PROTECTION, **statement)
+        if self._must_verify:
+            self._verify(replace(setup, absent=0))  # a node that is down says nothing about the program
+
+    def _verify(self, setup: Setup) -> None:
+        statement = assess(self._descriptions, setup)
+        settled = [description.settled for description in self._descriptions]
+        if statement.protected and any(settled):
+            self._must_verify = False
+            self._supervisor.note("--require-protection: the training state is protected", protection_verified=True)
+        elif not statement.protected and all(settled):
+            why = f"--require-protection: a failure would cost {statement.rank.text}: {'; '.join(statement.causes)}"
+            self._supervisor.record(Kind.STOP_REQUESTED, why=why, reason_code=Reason.UNPROTECTED, code=EXIT_PERMANENT)
+
+    def _setup(self, replica: int) -> Setup:
+        spec = self._spec
+        state = self._supervisor.state
+        defaults = self._checkpoints.program_defaults
+        return Setup(
+            replicas=len(state.replicas),
+            absent=sum(each.state in (State.PARKED, State.FAILED) for each in state.replicas),
+            nodes=spec.replica.hosts,
+            ranks=self._ranks(replica),
+            spares=sum(host not in state.unhealthy for host in state.spares),
+            min_replicas=spec.policy.min_replicas,
+            copies=self._copies,
+            takes_requests=bool(defaults),
+            save_every=spec.policy.save_every or str(defaults.get("every", "")),
+            jit_dir=spec.replica.jit_dir,
+        )
+
+    def _ranks(self, replica: int) -> int:
+        """Returns the size of a replica. A launcher sets it anew in each attempt, so the last known one must do."""
+        current = self._supervisor.state.replicas[replica]
+        if current.state is State.TRAINING or current.rank_counts or not self._stated:
+            return current.ranks
+        return int(self._stated["ranks"]) // len(self._supervisor.state.replicas)

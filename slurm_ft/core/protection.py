@@ -1,0 +1,262 @@
+"""The statement of protection: what a failed rank, a failed node and a lost job will each cost.
+
+    statement = assess(descriptions, setup)
+
+The ranks describe their program (train/protection.py), and the controller adds what it knows of the run. Wherever the
+two leave a doubt, the statement names the higher cost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from slurm_ft.core.interval import Interval, parse_interval
+
+
+@dataclass(frozen=True, order=True)
+class Description:
+    """What a rank says of one training state. Most fields are those of `train.protection.Protection`.
+
+    Attributes:
+        world: The size of the rank's default process group, or 0 if slurm-ft could not attach to the rank.
+        settled: The rank has trained for so long that no front end is still to come.
+    """
+
+    jit: bool = False
+    live: bool = False
+    snapshots: bool = False
+    snapshot_steps: int = 0
+    peers: bool = False
+    min_replicas: int = 1
+    local_steps: bool = False
+    resumes: bool = False
+    own_checkpoints: bool = False
+    own_interval: str = ""
+    reason: str = ""
+    remedy: str = ""
+    world: int = 1
+    settled: bool = False
+
+    @staticmethod
+    def from_json(value: Mapping[str, Any]) -> Description:
+        """Skips fields with an unknown name or type, which a rank of another release may send."""
+        defaults = vars(Description())
+        known = {name: value[name] for name, default in defaults.items() if type(value.get(name)) is type(default)}
+        return Description(**known)
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What the controller knows of the run.
+
+    Attributes:
+        replicas: The number of replicas.
+        absent: How many of them have failed for good, or wait for a node.
+        nodes: Nodes per replica.
+        ranks: Ranks per replica.
+        spares: The number of usable spare nodes.
+        min_replicas: The value of `--min-replicas`.
+        copies: On how many nodes a snapshot is.
+        takes_requests: Whether the program writes a checkpoint when it is asked to.
+        save_every: The interval of such requests, in the syntax of `--save-every`.
+        jit_dir: The value of `--jit-dir`.
+    """
+
+    replicas: int = 1
+    absent: int = 0
+    nodes: int = 1
+    ranks: int = 1
+    spares: int = 0
+    min_replicas: int = 1
+    copies: int = 1
+    takes_requests: bool = False
+    save_every: str = ""
+    jit_dir: str = ""
+
+
+class Loss(IntEnum):
+    """What a failure undoes, from least to most. The names are stored in events, and must not change."""
+
+    NOTHING = 0
+    SINCE_SNAPSHOT = 1
+    SINCE_SYNC = 2
+    SINCE_CHECKPOINT = 3
+    UNKNOWN = 4
+    EVERYTHING = 5
+
+
+class Cost(NamedTuple):
+    """`store` is where the state survives such a failure, if anywhere."""
+
+    loss: Loss
+    text: str
+    store: str = ""
+
+
+@dataclass(frozen=True)
+class Statement:
+    """The protection of a run. `causes` explain its costs and `delay` a wait for nodes, each with a remedy."""
+
+    ranks: int
+    models: int | None
+    rank: Cost
+    node: Cost
+    job: Cost
+    causes: tuple[str, ...]
+    delay: str
+
+    @property
+    def advice(self) -> tuple[str, ...]:
+        return (*self.causes, self.delay) if self.delay else self.causes
+
+    @property
+    def protected(self) -> bool:
+        """Whether the restart after a failed rank is known to resume the training."""
+        return self.rank.loss <= Loss.SINCE_CHECKPOINT
+
+    @property
+    def stores(self) -> list[str]:
+        return list(dict.fromkeys(cost.store for cost in (self.rank, self.node, self.job) if cost.store))
+
+    def lines(self) -> list[str]:
+        subject = "1 rank trains" if self.ranks == 1 else f"{self.ranks} ranks train"
+        models = "one model" if self.models == 1 else f"{self.models} separate models"
+        training = f"{subject} {models}" if self.models else f"{subject} out of slurm-ft's sight"
+        if self.rank == self.job:
+            costs = f"A failed rank, a failed node or a lost job costs {self.job.text}"
+        elif self.rank.text == self.node.text:
+            costs = f"A failed rank or node costs {self.rank.text}; a lost job costs {self.job.text}"
+        elif self.node == self.job:
+            costs = f"A failed rank costs {self.rank.text}; a failed node or a lost job costs {self.job.text}"
+        else:
+            costs = f"A failed rank costs {self.rank.text}; a failed node, {self.node.text}"
+            costs += f"; a lost job, {self.job.text}"
+        where = f" The state goes to {' and '.join(self.stores)}." if self.stores else ""
+        summary = f"protection: {training}. {costs}.{where}"
+        return [summary, f"to improve it: {'; '.join(self.advice)}"] if self.advice else [summary]
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the data of a PROTECTION event, which the views show unchanged."""
+        return {
+            "protected": self.protected,
+            "ranks": self.ranks,
+            "models": self.models,
+            "failed_rank": self.rank.loss.name.lower(),
+            "failed_node": self.node.loss.name.lower(),
+            "lost_job": self.job.loss.name.lower(),
+            "stores": self.stores,
+            "advice": list(self.advice),
+            "lines": self.lines(),
+        }
+
+
+def lines_of(data: Mapping[str, Any]) -> list[str]:
+    """Returns the text of a PROTECTION event."""
+    lines = data.get("lines")
+    return [str(line) for line in lines] if isinstance(lines, list) else []
+
+
+def assess(descriptions: Collection[Description], setup: Setup) -> Statement:
+    """Returns the statement for the weakest of the ranks' states. `descriptions` must not be empty."""
+    # A script may leave its checkpoints to one rank.
+    resumes = any(each.resumes for each in descriptions)
+    own_checkpoints = any(each.own_checkpoints for each in descriptions)
+    completed = sorted(replace(each, resumes=resumes, own_checkpoints=own_checkpoints) for each in descriptions)
+    statements = [_assess(each, setup) for each in completed]
+    return max(statements, key=lambda each: (each.rank.loss, each.node.loss, each.job.loss, len(each.advice)))
+
+
+def _assess(state: Description, setup: Setup) -> Statement:
+    job = _checkpoint_cost(state, setup)
+    after_rank = [job]
+    after_node = [job]
+    if state.jit:
+        jit = Cost(Loss.NOTHING, "no update", f"just-in-time checkpoints in {setup.jit_dir or 'the run folder'}")
+        after_rank += [jit] if setup.ranks > 1 else []
+        after_node += [jit] if setup.nodes > 1 else []
+    if state.live:
+        after_rank.append(Cost(Loss.NOTHING, "no update", "the node's memory"))
+    if state.snapshots:
+        limit = f" (every {state.snapshot_steps} steps or sooner)" if state.snapshot_steps else ""
+        store = "snapshots in the memory of two nodes" if setup.copies > 1 else "snapshots in the node's memory"
+        snapshot = Cost(Loss.SINCE_SNAPSHOT, f"the steps since the last snapshot{limit}", store)
+        after_rank.append(snapshot)
+        after_node += [snapshot] if setup.copies > 1 else []
+    if _has_peers(state, setup):
+        peers = Cost(Loss.NOTHING, "no update", "the other replicas")
+        if state.local_steps:
+            peers = peers._replace(loss=Loss.SINCE_SYNC, text="its replica's steps since the last sync step")
+        after_rank.append(peers)
+        after_node.append(peers)
+    rank = min(after_rank)
+    node = min(after_node)
+    models = 1 if state.peers or state.world > setup.ranks else setup.replicas
+    causes = _state_advice(state, setup, node), _checkpoint_advice(job)
+    return Statement(
+        ranks=setup.replicas * setup.ranks,
+        models=models if state.world else None,
+        rank=rank,
+        node=node,
+        job=job,
+        causes=tuple(filter(None, causes)),
+        delay=_spare_advice(state, setup),
+    )
+
+
+def _has_peers(state: Description, setup: Setup) -> bool:
+    return state.peers and setup.replicas - setup.absent > 1
+
+
+def _checkpoint_cost(state: Description, setup: Setup) -> Cost:
+    if not state.resumes:
+        return Cost(Loss.UNKNOWN, "everything that the script does not save and load itself")
+    requested = (parse_interval(setup.save_every) if setup.takes_requests else None) or Interval()
+    intervals = [f"{requested.steps} steps" if requested.steps else setup.save_every] if any(requested) else []
+    # A script that looks for its last checkpoint and takes no requests has a schedule of its own.
+    if not intervals and not state.own_checkpoints and setup.takes_requests:
+        return Cost(Loss.EVERYTHING, "everything")
+    intervals += [state.own_interval] if state.own_interval else []
+    every = f" (every {' and every '.join(dict.fromkeys(intervals))})" if intervals else ""
+    return Cost(Loss.SINCE_CHECKPOINT, f"the steps since the last checkpoint{every}", "the program's checkpoints")
+
+
+def _state_advice(state: Description, setup: Setup, node: Cost) -> str:
+    """Explains why a failed rank or node costs updates."""
+    if node.loss is Loss.NOTHING:
+        return ""
+    in_memory = state.live or state.snapshots
+    if state.reason:
+        return f"{state.reason} ({state.remedy})" if state.remedy else state.reason
+    if _has_peers(state, setup):
+        remedy = "sync more often" if in_memory else "use keep() with --keeper live"
+        return f"replicas train on their own between sync steps ({remedy})"
+    if state.peers and setup.absent:
+        return "no other replica is left to heal from (resume the run on more nodes)"
+    if state.peers:
+        return "a single replica has no peer to heal from (use --replicas 2)"
+    if state.jit and setup.ranks > 1:
+        return "no rank survives the only node (use two nodes)"
+    if state.snapshots and setup.copies > 1:
+        return "no other rank has a copy of a rank's state (with DDP, a failure costs no update)"
+    if in_memory:
+        return "the keeper's memory is lost with its node (use --keeper snapshot --copies 2, on two nodes or more)"
+    if state.jit:
+        return "a single rank has no survivor (pass --keeper snapshot)"
+    return "slurm-ft does not have the training state (call slurm_ft.train.keep)"
+
+
+def _checkpoint_advice(job: Cost) -> str:
+    if job.loss is Loss.UNKNOWN:
+        return "slurm-ft knows of no checkpoints (use slurm_ft.train.on_save and last_save, with --save-every)"
+    return "no periodic checkpoints are written (pass --save-every)" if job.loss is Loss.EVERYTHING else ""
+
+
+def _spare_advice(state: Description, setup: Setup) -> str:
+    remaining = setup.replicas - setup.absent - 1
+    trains_on = state.peers and remaining >= max(setup.min_replicas, state.min_replicas)
+    if setup.spares or trains_on:
+        return ""
+    return "without a spare node, training waits for a failed node and ends if it stays down (add --spares 1)"

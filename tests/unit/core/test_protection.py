@@ -1,0 +1,84 @@
+"""The statement of protection never names a lower cost than the ranks and the run can deliver."""
+
+from dataclasses import replace
+
+import pytest
+
+from slurm_ft.core.protection import Description, Setup, assess
+from slurm_ft.train.protection import Protection
+
+TRAINER = Description(jit=True, resumes=True, own_checkpoints=True, own_interval="500 steps")
+NO_SAVES = replace(TRAINER, own_checkpoints=False, own_interval="")
+SHARDED = replace(TRAINER, jit=False, snapshots=True, snapshot_steps=32)
+TORCHFT = Description(peers=True)
+DILOCO = replace(TORCHFT, local_steps=True)
+ONE_RANK = Setup(takes_requests=True)
+TWO_NODES = Setup(nodes=2, ranks=16, copies=2, spares=1, takes_requests=True)
+REPLICAS = Setup(replicas=3, ranks=8)
+CHECKPOINT = "since_checkpoint"
+SNAPSHOT = "since_snapshot"
+
+
+@pytest.mark.parametrize(
+    ("description", "setup", "costs", "advice"),
+    [
+        (TRAINER, TWO_NODES, ["nothing", "nothing", CHECKPOINT], ""),
+        (TRAINER, replace(TWO_NODES, spares=0), ["nothing", "nothing", CHECKPOINT], "--spares 1"),
+        (TRAINER, replace(TWO_NODES, nodes=1), ["nothing", CHECKPOINT, CHECKPOINT], "the only node"),
+        (TRAINER, ONE_RANK, [CHECKPOINT] * 3, "a single rank has no survivor"),
+        (NO_SAVES, ONE_RANK, ["everything"] * 3, "--save-every"),
+        (NO_SAVES, TWO_NODES, ["nothing", "nothing", "everything"], "--save-every"),
+        (NO_SAVES, replace(TWO_NODES, save_every="off"), ["nothing", "nothing", "everything"], "--save-every"),
+        (NO_SAVES, replace(TWO_NODES, save_every="30m"), ["nothing", "nothing", CHECKPOINT], ""),
+        (SHARDED, TWO_NODES, [SNAPSHOT, SNAPSHOT, CHECKPOINT], "no other rank has a copy"),
+        (SHARDED, replace(TWO_NODES, copies=1), [SNAPSHOT, CHECKPOINT, CHECKPOINT], "--copies 2"),
+        (Description(live=True), Setup(copies=2), ["nothing", "unknown", "unknown"], "--keeper snapshot"),
+        (TORCHFT, REPLICAS, ["nothing", "nothing", "unknown"], "on_save"),
+        (TORCHFT, replace(REPLICAS, min_replicas=3), ["nothing", "nothing", "unknown"], "--spares 1"),
+        (replace(TORCHFT, min_replicas=3), REPLICAS, ["nothing", "nothing", "unknown"], "--spares 1"),
+        (TORCHFT, replace(REPLICAS, absent=2), ["unknown"] * 3, "no other replica is left"),
+        (TORCHFT, Setup(), ["unknown"] * 3, "--replicas 2"),
+        (DILOCO, REPLICAS, ["since_sync", "since_sync", "unknown"], "--keeper live"),
+        (replace(DILOCO, live=True), REPLICAS, ["nothing", "since_sync", "unknown"], "sync more often"),
+        (Description(resumes=True), Setup(), [CHECKPOINT] * 3, "slurm_ft.train.keep"),
+        (Description(), replace(TWO_NODES, takes_requests=False, save_every="5"), ["unknown"] * 3, "on_save"),
+    ],
+)
+def test_costs_and_advice(description, setup, costs, advice):
+    statement = assess([description], setup).to_json()
+    assert [statement[name] for name in ("failed_rank", "failed_node", "lost_job")] == costs
+    assert statement["protected"] == (costs[0] not in ("unknown", "everything"))
+    assert advice in statement["lines"][1] if advice else len(statement["lines"]) == 1
+
+
+def test_text():
+    assert assess([TRAINER], TWO_NODES).lines() == [
+        "protection: 16 ranks train one model. A failed rank or node costs no update; a lost job costs the steps since "
+        "the last checkpoint (every 500 steps). The state goes to just-in-time checkpoints in the run folder and the "
+        "program's checkpoints."
+    ]
+
+
+def test_weakest_rank_counts():
+    weak = replace(SHARDED, snapshots=False, reason="the keeper is unavailable", remedy="see keeper.log")
+    statement = assess([SHARDED, weak], TWO_NODES)
+    assert statement == assess([weak], TWO_NODES)
+    assert statement.advice == ("the keeper is unavailable (see keeper.log)",)
+
+
+def test_one_rank_may_write_the_checkpoints_of_all():
+    assert assess([Description(), Description(resumes=True)], replace(TWO_NODES, save_every="5")).protected
+
+
+@pytest.mark.parametrize(
+    ("description", "models"),
+    [(Description(world=8), 3), (Description(world=24), 1), (TORCHFT, 1), (Description(world=0), None)],
+)
+def test_number_of_models(description, models):
+    assert assess([description], REPLICAS).models == models
+
+
+def test_description_reads_what_ranks_send():
+    assert set(vars(Description())) == {*Protection._fields, "world", "settled"}
+    assert Description.from_json(Protection()._asdict()) == Description()
+    assert Description.from_json({"jit": "yes", "live": True, "later": 1}) == Description(live=True)

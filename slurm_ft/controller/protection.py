@@ -38,6 +38,7 @@ class ProtectionTracker:
         self._descriptions: Counter[Description] = Counter()
         self._described_replica: int | None = None  # the first one whose rank 0 has trained
         self._stated: Mapping[str, Any] | None = None
+        self._has_heard_all = False
         self._must_verify = spec.policy.require_protection
 
     def restore(self, history: History, same_session: bool) -> None:
@@ -47,7 +48,7 @@ class ProtectionTracker:
 
     def on_heartbeat(self, peer: Peer, descriptions: list[Packet]) -> None:
         node = peer.replica, peer.index
-        previous = self._by_node.get(node, [])
+        previous = self._by_node.setdefault(node, [])
         if not descriptions or descriptions == previous:
             return
         self._by_node[node] = descriptions
@@ -66,8 +67,10 @@ class ProtectionTracker:
         is_ending = state.stop or state.ended is not None or state.relaunch is not None
         if self._described_replica is None or is_ending:
             return
-        if self._peers.missing:  # the weakest rank may have yet to reconnect to this controller
+        is_taking_over = self._stated is not None and not self._has_heard_all
+        if is_taking_over and not self._peers.positions <= self._by_node.keys():  # the weakest may be yet to come
             return
+        self._has_heard_all = True
         setup = self._setup(self._described_replica)
         statement = assess(self._descriptions, setup).to_json()
         if statement != self._stated:

@@ -77,6 +77,9 @@ class LostUpdateCounter:
         if event.kind is Kind.COMMITS:
             for _, commits in from_record(event):
                 self._advance(commits)
+        elif event.kind is Kind.RUN_STARTED and event.data.get("relaunched"):
+            for replica in self._current.keys() - self._previous.keys():
+                self._current[replica].exited |= not self._current[replica].trained  # it was held before its update
         elif event.replica is None:
             return
         elif event.kind is Kind.RANKS_STARTED:

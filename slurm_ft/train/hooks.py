@@ -13,7 +13,17 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from slurm_ft.train import adapters, attachment, nccl, progress, protection, replica_use, survivors, utilization, weights
+from slurm_ft.train import (
+    adapters,
+    attachment,
+    nccl,
+    progress,
+    protection,
+    replica_use,
+    survivors,
+    utilization,
+    weights,
+)
 from slurm_ft.train.address import state_address, url_host
 from slurm_ft.train.load_tracker import LoadTracker
 from slurm_ft.train.patches import torch as torch_patches

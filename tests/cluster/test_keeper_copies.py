@@ -98,6 +98,7 @@ def test_spare_resumes_from_the_last_copy_of_a_dead_nodes_state(cluster: DevClus
         end(cluster, job)
     (healed,) = [event.data for event in job.events(Kind.PHASE, VICTIM) if event.data.get("source")]
     assert healed["source"] == "neighbour" and healed["source_step"] >= STEPS // 4
+    assert job.events(Kind.PROTECTION)[0].data["failed_node"] == "since_snapshot"
     assert "state from: another node's memory" in job.slurm_ft("report", str(job.run))
     for replica, attempt in ((0, 1), (VICTIM, 2)):
         log = (job.run / f"replicas/{replica}/attempt_{attempt}/0.log").read_text()
@@ -113,5 +114,6 @@ def test_without_copies_the_interval_is_lost(cluster: DevCluster, tmp_path: Path
     try:
         job.wait_until(lambda: [e for e in job.events(Kind.PROGRESS, 0) if e.data["step"] >= STEPS // 4], 180)
         assert kill_victim_node(cluster, job) == ("none", 0, -1)
+        assert job.events(Kind.PROTECTION)[0].data["failed_node"] == "since_sync"
     finally:
         end(cluster, job)

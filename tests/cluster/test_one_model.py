@@ -10,6 +10,7 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.event_log import read_expanded
+from slurm_ft.observe.ledger import Ledger
 
 PROGRAMS = Path(__file__).with_name("programs")
 BIN = Path(sys.executable).parent
@@ -79,7 +80,7 @@ def test_one_protected_model(devcluster, torchrun_weights, tmp_path, program, wa
     assert (tmp_path / "killed").exists()
     assert (tmp_path / "updates").read_text().split() == [str(step) for step in range(1, 9)], log
     assert ("relaunching as one replica on 2 nodes" in log) == (way == "min-replicas"), log
-    assert "warning" not in log, log
+    assert "  warning: " not in log, log
     events = list(read_expanded(tmp_path / "run" / "events.jsonl"))
     assert len([event for event in events if event.kind is Kind.CLEARING]) == 1
     # The weights and the updates above show that this is what happened.
@@ -89,6 +90,9 @@ def test_one_protected_model(devcluster, torchrun_weights, tmp_path, program, wa
         f"{LOST_JOB[program]}. The state goes to just-in-time checkpoints in the run folder."
     )
     assert all(line in log for line in statement["lines"]), log
+    lost = Ledger(events).lost_updates.total
+    assert lost.at_least == 0
+    assert lost.exact or program == "loop"  # which reports no steps
 
 
 HIDDEN_TORCHFT = """

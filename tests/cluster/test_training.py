@@ -183,6 +183,7 @@ def test_titan_survives_rank_and_agent_kills_while_peers_commit(submit) -> None:
     assert all(event.data["attempt"] == 1 for event in job.events(Kind.COMMIT, 0))
     report = job.slurm_ft("report", str(job.run))
     assert "incidents: 2" in report and "survivors lost 0 training steps" in report
+    assert "protection: 3 ranks train one model. A failed rank or node costs its replica's steps since the" in report
 
     undisturbed = submit(*titan, STEPS, folder="undisturbed")
     undisturbed.finish(0)

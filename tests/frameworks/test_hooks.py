@@ -188,7 +188,6 @@ def script(request, monkeypatch, tmp_path):
         (automatic, "script_keeps_state", False),
         (registry, "_warnings", {}),
         (catalog, "_opened", []),
-        (session, "protection", None),
     ):
         monkeypatch.setattr(owner, name, value)
     script.sessions = []

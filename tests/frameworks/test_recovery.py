@@ -46,6 +46,10 @@ def train(run, program, recipes, ranks=3):
     return finish(run)
 
 
+def stated_costs(run):
+    return [event.data["failed_rank"] for event in run.events(Kind.PROTECTION)]
+
+
 STOPS_EARLY = {"patience": 2, "save_steps": 4, "load_best_model_at_end": True}
 VARIANTS = {
     "trainer": {
@@ -78,6 +82,7 @@ def test_failures_lose_no_update(run, program):
     for name, recipe in VARIANTS[program].items():
         assert_no_loss(run.folder / name, recipe["faults"])
     assert "did not resume exactly" not in output
+    assert "nothing" in stated_costs(run)
 
 
 @pytest.mark.parametrize(
@@ -109,11 +114,13 @@ def test_sharded_state_resumes_from_a_snapshot(run, program, recipes):
     for name in recipes:
         assert_identical(run.folder / name, "1:4:forward")
         assert 1 not in repeated_updates(run.folder / name)
+    assert "since_snapshot" in stated_costs(run) and "nothing" not in stated_costs(run)
 
 
 def test_one_rank_without_the_hooks_makes_all_use_the_frameworks_checkpoint(run):
     output = train(run, "trainer", {"own": {"own_loop": 1, "augment": False, "faults": "0:9:forward"}}, ranks=2)
     assert repeated_updates(run.folder / "own") == [6, 7, 8]
+    assert stated_costs(run)[-1] == "since_checkpoint"
     plain, resumed = (results(run.folder / "own" / variant)[0][0] for variant in ("plain", "protected"))
     assert resumed == plain
     assert "WithOwnLoop has its own training loop, so a restart uses the last ordinary checkpoint" in output

@@ -52,7 +52,7 @@ def test_statement_is_repeated_only_when_it_changes_and_ends_no_verified_run(run
     run.noted("the training state is protected")
     os.kill(run.controller(), signal.SIGKILL)
     run.until(Kind.ADOPTED)
-    run.inject(0, "sigkill")
+    run.inject(0, "kill")
     run.until(Kind.PROGRESSED, count=2)
     (run.folder / "degrade").touch()
     statement = run.until(Kind.PROTECTION, count=2).data

@@ -22,13 +22,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft.errors import RunFailed, UsageError
-from slurm_ft.train import lighthouse, pause, survivors
+from slurm_ft.train import lighthouse, pause, protection, survivors
 from slurm_ft.train.finite import all_finite
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.pending_checkpoint import describe
 from slurm_ft.train.progress import report_phase
 from slurm_ft.train.resume import last_save
-from slurm_ft.train import protection
 from slurm_ft.train.saver import NOT_FINITE, interval_steps, keep_saves
 from slurm_ft.train.saver import saver as request_saver
 from slurm_ft.train.shards import State, local_shard

@@ -280,5 +280,6 @@ def _watch(manager: Any, report: Report) -> None:
     torchft_patches.wrap_configure(view.process_group, watched.configure)
     view.client = _SurvivorClient(view.client, watched)
     _managers[manager] = watched
-    protection.update(peers=True, min_replicas=view.min_replica_size)
     report("member", id=view.replica_id, timeouts=view.timeouts)
+    protection.update(peers=True)
+    protection.update(min_replicas=view.min_replica_size)  # a private attribute, which may be missing

@@ -231,7 +231,7 @@ def _state_advice(state: Description, setup: Setup, node: Cost) -> str:
     if state.reason:
         return f"{state.reason} ({state.remedy})" if state.remedy else state.reason
     if _has_peers(state, setup):
-        remedy = "sync more often" if in_memory else "use keep() with --keeper live"
+        remedy = "sync more often" if in_memory else "pass --keeper live; your own loop also needs keep()"
         return f"replicas train on their own between sync steps ({remedy})"
     if state.peers and setup.absent:
         return "no other replica is left to heal from (resume the run on more nodes)"

@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any
 
+from slurm_ft.train import protection
 from slurm_ft.train.connections import bytes_moved, open_connections, shut_down
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
@@ -280,3 +281,5 @@ def _watch(manager: Any, report: Report) -> None:
     view.client = _SurvivorClient(view.client, watched)
     _managers[manager] = watched
     report("member", id=view.replica_id, timeouts=view.timeouts)
+    protection.update(peers=True)
+    protection.update(min_replicas=view.min_replica_size)  # a private attribute, which may be missing

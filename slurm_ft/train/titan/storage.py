@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft.errors import RunFailed, UsageError
-from slurm_ft.train import lighthouse, pause, survivors
+from slurm_ft.train import lighthouse, pause, protection, survivors
 from slurm_ft.train.finite import all_finite
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.pending_checkpoint import describe
@@ -69,6 +69,8 @@ class Storage:
             with contextlib.suppress(FileExistsError):  # its time is that of the first start
                 self._marker.touch(exist_ok=False)
         self._writer: threading.Thread | None = None
+        if self._enabled:
+            protection.update(own_checkpoints=True, own_interval=f"{self._config.interval} steps")
 
     # -- resume
 

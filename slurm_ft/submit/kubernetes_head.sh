@@ -32,7 +32,7 @@ print(*lines, sep="\n", file=open(f"{purelib}/image.pth", "w"))' "$new/bin/pytho
       ! "$new/bin/python" -c '
 import sysconfig, tarfile
 safely = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}  # since 3.11.4
-tarfile.open("/etc/slurm-ft/slurm_ft.tar.gz").extractall(sysconfig.get_path("purelib"), **safely)'; then
+tarfile.open("/etc/slurm-ft/slurm_ft.tar.bz2").extractall(sysconfig.get_path("purelib"), **safely)'; then
       echo "error: slurm-ft cannot be installed; choose an image that has it" >&2
       exit 2
     fi

@@ -175,13 +175,13 @@ def _import_yaml() -> Any:
 
 @functools.cache
 def package_archive() -> bytes:
-    """Returns this slurm-ft package as a tar.gz.
+    """Returns this slurm-ft package as a tar.bz2.
 
     Native libraries are omitted, since the image's platform may differ. So are the test clusters, because a Secret
-    holds at most 1 MiB.
+    holds at most 1 MiB. With gzip, the rest would not fit either.
     """
     packed = io.BytesIO()
-    with tarfile.open(fileobj=packed, mode="w:gz", format=tarfile.GNU_FORMAT) as archive:
+    with tarfile.open(fileobj=packed, mode="w:bz2", format=tarfile.GNU_FORMAT) as archive:
         archive.add(
             Path(slurm_ft.__file__).parent,
             "slurm_ft",

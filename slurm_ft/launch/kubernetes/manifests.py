@@ -38,7 +38,7 @@ POD_FILE, HEAD_FILE, SPEC_FILE, PACKAGE_FILE, REQUIREMENTS_FILE = (
     "pod.json",
     "head.json",
     "run.json",
-    "slurm_ft.tar.gz",
+    "slurm_ft.tar.bz2",
     "requirements.txt",
 )
 KILLED_EXIT_CODES = (137, 143)

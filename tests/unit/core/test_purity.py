@@ -5,13 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import core
+from slurm_ft import core, timeout_settings
 
 PURE_MODULES = (
     "__future__", "collections", "dataclasses", "datetime", "difflib", "enum", "functools", "heapq", "itertools",
     "json", "math", "re", "statistics", "typing", "slurm_ft.core", "slurm_ft.env", "slurm_ft.errors",
-    "slurm_ft.units",
+    "slurm_ft.timeout_settings", "slurm_ft.units",
 )  # fmt: skip
+FILES = [*sorted(Path(core.__file__).parent.rglob("*.py")), Path(timeout_settings.__file__)]
 IMPURE_BUILTINS = {"open", "print", "input", "__import__"}
 IMPURE_METHODS = {"now", "utcnow", "today", "open", "read_text", "read_bytes", "write_text", "write_bytes", "stat"}
 
@@ -32,7 +33,7 @@ def impurities(source):
     return calls + [name for name in imports if not f"{name}.".startswith(allowed)]
 
 
-@pytest.mark.parametrize("file", sorted(Path(core.__file__).parent.rglob("*.py")), ids=lambda file: file.name)
+@pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
 def test_core_module_is_pure(file):
     assert impurities(file.read_text()) == []
 

@@ -24,9 +24,8 @@ def train(run, *arguments, ranks=1, kill_at=None):
         assert run.join(processes, SECONDS) == [0] * ranks, run.log(0) + run.log(last)
 
 
-def plain(start_run, *arguments, environment=()):
+def plain(start_run, *arguments):
     run = start_run(1)
-    run.environment.update(environment)
     assert run.join(run.start(workers.plain, *arguments, replica=0, ranks=2), SECONDS) == [0, 0], run.log(0)
     return run
 
@@ -39,18 +38,14 @@ def batches(run, replica, rank=0, attempt=None):
 @pytest.mark.parametrize("config", ["llama", "moe"])
 def test_per_step_with_a_kill_gives_the_model_of_plain_torchtitan(start_run, in_fork, config):
     accumulate = ("--training.global_batch_size", "8", "--training.steps", "4")
-    # The MoE tolerances are close to its rounding error, so use kernels that are equal on Intel and AMD CPUs.
-    kernels = {"ATEN_CPU_CAPABILITY": "avx2", "MKL_CBWR": "COMPATIBLE"} if config == "moe" else {}
-    reference = plain(start_run, config, *accumulate, environment=kernels)
+    reference = plain(start_run, config, *accumulate)
     run = start_run(2, min_replicas=2)
-    run.environment.update(kernels)
     train(run, config, *PER_STEP, *accumulate, *CHECKPOINTS, kill_at=3)
     assert batches(run, 1) == batches(reference, 0, rank=1)
     in_fork(workers.assert_same_weights, run.folder / "weights.0.0", run.folder / "weights.1.0")
-    # A new quorum accumulates before it reduces. Adam magnifies that rounding in experts with almost no gradient.
-    tolerance = 2e-5 if config == "moe" else 1e-6
+    # A new quorum accumulates before it reduces, which rounds differently.
     weights = run.folder / "weights.0.0", reference.folder / "weights.plain.0"
-    in_fork(workers.assert_same_weights, *weights, tolerance, 1e-8)  # only single elements may be that far off
+    in_fork(workers.assert_same_weights, *weights, 1e-6, 1e-8)  # only single elements may be that far off
 
 
 @pytest.mark.parametrize(

@@ -55,6 +55,9 @@ def moe(expert_parallel_degree=1):
     else:
         from torchtitan.models.deepseek_v3 import model_registry
 
+        # With Adam's default, rounding errors in the small gradients of experts and router reach the weights.
+        for group in config.optimizer.param_groups:
+            group.optimizer_kwargs["eps"] = 1e-3
         config.model_spec = model_registry("debugmodel")
         model = config.model_spec.model
     model.layers = model.layers[1:2]

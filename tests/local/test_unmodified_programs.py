@@ -232,7 +232,14 @@ def test_torchfts_own_diloco_and_local_sgd_end_with_one_model(run: Run, method: 
 
 
 @needs_torchtitan
-@pytest.mark.parametrize("method", ["diloco", "local_sgd --checkpoint.enable", "None --checkpoint.enable"])
+@pytest.mark.parametrize(
+    "method",
+    [
+        "diloco",
+        pytest.param("local_sgd --checkpoint.enable", marks=pytest.mark.tier("long")),
+        "None --checkpoint.enable",
+    ],
+)
 def test_torchtitans_own_experiment_ends_with_one_model_after_a_kill(run: Run, method: str) -> None:
     """`None` selects the per-step mode. With checkpoints enabled, a restarted replica loads one before it heals."""
     (run.folder / "data").mkdir()

@@ -11,8 +11,9 @@ import pytest
 from tests.plugins import cpu_time
 from tests.plugins.tiers import COLLECTED, QUICK_DIRECTORIES, SELECTS, TESTS, file_of, name_of, tier_of
 
-BUDGETS = {"quick": 450, "ci": 2700}
-"""CPU seconds. Two cores give 600 in five minutes and 3,600 in thirty. Lint, the docs and the soak need the rest."""
+BUDGETS = {"quick": 500, "ci": 3000}
+"""CPU seconds. Two cores give 600 in five minutes and 3,600 in thirty. Lint, and in CI also the installation and
+the soak, need the rest."""
 TABLE = TESTS / "costs.tsv"
 HEADER = "file\ttier\ttests\tCPU seconds"
 

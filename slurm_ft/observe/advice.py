@@ -82,7 +82,8 @@ def _low_goodput(goodput: Goodput, hosts: int, paused: float) -> str:
     share = f"{100.0 * largest / goodput.possible:.0f} % of the time"
     if largest == goodput.away:
         smaller = "with a lower --nodes-per-replica, each failure idles fewer nodes"
-        return f"replicas were down {share}: {smaller}" if hosts > 1 else ""
+        can_split = hosts > 1 and goodput.basis == "commits"  # without torchft, more replicas train separate models
+        return f"replicas were down {share}: {smaller}" if can_split else ""
     if largest == goodput.waiting and paused > largest / 2:
         return (
             f"healthy replicas waited {share}, mostly for state transfers: select a faster network with "

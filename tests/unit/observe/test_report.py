@@ -113,3 +113,18 @@ def test_last_step_counts_if_it_was_reported_after_its_commit(finished, committe
     h.at(5, Kind.PROGRESS, 0, attempt=1, step=3)
     h = h.done(6, 0) if finished else h.killed(6, 0)
     assert report_of(h.sorted()).steps == report.StepTotals(committed, 3, "training")
+
+
+@pytest.mark.parametrize("uses_torchft", [True, False])
+def test_only_a_torchft_program_is_advised_to_use_smaller_replicas(uses_torchft):
+    history = History(1)
+    history.events[0].data["replicas"][0].append("node2")
+    history.launch(0.1, 0).at(0.4, Kind.AGENT_JOINED, 0, step=1, index=1, host="node2", address="10.0.0.2", port=5000)
+    history.ranks(0.5, 0).progressed(1, 0).killed(10, 0).cleared(11, 0, 1)
+    history.at(11.2, Kind.AGENT_CLEARED, 0, attempt=1, index=1, port=5001)
+    history.ranks(12, 0, 2, "in place").progressed(100, 0, 2)
+    for t, step, attempt in ((2, 1, 1), (9, 2, 1), (101, 3, 2)):
+        history.at(t, Kind.PROGRESS, 0, attempt=attempt, step=step)
+        if uses_torchft:
+            history.commit(t, 0, step, attempt=attempt)
+    assert ("a lower --nodes-per-replica" in text_of(history.sorted())) == uses_torchft

@@ -69,7 +69,8 @@ class EventFormatter:
 
     def line(self, event: Event) -> str | None:
         """Returns the line for an event, or None if the event is not shown. A statement of protection may have two."""
-        if self.start is None or event.kind is Kind.RUN_STARTED:
+        starts_job = event.kind is Kind.RUN_STARTED and not event.data.get("relaunched")
+        if self.start is None or starts_job:
             self.start = event.t
         self._pace.observe(event)
         self._lost_updates.observe(event)
@@ -217,7 +218,8 @@ def _run_started(data: Data) -> str:
     hosts = sum(len(group) for group in groups if isinstance(group, list))
     job = f" in job {data['job_id']}" if data.get("job_id") else ""
     size = f"{plural(len(groups), 'replica')} on {plural(hosts, 'node')}"
-    return f"run {data.get('name', '')}{job} started: {size}"
+    verb = "relaunched" if data.get("relaunched") else "started"
+    return f"run {data.get('name', '')}{job} {verb}: {size}"
 
 
 def _head_started(data: Data) -> str | None:

@@ -160,7 +160,12 @@ class Ledger:
         self.run_info = dict(event.data)
         self.end_reason, self.last_save = "", None
         job_id = str(event.data.get("job_id", ""))
-        self.sessions.append(SessionLedger(event.t, event.t, len(self.state.replicas), job_id=job_id))
+        session = SessionLedger(event.t, event.t, len(self.state.replicas), job_id=job_id)
+        if self.sessions and event.data.get("relaunched"):  # the same job, which had not trained yet
+            abandoned = self.sessions.pop()
+            session.started = abandoned.started
+            session.resume_notes = abandoned.resume_notes
+        self.sessions.append(session)
         self.training = RunProgress()
 
     def _record(self, before: RunState, event: Event) -> None:

@@ -89,3 +89,17 @@ def test_rollback_of_all_torchft_replicas_counts_once():
         history.killed(13, replica).cleared(14, replica).ranks(15, replica, 2).joins(16, replica, 2)
         history.commit(20, replica, 7, attempt=2)
     assert summary(history).lost == (4, True)
+
+
+def test_relaunch_with_another_layout_is_startup_and_no_failure():
+    history = History(2).launch(0.1, 0).launch(0.1, 1).ranks(0.5, 0).ranks(0.5, 1)
+    one_replica = {**history.events[0].data, "replicas": [["node1", "node2"]], "relaunched": True}
+    history.at(20, Kind.RUN_STARTED, **one_replica).launch(21, 0, 2).ranks(22, 0, 2).progressed(40, 0, 2)
+    sample(history, 40, 1, attempt=2)
+
+    result = report.compute(Ledger(history.sorted()))
+    assert training.lines(result.training) == ["training step 1 of 100, loss 2.5000"]
+    assert not result.was_interrupted
+    assert result.goodput.startup == 40
+    job_log = list(map(EventFormatter().line, history.sorted()))
+    assert "   20.0s   -  run titan in job 4711 relaunched: 1 replica on 2 nodes" in job_log

@@ -23,7 +23,7 @@ from slurm_ft.observe.goodput import Goodput, measure
 from slurm_ft.observe.incidents import COMM_ABORT, OUTCOMES, STAGES, VOTES, Incident
 from slurm_ft.observe.ledger import Ledger, SessionLedger
 from slurm_ft.observe.skipped import Skipped, count_skipped
-from slurm_ft.observe.status import RIGHT, Snapshot, from_ledger, headline, note_lines, row_json, values
+from slurm_ft.observe.status import RIGHT, Snapshot, from_ledger, headline, note_lines, row_json, values, with_newest
 from slurm_ft.observe.text import exit_meaning
 from slurm_ft.observe.training import Training
 from slurm_ft.observe.transfers import Transfer
@@ -131,7 +131,10 @@ def of_run(paths: RunPaths) -> Report:
 def of_ledger(ledger: Ledger, paths: RunPaths, damaged: int) -> Report:
     """Computes the report from a ledger that is already loaded. `damaged` counts the unreadable log lines."""
     computed = compute(ledger, runs.policy_of(paths)[0])
-    return replace(computed, snapshot=runs.with_name(computed.snapshot, paths), damaged=damaged)
+    snapshot = runs.with_name(computed.snapshot, paths)
+    if snapshot.ended is None:
+        snapshot = with_newest(snapshot, paths)
+    return replace(computed, snapshot=snapshot, training=training.summarize(ledger, snapshot), damaged=damaged)
 
 
 def compute(ledger: Ledger, policy: Policy | None = None) -> Report:

@@ -7,7 +7,7 @@ from slurm_ft.observe import page, report, training
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
-from tests.histories import History, write_run
+from tests.histories import T0, History, write_run
 
 
 def summary(history):
@@ -103,3 +103,9 @@ def test_relaunch_with_another_layout_is_startup_and_no_failure():
     assert result.goodput.startup == 40
     job_log = list(map(EventFormatter().line, history.sorted()))
     assert "   20.0s   -  run titan in job 4711 relaunched: 1 replica on 2 nodes" in job_log
+
+
+def test_report_of_an_active_run_is_as_recent_as_status(tmp_path):
+    state = {"t": T0 + 380, "replicas": [{"id": 0, "state": "TRAINING", "attempt": 1, "step": 50, "loss": 1.5}]}
+    result = report.of_run(write_run(tmp_path, trained().sorted(), state))
+    assert training.lines(result.training) == ["training step 50 of 100, ETA 1 min 40 s, loss 1.5000"]

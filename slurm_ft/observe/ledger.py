@@ -46,6 +46,8 @@ class Attempt:
     """The sync steps in which it received a peer's state."""
     checkpointed_at: float | None = None
     """When the checkpoint that the next attempt resumed from was written. Work before this time was not lost."""
+    jit_step: int | None = None
+    """The training step of the just-in-time checkpoint that it wrote when it ended."""
     votes: list[Vote] = field(default_factory=list)
     samples: list[tuple[float, int]] = field(default_factory=list)
 
@@ -207,8 +209,14 @@ class Ledger:
         if kind is Kind.PROGRESSED and attempt:
             attempt.record_progress(occurred_at(event))
             previous = session.attempts.get((event.replica, attempt.number - 1))
-            if previous is not None:
+            if previous is not None and previous.checkpointed_at is None:
                 previous.checkpointed_at = get_number(data, "saved")
+        elif kind is Kind.JIT_ENDED and attempt and data.get("complete"):
+            attempt.jit_step = get_int(data, "step")
+        elif kind is Kind.PHASE and attempt and data.get("source") == "jit":
+            previous = session.attempts.get((event.replica, attempt.number - 1))
+            if previous is not None and previous.jit_step == get_int(data, "source_step"):
+                previous.checkpointed_at = previous.end
         elif kind is Kind.PROGRESS and attempt:
             attempt.record_progress(occurred_at(event))
             if (step := get_int(data, "step")) is not None:

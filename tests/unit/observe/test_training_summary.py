@@ -109,3 +109,17 @@ def test_report_of_an_active_run_is_as_recent_as_status(tmp_path):
     state = {"t": T0 + 380, "replicas": [{"id": 0, "state": "TRAINING", "attempt": 1, "step": 50, "loss": 1.5}]}
     result = report.of_run(write_run(tmp_path, trained().sorted(), state))
     assert training.lines(result.training) == ["training step 50 of 100, ETA 1 min 40 s, loss 1.5000"]
+
+
+def silent_loop_restarted(resumed_at):
+    """A loop with keep() that reports no steps fails after 60 s, and saves step 26 just in time."""
+    history = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1, 0).killed(61, 0, age=0.0)
+    history.at(61.5, Kind.JIT_ENDED, 0, attempt=1, complete=True, step=26).cleared(62, 0).ranks(63, 0, 2, "in place")
+    history.at(64, Kind.PHASE, 0, attempt=2, rank=0, phase="healed", source="jit", source_step=resumed_at)
+    return history.progressed(65, 0, 2)
+
+
+@pytest.mark.parametrize(("resumed_at", "seconds_lost"), [(26, 0), (10, 60)])
+def test_time_before_a_just_in_time_checkpoint_is_not_lost(resumed_at, seconds_lost):
+    goodput = report.compute(Ledger(silent_loop_restarted(resumed_at).sorted())).goodput
+    assert goodput.lost == pytest.approx(seconds_lost, abs=0.1)

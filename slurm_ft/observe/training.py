@@ -42,7 +42,7 @@ class Training:
 
 def summarize(ledger: Ledger, snapshot: Snapshot, alive: bool | None = None) -> Training:
     """Combines the history in `ledger` with the latest values in `snapshot`. See `Snapshot.state` for `alive`."""
-    step = snapshot.step
+    step = None if _counts_from_restart(ledger, snapshot) else snapshot.step
     total_steps = ledger.pace.total_steps
     rows = [row for row in snapshot.replicas if row.loss is not None]
     rows = [row for row in rows if row.state not in (State.FAILED, State.PARKED)] or rows
@@ -68,6 +68,13 @@ def summarize(ledger: Ledger, snapshot: Snapshot, alive: bool | None = None) -> 
 def of_dead_run(training: Training) -> Training:
     """Returns the summary for a run that has lost its job. What that costs shows only when it resumes."""
     return replace(training, eta=None, lost=training.lost._replace(exact=False), has_failed=True)
+
+
+def _counts_from_restart(ledger: Ledger, snapshot: Snapshot) -> bool:
+    """Returns whether the snapshot's step is only a count of the optimizer steps since a restart."""
+    reports_steps = any(progress.reports for progress in ledger.training.replicas.values())
+    has_restarted = bool(snapshot.restarts or ledger.moves) or len(ledger.sessions) > 1
+    return has_restarted and not reports_steps
 
 
 def _awaits_resume(ledger: Ledger) -> bool:

@@ -123,3 +123,12 @@ def silent_loop_restarted(resumed_at):
 def test_time_before_a_just_in_time_checkpoint_is_not_lost(resumed_at, seconds_lost):
     goodput = report.compute(Ledger(silent_loop_restarted(resumed_at).sorted())).goodput
     assert goodput.lost == pytest.approx(seconds_lost, abs=0.1)
+
+
+def test_optimizer_steps_since_a_restart_are_not_the_training_step(tmp_path):
+    def leading_step(history, attempt):
+        state = {"t": T0 + 70, "replicas": [{"id": 0, "state": "TRAINING", "attempt": attempt, "step": 14}]}
+        return report.of_run(write_run(tmp_path / str(attempt), history.sorted(), state)).training.step
+
+    assert leading_step(History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1, 0), 1) == 14
+    assert leading_step(silent_loop_restarted(26), 2) is None

@@ -132,8 +132,8 @@ def of_ledger(ledger: Ledger, paths: RunPaths, damaged: int) -> Report:
     """Computes the report from a ledger that is already loaded. `damaged` counts the unreadable log lines."""
     computed = compute(ledger, runs.policy_of(paths)[0])
     snapshot = runs.with_name(computed.snapshot, paths)
-    if snapshot.ended is None:
-        snapshot = with_newest(snapshot, paths)
+    newest = with_newest(snapshot, paths)
+    snapshot = newest if snapshot.ended is None else replace(snapshot, replicas=newest.replicas)
     return replace(computed, snapshot=snapshot, training=training.summarize(ledger, snapshot), damaged=damaged)
 
 

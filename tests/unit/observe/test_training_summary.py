@@ -132,3 +132,9 @@ def test_optimizer_steps_since_a_restart_are_not_the_training_step(tmp_path):
 
     assert leading_step(History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1, 0), 1) == 14
     assert leading_step(silent_loop_restarted(26), 2) is None
+
+
+def test_report_of_a_finished_run_has_the_counted_optimizer_steps(tmp_path):
+    history = History(1).launch(0.1, 0).ranks(0.5, 0).progressed(1, 0).done(9, 0).ended(10)
+    state = {"t": T0 + 11, "replicas": [{"id": 0, "state": "DONE", "attempt": 1, "step": 40}]}
+    assert report.of_run(write_run(tmp_path, history.sorted(), state)).training.step == 40

@@ -176,6 +176,12 @@ def _report_crash(progress: ModuleType, error: BaseException) -> None:
         channel.flush()
 
 
+def _check_layout() -> None:
+    """Holds a program that has succeeded until its layout is confirmed."""
+    if replica_use := sys.modules.get("slurm_ft.train.replica_use"):  # an older slurm-ft has none
+        replica_use.before_success()
+
+
 def _hooks_can_load() -> bool:
     """Returns False in a Python that is too old or incomplete. A wrapper's helper, such as conda, must still run."""
     try:
@@ -218,8 +224,11 @@ def main() -> None:
     try:
         _run(sys.argv[1:])
     except BaseException as error:
+        if isinstance(error, SystemExit) and error.code in (None, 0):
+            _check_layout()
         _report_crash(progress, error)
         raise
+    _check_layout()
 
 
 if __name__ == "__main__":

@@ -27,19 +27,31 @@ REPLICA_VARIABLES = frozenset(
 FRAMEWORK_LOOPS = ("transformers.trainer", "lightning.pytorch.", "pytorch_lightning.")
 _STANDARD_READERS = ("os", "collections.abc", "_collections_abc", environ_patches.__name__)
 
+_observer: _Observer | None = None
+
 
 def watch(channel: progress.Channel) -> None:
     """Starts to observe the program, if the agent asks for that."""
+    global _observer
     check = os.environ.get("SLURM_FT_LAYOUT_CHECK")
     if not check:
         return
     started_as_one = check in ("default", "merged")
-    observer = _Observer(channel, started_as_one, expects_torchft=check == "torchft")
+    observer = _observer = _Observer(channel, started_as_one, expects_torchft=check == "torchft")
     progress.COMMANDS["proceed"] = lambda command: observer.proceed.set()
     environ_patches.on_read(REPLICA_VARIABLES, observer.on_read)
     after_import("torch", lambda module: torch_patches.before_save(module, observer.before_checkpoint))
+    after_import(
+        "safetensors.torch", lambda module: torch_patches.before_safetensors_save(module, observer.before_checkpoint)
+    )
     after_import("torch.optim.optimizer", observer.watch_optimizers)
     after_import("torchft.manager", lambda module: torchft_patches.before_manager_init(module, observer.on_torchft))
+
+
+def before_success() -> None:
+    """Checks a program that is about to exit with code 0. Its whole training may have passed for a warm-up."""
+    if _observer is not None:
+        _observer.before_success()
 
 
 class _Observer:
@@ -50,6 +62,7 @@ class _Observer:
         self._pid = os.getpid()
         self._torch: Any = None
         self._steps = 0
+        self._world_size = 1  # at the last step, because the program may destroy its group before it saves or exits
         self._has_read = False
         self._reported = False
         self.proceed = threading.Event()
@@ -66,6 +79,10 @@ class _Observer:
         if self._steps:
             self._on_training()
 
+    def before_success(self) -> None:
+        if self._steps and not self._started_as_one:  # a wrapper's helper must not confirm one replica
+            self._on_training()
+
     def on_read(self) -> None:
         if self._reported or _is_own_read():
             return
@@ -79,6 +96,8 @@ class _Observer:
         if self._torch.compiler.is_compiling() or self._reported:  # keep this hook out of torch.compile's trace
             return
         self._steps += 1
+        group = self._torch.distributed
+        self._world_size = group.get_world_size() if group.is_available() and group.is_initialized() else 1
         if self._steps > WARM_UP_STEPS or not self._may_be_warming_up():
             self._on_training()
 
@@ -88,9 +107,7 @@ class _Observer:
         return not is_training and (self._started_as_one or self._expects_torchft or "torchft" in sys.modules)
 
     def _on_training(self) -> None:
-        group = self._torch.distributed
-        world_size = group.get_world_size() if group.is_available() and group.is_initialized() else 1
-        spans_replicas = not self._started_as_one and world_size > automatic.replica_size
+        spans_replicas = not self._started_as_one and self._world_size > automatic.replica_size
         if self._has_read or spans_replicas:
             self._report("aware", wait=False)
         else:

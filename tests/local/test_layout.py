@@ -21,6 +21,11 @@ distributed = SimpleNamespace(is_available=lambda: False)
 def load(path): ...
 def save(value, path): open(path, "w").close()
 """,
+    "safetensors/__init__.py": "",
+    "safetensors/torch.py": """
+def serialize_file(path): open(path, "a").close()
+def save_file(path): serialize_file(path)
+""",
     "torch/optim/optimizer.py": """
 import torch
 hooks = []
@@ -56,11 +61,11 @@ READS = 'os.getenv("REPLICA_GROUP_ID")'
 LATE_TORCHFT = f"optimizer.step(); {IMPORTS_TORCHFT}; {READS}"
 
 
-def start(run, origin, replicas, before="", spares=0):
+def start(run, origin, replicas, before="", spares=0, after=""):
     for name, text in STAND_INS.items():
         (run.folder / name).parent.mkdir(parents=True, exist_ok=True)
         (run.folder / name).write_text(text)
-    run.program.write_text(PROGRAM.format(before=before))
+    run.program.write_text(PROGRAM.format(before=before) + after)
     replica = ReplicaSpec((PYTHON, str(run.program)), 2 // replicas, zygote=False)
     policy = Policy(min_replicas=replicas)
     open_run(run.paths, RunSpec("train", replica, replicas, spares, "local", policy, layout=origin).validate())
@@ -111,6 +116,15 @@ def test_layout_follows_the_program(run, origin, replicas, before, expected):
     assert started[-1].data["min_replicas"] == min(replicas, len(expected[-1]))
     assert world_sizes(run) == {str(expected[-1][0])}
     assert bool(run.events(Kind.SEPARATE)) == (len(expected[-1]) > 1)
+
+
+@pytest.mark.parametrize("ending", ["sys.exit()", "pass", 'save_file("model" + copy["WORLD_SIZE"])'])
+def test_training_as_short_as_a_warm_up_does_not_succeed_as_copies(run, ending):
+    run.finish()
+    start(run, Origin.TORCHFT, 2, "from safetensors.torch import save_file", after=ending)
+    assert run.ended()[0] == 0
+    assert layouts(run) == [[1, 1], [2]]
+    assert not (run.folder / "model1").exists()
 
 
 def test_waiting_rank_continues_once_another_has_confirmed_the_layout(run):

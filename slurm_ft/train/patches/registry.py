@@ -49,7 +49,7 @@ PATCHES = {
     ),
     "save_tracking": Patch(
         package="torch",
-        target="torch.save",
+        target="torch.save, safetensors.torch.serialize_file",
         reason="Checks a guessed layout before the first checkpoint, if a torchft Manager could still follow.",
         without="unconnected replicas may write a checkpoint before the run is relaunched as one",
     ),

@@ -60,6 +60,12 @@ def before_save(torch: Any, callback: Callable[[], None]) -> None:
     call_before(torch, "save", callback)
 
 
+@applying("save_tracking")
+def before_safetensors_save(module: Any, callback: Callable[[], None]) -> None:
+    """Calls `callback()` before `module`, which is safetensors.torch, writes a file."""
+    call_before(module, "serialize_file", callback)  # preloaded modules have their own references to save_file()
+
+
 @applying("env_rendezvous")
 def before_env_rendezvous(module: Any, callback: Callable[[], None]) -> None:
     """Calls `callback()` before init_process_group() uses MASTER_PORT. `module` is torch.distributed.rendezvous."""

@@ -140,6 +140,8 @@ class Dispatcher:
             training.on_stepped(replica, report)
         elif report["type"] == "rank_done" or report["type"] == "rank_failed":
             training.on_rank_exit(replica, report)
+            if report["type"] == "rank_done":
+                self.layout.on_rank_done()
         elif report["type"] == "nonfinite":
             self.supervisor.record(Kind.NONFINITE, replica, **{**protocol.payload(report), "host": peer.host})
         elif report["type"] == "weights":

@@ -24,11 +24,17 @@ READS_VARIABLES = (
     "node, use --nodes-per-replica 1"
 )
 
+UNVERIFIED = (
+    "slurm-ft saw no optimizer step, so it could not check that the replicas train one model. Without torchft, each "
+    "has trained its own. For one model on all nodes, use --replicas 1 with --nodes-per-replica"
+)
+
 
 @dataclass
 class LayoutCheck:
     spec: RunSpec
     supervisor: Supervisor
+    _has_noted: bool = False
 
     @property
     def settled(self) -> bool:
@@ -51,6 +57,14 @@ class LayoutCheck:
         if use == Use.AWARE and replicas == 1:
             what = READS_VARIABLES
         self.supervisor.record(Kind.LAYOUT, use=use, replicas=replicas, relaunch=relaunch, what=what)
+
+    def on_rank_done(self) -> None:
+        """Says so if several replicas were a guess that no rank has checked, as with a compiled optimizer step."""
+        state = self.supervisor.state
+        is_unverified = not self.settled and state.relaunch is None and not state.collective
+        if is_unverified and self.spec.replicas > 1 and not state.stop and not self._has_noted:
+            self._has_noted = True
+            self.supervisor.note(UNVERIFIED)
 
     def install(self, paths: RunPaths, replicas: int, min_replicas: int) -> None:
         """Writes the new layout, which later controllers, heads and jobs read. No agent may be running."""

@@ -76,6 +76,10 @@ def layouts(run):
     return [[len(hosts) for hosts in event.data["replicas"]] for event in run.events(Kind.RUN_STARTED)]
 
 
+def unverified(run):
+    return [event for event in run.events(Kind.NOTE) if "could not check that the replicas" in event.data["text"]]
+
+
 def world_sizes(run):
     return set((run.folder / "updates").read_text().split())
 
@@ -116,6 +120,7 @@ def test_layout_follows_the_program(run, origin, replicas, before, expected):
     assert started[-1].data["min_replicas"] == min(replicas, len(expected[-1]))
     assert world_sizes(run) == {str(expected[-1][0])}
     assert bool(run.events(Kind.SEPARATE)) == (len(expected[-1]) > 1)
+    assert not unverified(run)
 
 
 @pytest.mark.parametrize("ending", ["sys.exit()", "pass", 'save_file("model" + copy["WORLD_SIZE"])'])
@@ -125,6 +130,13 @@ def test_training_as_short_as_a_warm_up_does_not_succeed_as_copies(run, ending):
     assert run.ended()[0] == 0
     assert layouts(run) == [[1, 1], [2]]
     assert not (run.folder / "model1").exists()
+
+
+def test_guess_that_no_rank_could_check_is_reported_once(run):
+    run.finish()
+    start(run, Origin.MIN_REPLICAS, 2, "torch.compiler.is_compiling = lambda: True")
+    assert run.ended()[0] == 0
+    assert len(unverified(run)) == 1
 
 
 def test_waiting_rank_continues_once_another_has_confirmed_the_layout(run):

@@ -607,7 +607,8 @@ class Agent:
         )
         if attempt == 1 and self._global_index == 0:
             self._spawn(self._launched.watch_for_unpatched())
-        if self._global_index == 0 and message.get("transfers"):  # the other nodes run the same command
+        accepts_warnings = bool(message.get("transfers"))  # a controller of an earlier release may not
+        if self._global_index == 0 and accepts_warnings:  # the other nodes run the same command
             self._watch_attachment(attempt)
         self._spawn(self._start_ranks(attempt, plans))
 

@@ -69,7 +69,8 @@ class EventFormatter:
 
     def line(self, event: Event) -> str | None:
         """Returns the line for an event, or None if the event is not shown. A statement of protection may have two."""
-        if self.start is None or event.kind is Kind.RUN_STARTED:
+        starts_job = event.kind is Kind.RUN_STARTED and not event.data.get("relaunched")
+        if self.start is None or starts_job:
             self.start = event.t
         self._pace.observe(event)
         self._lost_updates.observe(event)

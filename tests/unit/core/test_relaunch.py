@@ -7,6 +7,7 @@ from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import State
 from slurm_ft.core.transitions import fold
+from slurm_ft.observe.event_text import EventFormatter
 
 POLICY = Policy(min_replicas=2)
 STARTED = Event(0.0, Kind.RUN_STARTED, data={"replicas": [["a"], ["b"]], "ranks_per_host": 1})
@@ -45,3 +46,10 @@ def test_stop_overrides_the_relaunch():
 def test_relaunch_is_not_a_job_without_progress():
     relaunched = Event(5.0, Kind.RUN_STARTED, data={**STARTED.data, "relaunched": True})
     assert ending([*ORDERED, relaunched], 75).idle == 1
+
+
+def test_clock_of_the_job_log_runs_through_a_relaunch():
+    formatter = EventFormatter()
+    formatter.line(STARTED)
+    formatter.line(Event(STARTED.t + 5.0, Kind.RUN_STARTED, data={**STARTED.data, "relaunched": True}))
+    assert formatter.line(Event(STARTED.t + 7.0, Kind.NOTE, data={"text": "note"})).split()[0] == "7.0s"

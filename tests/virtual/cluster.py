@@ -14,6 +14,7 @@ from pathlib import Path
 from slurm_ft.controller.session import open_run
 from slurm_ft.core import commits
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.layout import Origin
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.event_log import read
 from slurm_ft.paths import RunPaths
@@ -203,11 +204,13 @@ def _closing_descriptors(folder: str) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def running(seed: int, replicas: int, hosts: int = 1, spares: int = 0, **policy) -> Iterator[Cluster]:
+def running(
+    seed: int, replicas: int, hosts: int = 1, spares: int = 0, layout: Origin = Origin.UNKNOWN, **policy
+) -> Iterator[Cluster]:
     """Submits a run of `replicas` times `hosts` nodes. A failure gets the seed and the end of the story as a note."""
     offset = int(os.environ.get(SEED_VARIABLE) or 0)
     replica = ReplicaSpec(("rank",), hosts, zygote=False, compile_cache=False)
-    spec = RunSpec("story", replica, replicas, spares, policy=Policy(**policy))
+    spec = RunSpec("story", replica, replicas, spares, policy=Policy(**policy), layout=layout)
     in_memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=in_memory) as folder, _closing_descriptors(folder):
         cluster = Cluster(seed + offset, Path(folder), spec.validate())

@@ -43,7 +43,7 @@ def check_job_end(cluster: Cluster) -> None:
 
 
 def check_end(cluster: Cluster) -> None:
-    assert len(cluster.events(Kind.RUN_STARTED)) == 1
+    assert len(cluster.events(Kind.RUN_STARTED, relaunched=False)) == 1
     (ended,) = cluster.events(Kind.RUN_ENDED)
     assert lease.newest(cluster.paths.lease).ended == ended.data["code"]
     epochs = [event.epoch for event in cluster.events(Kind.HEAD_STARTED)]

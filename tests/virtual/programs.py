@@ -12,6 +12,7 @@ from slurm_ft.agent import main as agent_main
 from slurm_ft.controller import main as controller_main
 from slurm_ft.controller.head import HeadLocation
 from slurm_ft.controller.session import supervise_run
+from slurm_ft.core.layout import Origin
 from slurm_ft.files import write_atomic
 from slurm_ft.paths import RunPaths
 from slurm_ft.submit.takeover import take_over
@@ -82,6 +83,9 @@ class Training:
         rank = int(os.environ["RANK"])
         commits = self.commits[process.pid] = []
         sleep(kernel.rng.uniform(*IMPORT_SECONDS))
+        if os.environ.get(env.LAYOUT_CHECK) == Origin.MIN_REPLICAS:  # a wrong guess, so the rank waits to be killed
+            socket.deliver(rank, {"type": "replica_use", "use": "unaware", "waits": True, "m": kernel.now})
+            wait_until(lambda: False, [])
         while not self.finished:
             sleep(STEP_SECONDS - kernel.now % STEP_SECONDS)
             step = int(kernel.now / STEP_SECONDS)

@@ -39,12 +39,13 @@ from slurm_ft.agent.ranks import Exit, Ranks, create_logs
 from slurm_ft.agent.save_requests import SaveRequests
 from slurm_ft.agent.stacks import dump_stacks
 from slurm_ft.agent.unattached import WARNING_KEY, AttachmentWatch
+from slurm_ft.agent.wrapped_trainings import WrappedTrainings
 from slurm_ft.aio import wait_for
 from slurm_ft.channel import AgentClient
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import until_heartbeat
-from slurm_ft.errors import EXIT_LAUNCH
+from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH
 from slurm_ft.faults.inject import inject
 from slurm_ft.files import read_json
 from slurm_ft.gpu_visibility import bus_ids
@@ -145,6 +146,7 @@ class Agent:
         self._layout = LayoutReports(self._socket.broadcast, self._heartbeat_due.set)
         self._protection = ProtectionReports(self._index == 0, self._heartbeat_due.set)
         self._attachment: AttachmentWatch | None = None
+        self._wrapped = WrappedTrainings()
         self._keeper = KeeperRequests(self._paths, self._spec, host, self._heartbeat_due.set)
         self._start_done = asyncio.Event()  # set once this attempt has been started or canceled
         self._start_done.set()
@@ -329,6 +331,8 @@ class Agent:
 
     def _on_rank_exit(self, rank_exit: Exit) -> None:
         self._socket.drain(rank_exit.rank)
+        if rank_exit.code == 0 and self._wrapped.has_died(rank_exit.rank):
+            rank_exit = replace(rank_exit, code=EXIT_FAILED, hidden_by_wrapper=True)
         if self._attachment is not None:
             self._attachment.on_exit()
         if rank_exit.code == 0 and not self._ranks.numbers:
@@ -375,6 +379,7 @@ class Agent:
 
     def _on_packet(self, rank: int, packet: Packet) -> None:
         self._pauses.observe(rank, packet)
+        self._wrapped.observe(rank, packet)
         if packet.get("type") == "checkpoint":
             self._writes.handle_packet(rank, packet)
         elif packet.get("type") == "jit":
@@ -582,6 +587,7 @@ class Agent:
             return
         self._attempt = attempt
         self._injected.clear()
+        self._wrapped = WrappedTrainings()
         self._saves.begin_attempt()
         self._protection = ProtectionReports(self._index == 0, self._heartbeat_due.set)
         self._pauses = Pauses(self._local_ranks, self._socket.broadcast)

@@ -39,6 +39,7 @@ class Exit:
     rank: int
     code: int
     at: float
+    hidden_by_wrapper: bool = False
 
     @property
     def signal_name(self) -> str | None:
@@ -46,6 +47,8 @@ class Exit:
 
     @property
     def description(self) -> str:
+        if self.hidden_by_wrapper:
+            return f"rank {self.rank} died during training, although its wrapper exited with code 0"
         name = self.signal_name
         return f"rank {self.rank} was killed by {name}" if name else f"rank {self.rank} exited with code {self.code}"
 

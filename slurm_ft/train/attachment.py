@@ -9,13 +9,17 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import MutableMapping
+from collections.abc import Callable, MutableMapping
 
 PORT_OFFSET = 100
 """Even, because Linux gives bind(0) every second port, and beyond the ports of a script's successive launchers."""
 
 wrapped = False
 """Whether another program has started this process. Otherwise the agent or a launcher has."""
+provide_store: Callable[[], None] | None = None
+"""Has rank 0 serve the replica's store, if it does not do so from the start. hooks.py sets it."""
+on_success: Callable[[], None] | None = None
+"""The bootstrap calls this when the program has succeeded. hooks.py sets it."""
 _is_rank = False
 _error_file_is_stale = False
 

@@ -176,10 +176,12 @@ def _report_crash(progress: ModuleType, error: BaseException) -> None:
         channel.flush()
 
 
-def _check_layout() -> None:
-    """Holds a program that has succeeded until its layout is confirmed."""
+def _succeed() -> None:
+    """Holds a program that has succeeded until its layout is confirmed, and reports the success."""
     if replica_use := sys.modules.get("slurm_ft.train.replica_use"):  # an older slurm-ft has none
         replica_use.before_success()
+    if on_success := getattr(sys.modules.get("slurm_ft.train.attachment"), "on_success", None):
+        on_success()
 
 
 def _hooks_can_load() -> bool:
@@ -225,10 +227,10 @@ def main() -> None:
         _run(sys.argv[1:])
     except BaseException as error:
         if isinstance(error, SystemExit) and error.code in (None, 0):
-            _check_layout()
+            _succeed()
         _report_crash(progress, error)
         raise
-    _check_layout()
+    _succeed()
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ from slurm_ft.train import (
 )
 from slurm_ft.train.address import state_address, url_host
 from slurm_ft.train.load_tracker import LoadTracker
+from slurm_ft.train.patches import exits as exit_patches
 from slurm_ft.train.patches import torch as torch_patches
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches import torchtitan as titan_patches
@@ -58,6 +59,14 @@ def _announce(channel: progress.Channel) -> None:
     def claim() -> None:
         attachment.claim()
         channel.send("attached", trains=True)
+        if attachment.wrapped:  # the wrapper's exit code may hide a failure
+            channel.send("wrapped_training", running=True)
+            attachment.on_success = report_success
+            exit_patches.before_direct_exit(report_success)
+
+    def report_success() -> None:
+        channel.send("wrapped_training", running=False)
+        channel.flush()
 
     channel.send("attached", wrapped=attachment.wrapped)
     channel.call_on_training(claim)
@@ -116,6 +125,7 @@ def _provide_store() -> None:
             serve()
 
     if attachment.wrapped:
+        attachment.provide_store = serve_on_demand
         after_import(
             "torch.distributed.rendezvous", lambda module: torch_patches.before_env_rendezvous(module, serve_on_demand)
         )

@@ -22,7 +22,7 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.core import interval
-from slurm_ft.train import pause, progress, protection, survivors
+from slurm_ft.train import attachment, pause, progress, protection, survivors
 from slurm_ft.train.pending_checkpoint import PendingCheckpoint, absolute, describe
 
 STEPS_AHEAD = 2
@@ -271,6 +271,8 @@ def replica_store() -> Any:
     torch = sys.modules.get("torch.distributed")
     if torch is None or not os.environ.get("MASTER_PORT"):
         return None
+    if attachment.provide_store is not None:  # the program has yet to rendezvous, or has done so on another port
+        attachment.provide_store()
     with contextlib.suppress(Exception):
         return torch.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), is_master=False)
     return None

@@ -28,8 +28,12 @@ WAYS = {
     "uv": "-- uv run --no-project --offline --no-cache python train.py",
     "console-script": "-- ./fine-tune",
 }
-LOST_JOB = {"trainer": "everything", "loop": "everything that the script does not save and load itself"}
-IN_CI = {("trainer", "min-replicas"), ("trainer", "bash"), ("loop", "console-script"), ("loop", "wording")}
+LOST_JOB = {
+    "trainer": "everything",
+    "lightning": "everything",
+    "loop": "everything that the script does not save and load itself",
+}
+IN_CI = {("trainer", "min-replicas"), ("trainer", "bash"), ("loop", "console-script"), ("lightning", "executable")}
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +66,7 @@ def write_project(folder, program):
     ("program", "way"),
     [
         pytest.param(program, way, marks=pytest.mark.tier("ci" if (program, way) in IN_CI else "long"))
-        for program in ("trainer", "loop")
+        for program in LOST_JOB
         for way in WAYS
     ],
 )

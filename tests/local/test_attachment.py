@@ -98,3 +98,34 @@ def test_unattached_training_is_reported(run, prefix, cause):
 def test_slow_start_is_no_cause_for_a_warning(run, script, warnings):
     assert run.start(command=["sh", "-c", script]).ended()[0] == 0
     assert len(unattached(run)) == warnings
+
+
+ENDS = """
+import os, sys
+from slurm_ft.train import report, report_phase
+
+report(step=1)
+if os.environ["SLURM_FT_ATTEMPT"] == "1":
+    exec(sys.argv[1])
+"""
+
+
+@pytest.mark.parametrize(
+    ("script", "attempts"),
+    [
+        ("python train.py 'os.kill(os.getpid(), 9)'", 2),
+        ("python train.py 1/0 | cat", 2),
+        ("python train.py 'os.fork() or os._exit(0); os.wait(); os._exit(3)'", 2),
+        ("python train.py 'os._exit(0)'", 1),
+        ('python train.py \'os.execlp("true", "true")\'', 1),
+        ("python train.py 1/0 || python train.py 'sys.exit()'", 1),
+        ("python train.py 'report_phase(\"finished\"); 1/0'", 1),
+    ],
+    ids=["killed", "exception", "child succeeds", "os._exit", "exec", "retried", "after training"],
+)
+def test_wrapper_cannot_hide_a_failed_training(run, script, attempts):
+    (run.folder / "train.py").write_text(ENDS)
+    assert run.start(command=["bash", "-c", f"{script}; echo done"]).ended()[0] == 0
+    assert len(run.attempts(0)) == attempts
+    failures = [event.data["what"] for event in run.events(Kind.RANK_FAILED)]
+    assert ["although its wrapper exited with code 0" in what for what in failures] == [True] * (attempts - 1)

@@ -1,0 +1,33 @@
+"""Notices a training that has died behind a wrapper which exits with code 0, as in `python train.py; echo done`."""
+
+from __future__ import annotations
+
+from slurm_ft.core.phases import AFTER_TRAINING, TRAIN
+from slurm_ft.protocol import Packet
+
+
+class WrappedTrainings:
+    """Follows the packets of one attempt. A process behind a wrapper says when it starts to train and when it succeeds.
+
+    Only a rank's latest training counts, so a wrapper may retry. It may also ignore a failure after the training loop.
+    """
+
+    def __init__(self) -> None:
+        self._running: set[int] = set()
+        self._after_loop: set[int] = set()
+
+    def observe(self, rank: int, packet: Packet) -> None:
+        kind = packet.get("type")
+        if kind == "wrapped_training" and packet.get("running"):
+            self._running.add(rank)
+            self._after_loop.discard(rank)
+        elif kind == "wrapped_training":
+            self._running.discard(rank)
+        elif kind == "progress" and packet.get("phase") == AFTER_TRAINING:
+            self._after_loop.add(rank)
+        elif kind == "progress" and packet.get("phase") == TRAIN:
+            self._after_loop.discard(rank)
+
+    def has_died(self, rank: int) -> bool:
+        """Returns whether the training of a rank whose command has exited was cut short."""
+        return rank in self._running and rank not in self._after_loop

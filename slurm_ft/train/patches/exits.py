@@ -1,0 +1,28 @@
+"""Observes the ways out of a program that bypass the bootstrap. Needs only the standard library."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+from slurm_ft.train.patches.wrapping import replace
+
+
+def before_direct_exit(callback: Callable[[], None]) -> None:
+    """Calls `callback()` before this process calls `os._exit(0)` or replaces itself. Forked children do not count."""
+    pid = os.getpid()
+
+    def watch(name: str) -> None:
+        original = getattr(os, name)
+
+        def leave(*args: Any, **kwargs: Any) -> Any:
+            has_failed = name == "_exit" and any([*args, *kwargs.values()])
+            if os.getpid() == pid and not has_failed:
+                callback()
+            return original(*args, **kwargs)
+
+        replace(os, name, leave)
+
+    for name in ("_exit", "execv", "execve"):  # the other exec functions call these
+        watch(name)

@@ -95,6 +95,10 @@ def _cause(error: Exception) -> str:
     return str(error).strip().partition("\n")[0] or repr(error)
 
 
+def _ignore(*args: Any, **kwargs: Any) -> None:
+    pass
+
+
 def probe() -> dict[str, Any]:
     """Returns the versions, warnings and faults of this Python."""
     warnings: list[str] = []
@@ -102,7 +106,7 @@ def probe() -> dict[str, Any]:
     if sys.version_info < MIN_PYTHON:
         warnings.append("slurm_ft.train and the fixes for torchft need Python 3.10 or newer")
     os.environ.update(RANK="0", WORLD_SIZE="1", TORCHELASTIC_USE_AGENT_STORE="True")
-    channel: Any = SimpleNamespace(send=lambda *_, **__: None, flush=lambda *_: None)
+    channel: Any = SimpleNamespace(send=_ignore, flush=_ignore, call_on_training=_ignore)
     hooks.install(channel)
     registry.forward_warnings(lambda _, text: warnings.append(text))
     found: dict[str, str | None] = {"Python": platform.python_version()}

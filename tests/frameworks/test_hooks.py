@@ -2,6 +2,7 @@
 
 import importlib
 import inspect
+import math
 import signal
 import textwrap
 from concurrent.futures import ThreadPoolExecutor
@@ -346,6 +347,20 @@ def test_progress_has_the_loss_that_the_framework_logs(script):
     script.attempt()
     reported = {fields["step"]: fields["loss"] for fields in script.sent("progress") if fields.get("step")}
     assert reported == {step: script.logged.get(step) for step in range(1, STEPS + 1)}
+
+
+@for_scripts("lightning")
+def test_nan_in_an_epochs_mean_does_not_mark_later_steps_as_diverged(script, monkeypatch):
+    log = script.pl.LightningModule.log
+
+    def log_mean(module, name, value):
+        log(module, name, math.nan if module.global_step == 1 else value, on_step=False, on_epoch=True)
+
+    monkeypatch.setattr(script.pl.LightningModule, "log", log_mean)
+    script.attempt()
+    reported = {fields["step"]: fields["loss"] for fields in script.sent("progress") if fields.get("step")}
+    second_epoch = range(5, 9)
+    assert [reported[step] for step in second_epoch] == [2 * script.logged[step] for step in second_epoch]
 
 
 def test_ranks_agree_through_a_store():

@@ -300,14 +300,16 @@ class Session:
         """Reports progress with the loss that the framework has logged, if there is a new one.
 
         `own_loss` is this rank's loss of the step. It takes precedence while it is not finite, because logs can hide
-        that, and a diverged state must not be saved.
+        that, and a diverged state must not be saved. It also replaces a logged loss that is not finite: that may be a
+        mean over earlier steps, and would show a healthy training as diverged until the next one is logged.
         """
         loss = logged_loss
         if logged_loss is not None:
             self._logged_loss = logged_loss
         if own_loss is not None:
             is_finite = math.isfinite(own_loss)
-            if not is_finite:
+            log_is_finite = self._logged_loss is None or math.isfinite(self._logged_loss)
+            if not (is_finite and log_is_finite):
                 loss = own_loss
             elif not self._loss_was_finite:
                 loss = own_loss if self._logged_loss is None else self._logged_loss

@@ -1,4 +1,5 @@
 import torch
+import transformers
 from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
@@ -11,6 +12,17 @@ LOOP = Trainer._inner_training_loop
 class WithOwnLoop(Trainer):
     def _inner_training_loop(self, *args, **kwargs):
         return LOOP(self, *args, **kwargs)
+
+
+def wait_after_save_model(trainer):
+    """In transformers 4.52, a rank may look for the best checkpoint before rank 0 has made it, and miss it."""
+    save_model = trainer.save_model
+
+    def save_and_wait(*args, **kwargs):
+        save_model(*args, **kwargs)
+        torch.distributed.barrier()
+
+    trainer.save_model = save_and_wait
 
 
 def train(folder, resumes=False, stream=False, augment=True, patience=0, own_loop=None, **options):
@@ -37,6 +49,8 @@ def train(folder, resumes=False, stream=False, augment=True, patience=0, own_loo
         eval_dataset=harness.Data(1),
         callbacks=[EarlyStoppingCallback(patience, 100.0)] if patience else [],
     )
+    if trainer.args.load_best_model_at_end and transformers.__version__.startswith("4."):
+        wait_after_save_model(trainer)
     harness.Training.done = lambda: trainer.state.global_step
     trainer.train(get_last_checkpoint(folder) if resumes else None)
     keys = ("step", "loss", "eval_loss", "grad_norm", "learning_rate")

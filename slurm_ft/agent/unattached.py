@@ -22,6 +22,10 @@ PATIENCE = 120.0
 """Seconds that a wrapper may spend outside Python, such as on copying data."""
 TRAINING_THREADS = ("pt_gloo", "pt_nccl", "pt_tcpstore", "pt_autograd")
 """The names of torch's threads for a process group, and for a backward pass on a GPU."""
+NOT_THE_RANK = "which is not a script or module that runs as this rank"
+NESTED_LAUNCHER = (
+    "a launcher that a Python script has started, so each rank may train a model of its own (write `-- env python ...`)"
+)
 COST = (
     "a failure restarts it from its own last checkpoint, and it gets no progress reports, hang detection or "
     "checkpoint requests (see docs/launchers.md)"
@@ -159,6 +163,8 @@ def _inspect(proc: Path) -> Process:
         index = program_index(argv) or len(argv)
         name = " ".join([name, *(Path(arg).name for arg in argv[1 : index + 1])])  # arguments may hold secrets
         cause = _cause(argv[1:index], (proc / "environ").read_text(errors="replace").split("\0"))
+        if cause == NOT_THE_RANK and detect_launcher(argv):
+            cause = NESTED_LAUNCHER
     return Process(
         name=name,
         cause=cause,
@@ -176,4 +182,4 @@ def _cause(flags: list[str], variables: list[str]) -> str:
         return "whose environment lacks slurm-ft's variables"
     if HOOK_DIR not in environ.get("PYTHONPATH", "").split(":"):
         return "whose PYTHONPATH was overwritten"
-    return "which is not a script or module that runs as this rank"
+    return NOT_THE_RANK

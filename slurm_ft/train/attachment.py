@@ -16,10 +16,10 @@ PORT_OFFSET = 100
 
 wrapped = False
 """Whether another program has started this process. Otherwise the agent or a launcher has."""
-provide_store: Callable[[], None] | None = None
-"""Has rank 0 serve the replica's store, if it does not do so from the start. hooks.py sets it."""
-on_success: Callable[[], None] | None = None
-"""The bootstrap calls this when the program has succeeded. hooks.py sets it."""
+before_store_use: list[Callable[[], None]] = []
+"""Called before slurm-ft connects to the replica's store, which a wrapped rank 0 serves only on demand."""
+on_success: list[Callable[[], None]] = []
+"""Called by the bootstrap when the program has succeeded."""
 _is_rank = False
 _error_file_is_stale = False
 

@@ -180,8 +180,8 @@ def _succeed() -> None:
     """Holds a program that has succeeded until its layout is confirmed, and reports the success."""
     if replica_use := sys.modules.get("slurm_ft.train.replica_use"):  # an older slurm-ft has none
         replica_use.before_success()
-    if on_success := getattr(sys.modules.get("slurm_ft.train.attachment"), "on_success", None):
-        on_success()
+    for callback in getattr(sys.modules.get("slurm_ft.train.attachment"), "on_success", ()):
+        callback()
 
 
 def _hooks_can_load() -> bool:

@@ -61,7 +61,7 @@ def _announce(channel: progress.Channel) -> None:
         channel.send("attached", trains=True)
         if attachment.wrapped:  # the wrapper's exit code may hide a failure
             channel.send("wrapped_training", running=True)
-            attachment.on_success = report_success
+            attachment.on_success.append(report_success)
             exit_patches.before_direct_exit(report_success)
 
     def report_success() -> None:
@@ -125,7 +125,7 @@ def _provide_store() -> None:
             serve()
 
     if attachment.wrapped:
-        attachment.provide_store = serve_on_demand
+        attachment.before_store_use.append(serve_on_demand)
         after_import(
             "torch.distributed.rendezvous", lambda module: torch_patches.before_env_rendezvous(module, serve_on_demand)
         )

@@ -271,8 +271,8 @@ def replica_store() -> Any:
     torch = sys.modules.get("torch.distributed")
     if torch is None or not os.environ.get("MASTER_PORT"):
         return None
-    if attachment.provide_store is not None:  # the program has yet to rendezvous, or has done so on another port
-        attachment.provide_store()
+    for callback in attachment.before_store_use:  # the program has yet to rendezvous, or has used another port
+        callback()
     with contextlib.suppress(Exception):
         return torch.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), is_master=False)
     return None

@@ -152,7 +152,7 @@ def keep(
 def watch_jit(jit: JitStore, owner: Hashable) -> None:
     """Counts `jit` as protection of `owner`'s state, until it turns itself off."""
     protection.update(owner, jit=True)
-    jit.on_off = lambda reason: protection.update(owner, jit=False, reason=reason, remedy=USE_KEEPER)
+    jit.on_off.append(lambda reason: protection.update(owner, jit=False, reason=reason, remedy=USE_KEEPER))
 
 
 def _is_several(optimizer: Any) -> TypeGuard[Iterable[Any]]:

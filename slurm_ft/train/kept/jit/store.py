@@ -71,13 +71,14 @@ class JitStore:
         self._passes_write: bool | None = None
         self._pinned: dict[str, torch.Tensor] | None = None
         self._resumed: JitCheckpoint | None = None
-        self.on_off: Callable[[str], None] = lambda why: None
+        self.on_off: list[Callable[[str], None]] = []
         """Called with the reason when it turns out that no checkpoint can be written."""
 
     def _report_off(self, why: str) -> None:
         reason = f"just-in-time checkpoints are off: {why}"
         warn("jit_state", reason)
-        self.on_off(reason)
+        for callback in self.on_off:
+            callback(reason)
 
     # The training thread
 

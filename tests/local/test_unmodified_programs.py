@@ -237,7 +237,7 @@ def test_torchfts_own_diloco_and_local_sgd_end_with_one_model(run: Run, method: 
     [
         "diloco",
         pytest.param("local_sgd --checkpoint.enable", marks=pytest.mark.tier("long")),
-        "None --checkpoint.enable",
+        pytest.param("None --checkpoint.enable", marks=pytest.mark.tier("long")),
     ],
 )
 def test_torchtitans_own_experiment_ends_with_one_model_after_a_kill(run: Run, method: str) -> None:

@@ -73,7 +73,7 @@ def test_healed_replica_is_not_reported(run: Run) -> None:
     assert len(final_weights(run, [1, 2])) == 1
 
 
-@pytest.mark.parametrize("parallelism", ["ddp", "fsdp"])
+@pytest.mark.parametrize("parallelism", [pytest.param("ddp", marks=pytest.mark.tier("long")), "fsdp"])
 def test_legitimate_differences_are_not_reported(run: Run, parallelism: str) -> None:
     """Dropout, BatchNorm's buffers and shards. DiLoCo and LocalSGD are in tests/train/test_weights.py."""
     # Both replicas take part in step 0, where torchft's init_sync would give each rank another source.

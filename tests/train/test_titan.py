@@ -80,6 +80,7 @@ def curve(run, replica):
     return [item.step for item in EventAccumulator(folder).Reload().Scalars("loss_metrics/global_avg_loss")]
 
 
+@pytest.mark.tier("long")
 def test_diloco_killed_between_sync_steps(start_run, undisturbed):
     run = start_run(2, min_replicas=2)  # the others wait for the victim's return
     traced = (*DILOCO, "--", "--metrics.enable_tensorboard", "--metrics.log_freq", "1")

@@ -28,9 +28,11 @@ while not Path(sys.argv[1]).exists():
 
 
 FINISHES = """
-import os, threading
+import os, threading, time
 from slurm_ft.train.progress import channel
 
+while os.environ["SLURM_FT_REPLICA"] == "0" and not os.path.exists("finish"):
+    time.sleep(0.02)
 here = channel()
 here.send("quorum", step=0, quorum_id=1)
 for step in range(1, 4):
@@ -45,6 +47,7 @@ def test_replica_that_hangs_after_the_last_step_does_not_block_the_run(tmp_path:
     with a_run(tmp_path) as run:
         run.program.write_text(FINISHES)
         run.start_with(Policy(hang_after=0.2, kill_grace=0.3, stop_grace=0.3), replicas=2)
+        run.until(Kind.COMMIT, 1, count=3)  # or replica 0 may finish first, and replica 1 is stopped as a late starter
         assert run.finished() == 0
         assert run.until(Kind.RANK_FAILED, 1).data["hung"] is True
         assert run.events(Kind.STEP_ENDING, 1)[-1].data["why"] == "other replicas finished the training"

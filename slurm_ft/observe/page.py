@@ -22,7 +22,7 @@ from slurm_ft.observe.ledger import Ledger, read
 from slurm_ft.observe.page_charts import Axis, loss_chart, participants, participants_chart
 from slurm_ft.observe.page_summary import PARTS, failure_cost, health, last_failure
 from slurm_ft.observe.report import Report
-from slurm_ft.observe.status import ReplicaRow, Snapshot, color
+from slurm_ft.observe.status import ReplicaRow, Snapshot, color, with_newest
 from slurm_ft.observe.text import span, utc_time
 from slurm_ft.paths import RunPaths
 
@@ -141,6 +141,8 @@ def of_run(paths: RunPaths) -> str:
 def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[str, Any]:
     """Returns the template variables."""
     data = report.of_ledger(ledger, paths, damaged)
+    if data.snapshot.ended is None:
+        data = replace(data, snapshot=with_newest(data.snapshot, paths))
     alive, snapshot = liveness.is_alive(paths, data.snapshot, now), data.snapshot
     job_state = "" if snapshot.started is not None else describe_job(paths, snapshot)
     data = replace(data, training=training.summarize(ledger, snapshot, alive))

@@ -133,8 +133,9 @@ def of_ledger(ledger: Ledger, paths: RunPaths, damaged: int) -> Report:
     computed = compute(ledger, runs.policy_of(paths)[0])
     snapshot = runs.with_name(computed.snapshot, paths)
     newest = with_newest(snapshot, paths)
-    snapshot = newest if snapshot.ended is None else replace(snapshot, replicas=newest.replicas)
-    return replace(computed, snapshot=snapshot, training=training.summarize(ledger, snapshot), damaged=damaged)
+    # Only the summary uses state.json. The replicas' figures are those of the event log, as in earlier releases.
+    current = newest if snapshot.ended is None else replace(snapshot, replicas=newest.replicas)
+    return replace(computed, snapshot=snapshot, training=training.summarize(ledger, current), damaged=damaged)
 
 
 def compute(ledger: Ledger, policy: Policy | None = None) -> Report:

@@ -11,6 +11,9 @@ from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN
 from tests.virtual.cluster import HEAD, training
 from tests.virtual.kernel import sleep
 
+RACE_SEEDS = range(8)
+"""For stories whose race only some schedules reach. Any change to the code gives a seed another schedule."""
+
 
 def tries(cluster):
     """Returns the node of each srun that was to start a head."""
@@ -61,6 +64,7 @@ def test_paused_head_is_deposed_and_exits_with_the_runs_code(seed, replicas):
         assert cluster.adopted().epoch == 2
         cluster.signal(signal.SIGCONT, host="node0")
         cluster.until(lambda: [process for process in old if process.alive] == [cluster.batch_script], within=10.0)
+        cluster.until(lambda: not cluster.kernel.living("srun", host="node0"), within=10.0)
         assert cluster.ranks() == ranks
         cluster.signal(signal.SIGKILL, "rank", host="node1")
         cluster.trains(1, attempt=2)
@@ -115,8 +119,9 @@ def test_isolated_head_of_two_nodes_keeps_the_lease():
         assert cluster.attempts()[0] == 1
 
 
-def test_isolated_head_node_claims_last_after_another_node_has_failed_to_start_a_head():
-    with training(7, 3) as cluster:
+@pytest.mark.parametrize("seed", RACE_SEEDS)
+def test_isolated_head_node_claims_last_after_another_node_has_failed_to_start_a_head(seed):
+    with training(seed, 3) as cluster:
         cluster.slurm.srun_fault = lambda client: EXIT_LAUNCH if len(tries(cluster)) == 1 else None
         cluster.cut("node0")
         cluster.until(lambda: len(tries(cluster)) == 2)
@@ -126,9 +131,10 @@ def test_isolated_head_node_claims_last_after_another_node_has_failed_to_start_a
         assert cluster.finish() == 0
 
 
-def test_isolated_nodes_do_not_keep_the_others_from_claiming():
+@pytest.mark.parametrize("seed", RACE_SEEDS)
+def test_isolated_nodes_do_not_keep_the_others_from_claiming(seed):
     """Their tries do not count, since they cannot reach slurmctld."""
-    with training(8, 4) as cluster:
+    with training(seed, 4) as cluster:
         cluster.signal(signal.SIGSTOP, *HEAD)
         cluster.cut("node1")
         cluster.cut("node2")
@@ -217,7 +223,8 @@ def test_allocation_is_released_when_no_node_can_start_a_head():
         assert sorted(tries(cluster)) == ["node1"] * MAX_TRIES + ["node2"] * MAX_TRIES
 
 
-def test_allocation_is_released_although_an_isolated_node_keeps_trying():
+@pytest.mark.parametrize("seed", RACE_SEEDS)
+def test_allocation_is_released_although_an_isolated_node_keeps_trying(seed):
     """Both agents give up while node1, which cannot cancel the job, holds a claim."""
 
     def srun_fault(client):
@@ -225,10 +232,22 @@ def test_allocation_is_released_although_an_isolated_node_keeps_trying():
             sleep(1000.0)
         return EXIT_LAUNCH
 
-    with training(13, 3, orphan_timeout=30.0) as cluster:
+    with training(seed, 3, orphan_timeout=30.0) as cluster:
         cluster.slurm.srun_fault = srun_fault
         cluster.kill_node("node0")
         cluster.cut("node1")
+        assert_released(cluster)
+
+
+def test_agent_that_gives_up_does_not_end_the_run_before_it_can_cancel_the_job():
+    with training(15, 2, orphan_timeout=60.0) as cluster:
+        break_srun(cluster, "node1")
+        cluster.kill_node("node0")
+        cluster.until(lambda: not cluster.ranks(), within=120.0)
+        cluster.stop_slurmctld()
+        cluster.wait(120.0)
+        assert not cluster.events(Kind.RUN_ENDED)
+        cluster.start_slurmctld()
         assert_released(cluster)
 
 

@@ -109,6 +109,8 @@ def test_memory_survives_its_killed_writer(keeper: Keeper, client: KeeperClient)
 def test_claim_waits_for_the_owner_to_exit(keeper: Keeper, client: KeeperClient) -> None:
     owner = in_another_process(keeper.path, "k.put('mine', {}, [k.make(1)])\nprint('put', flush=True)\ninput()")
     assert owner.stdout is not None and owner.stdin is not None and owner.stdout.readline() == "put\n"
+    with pytest.raises(KeeperRefused):
+        client.get("mine", True, 0)
     claimant = in_another_process(keeper.path, "print('asks', flush=True)\nprint(k.get('mine', True, 10).owner)")
     assert claimant.stdout is not None and claimant.stdout.readline() == "asks\n"
     assert client.names()["mine"] == {"bytes": 1, "owner": owner.pid, "owned": True}

@@ -10,8 +10,8 @@ from typing import Any
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.ranges import to_ranges
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
-from slurm_ft.files import write_json
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import write_json
 
 T0 = 1_700_000_000.0
 TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 7, in <module>\n    step()\nValueError: no\n'

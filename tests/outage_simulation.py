@@ -14,11 +14,11 @@ from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 
-from slurm_ft.controller.confirmations import Confirmations
+from slurm_ft.controller.lighthouse.confirmations import Confirmations
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import ASSUME_PROGRESS_AFTER, State
-from slurm_ft.train import fencing
+from slurm_ft.train.replicas import fencing
 from tests.simulation import Simulation
 
 TRANSIENT = ("gpu", "unknown gpu", "rack", "storage", "blip", "switch", "head")

@@ -25,16 +25,17 @@ from typing import Any
 from unittest import mock
 
 from slurm_ft.agent import aggregator, outbox
-from slurm_ft.controller import agents, dispatch, failure_detector, liveness, stopping
+from slurm_ft.controller import agents, dispatch, stopping
 from slurm_ft.controller import controller as controllers
+from slurm_ft.controller.detect import failure_detector, liveness
 from slurm_ft.controller.history import History
-from slurm_ft.controller.join_timeout import JoinTimeout
+from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout
 from slurm_ft.core import commits
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RANKS_RUN, Replica
 from slurm_ft.launch.base import Ended
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 START = 1_000_000.0
 TIME_LIMIT = 4 * 3600.0

@@ -26,7 +26,7 @@ from slurm_ft.native import (
     load,
     unique_id,
 )
-from slurm_ft.nccl_plugins import parse_selected_network
+from slurm_ft.node.nccl_plugins import parse_selected_network
 
 
 def collectives(library: Library) -> None:

@@ -12,8 +12,8 @@ from typing import Any
 
 from gpu_parts.common import MIB, Children, Needs, ensure, part, rate
 
-from slurm_ft import gpus
 from slurm_ft.native import Feature, Memory, load
+from slurm_ft.node import gpus
 
 PATTERN = bytes(range(256))
 

@@ -115,7 +115,7 @@ def state_of_a_killed_rank(name: str, size: int) -> str:
 
 async def fork_ranks(folder: Path, device: str) -> str:
     """Forks a rank that holds the GPU, a concurrent second rank, and a third after killing the first."""
-    from slurm_ft.agent.zygote_client import ZygoteClient, ZygoteSpec
+    from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
 
     pids: dict[int, int] = {}
     exit_codes: dict[int, int] = {}
@@ -197,7 +197,7 @@ def serve_or_fetch(rank: int, pipe: Connection, device: str, size: int) -> None:
     import torch
 
     stub_missing_modules()
-    from slurm_ft.train.transport import PeerTransport
+    from slurm_ft.train.replicas.healing.transport import PeerTransport
 
     rng = torch.Generator().manual_seed(rank)
     state = {"weights": torch.randn(size // 4, generator=rng).to(device), "step": 7 if rank == 0 else 0}

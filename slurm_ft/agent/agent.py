@@ -40,23 +40,27 @@ from slurm_ft.agent.save_requests import SaveRequests
 from slurm_ft.agent.stacks import dump_stacks
 from slurm_ft.agent.unattached import WARNING_KEY, AttachmentWatch
 from slurm_ft.agent.wrapped_trainings import WrappedTrainings
-from slurm_ft.aio import wait_for
-from slurm_ft.channel import AgentClient
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import until_heartbeat
 from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH
 from slurm_ft.faults.inject import inject
-from slurm_ft.files import read_json
-from slurm_ft.gpu_visibility import bus_ids
-from slurm_ft.gpus import all_gpus
-from slurm_ft.io_thread import IOThread
 from slurm_ft.launch.health_check import check_argv, check_environment, check_host
-from slurm_ft.oom import OomWatch
-from slurm_ft.paths import RunPaths
-from slurm_ft.peer_stream import address_towards
-from slurm_ft.postmortem import read_rank_failure
-from slurm_ft.protocol import (
+from slurm_ft.node.gpu_visibility import bus_ids
+from slurm_ft.node.gpus import all_gpus
+from slurm_ft.node.oom import OomWatch
+from slurm_ft.node.rank_command import needs_launcher_hook
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.postmortem import read_rank_failure
+from slurm_ft.slurm import job_signals
+from slurm_ft.train.runtime.progress import STACKS_SIGNAL
+from slurm_ft.util.aio import wait_for
+from slurm_ft.util.files import read_json
+from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.storage import retry
+from slurm_ft.wire.channel import AgentClient
+from slurm_ft.wire.peer_stream import address_towards
+from slurm_ft.wire.protocol import (
     AgentIdentity,
     Cleared,
     Command,
@@ -73,11 +77,7 @@ from slurm_ft.protocol import (
     Report,
     Start,
 )
-from slurm_ft.rank_command import needs_launcher_hook
-from slurm_ft.slurm import job_signals
-from slurm_ft.state_network import select_network
-from slurm_ft.storage import retry
-from slurm_ft.train.progress import STACKS_SIGNAL
+from slurm_ft.wire.state_network import select_network
 
 PROGRESS_INTERVAL = 0.25
 FORK_POLL_INTERVAL = 0.05

@@ -17,7 +17,8 @@ from slurm_ft.core.commits import UNBATCHED_COMMITS, Commits
 from slurm_ft.core.phases import CHECKPOINT, STEPLESS_PHASES, TRAIN
 from slurm_ft.core.step_times import StepTimes
 from slurm_ft.core.vote_errors import specificity
-from slurm_ft.protocol import (
+from slurm_ft.util.truncation import truncate
+from slurm_ft.wire.protocol import (
     Commit,
     Packet,
     Phase,
@@ -29,7 +30,6 @@ from slurm_ft.protocol import (
     Transfer,
     Weights,
 )
-from slurm_ft.truncation import truncate
 
 Send = Callable[[Report | Progress], None]
 HEARTBEATS_PER_WEIGHT_REPORT = 3
@@ -208,7 +208,8 @@ class ReportAggregator:
     def _weight_period(self) -> int:
         """Sync steps between reports of weight checksums.
 
-        This is a power of two, as in train/weights.py, so that nodes with different periods still have steps in common.
+        This is a power of two, as in train/runtime/weights.py, so that nodes with different periods still have steps in
+        common.
         """
         if not self.batching:
             return 1

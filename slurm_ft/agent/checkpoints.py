@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from slurm_ft.core.checkpoints import MAX_OPEN, UNREPORTED
-from slurm_ft.protocol import CheckpointReport, Packet
+from slurm_ft.wire.protocol import CheckpointReport, Packet
 
 ANNOUNCE_AFTER = 1.0
 """Seconds before a requested write is announced. Replicas that leave the write to another one finish sooner, and so

@@ -22,11 +22,11 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial
 from pathlib import Path
 
-from slurm_ft import config
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.io_thread import IOThread
 from slurm_ft.keeper.address import make_private_directory
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings import config
+from slurm_ft.util.io_thread import IOThread
 
 INDUCTOR = "TORCHINDUCTOR_CACHE_DIR"
 PUBLISHERS = 2

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from slurm_ft import env
-from slurm_ft.rank_command import BOOTSTRAP, rank_identity
+from slurm_ft.node.rank_command import BOOTSTRAP, rank_identity
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.hostlist import compress
 

@@ -24,18 +24,18 @@ import time
 from collections.abc import Callable
 
 from slurm_ft import env
-from slurm_ft import lease as leases
 from slurm_ft.agent.slurm_outage import SlurmOutage, log_size, srun_was_unanswered
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
-from slurm_ft.event_log import Clock, EventLog, last_timestamp
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.process import detach_srun, start_detached
-from slurm_ft.launch.srun_command import head_argv, step_environment
-from slurm_ft.lease import RENEW, Claim, LeaseWatch
-from slurm_ft.paths import RunPaths
-from slurm_ft.staging.layout import shared_path
+from slurm_ft.launch.slurm.srun_command import head_argv, step_environment
+from slurm_ft.launch.staging.layout import shared_path
+from slurm_ft.run_folder import lease as leases
+from slurm_ft.run_folder.event_log import Clock, EventLog, last_timestamp
+from slurm_ft.run_folder.lease import RENEW, Claim, LeaseWatch
+from slurm_ft.run_folder.paths import RunPaths
 
 STAGGER = 0.5
 MAX_STAGGER = 10.0

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from slurm_ft.agent.rank_socket import RankSocket
 from slurm_ft.core.events import get_int, get_number
-from slurm_ft.protocol import JitReport, JitResult, JitState, Packet
+from slurm_ft.wire.protocol import JitReport, JitResult, JitState, Packet
 
 ACK_TIMEOUT = 5.0
 """Seconds for a rank to respond to the command. A frozen rank, or one whose GIL is held, never does."""

@@ -1,4 +1,4 @@
-"""Answers the ranks' requests for a keeper (train/keeper_request.py)."""
+"""Answers the ranks' requests for a keeper (train/runtime/keeper_request.py)."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.keeper.client import KeeperClient
-from slurm_ft.paths import RunPaths
-from slurm_ft.train.keeper_request import START_TIMEOUT
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.runtime.keeper_request import START_TIMEOUT
 
 POLL_INTERVAL = 0.05
 RESTART_TIMEOUT = 5.0

@@ -1,4 +1,6 @@
-"""Supervises ranks that the user's launcher starts, such as torchrun's. The launcher's side is train/launcher.py.
+"""Supervises ranks that the user's launcher starts, such as torchrun's.
+
+The launcher's side is train/runtime/launcher.py.
 
 A *task* is a process that the agent has started with the run's command. Normally it is a rank. If it reaches a
 launcher, the launcher's processes take its place as ranks. A node's only task may start any number of them. If there
@@ -20,11 +22,11 @@ from slurm_ft import env
 from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.ranks import Ranks, record_start_failure
 from slurm_ft.errors import EXIT_USAGE
-from slurm_ft.io_thread import IOThread
-from slurm_ft.processes import find_host_pid, open_log
-from slurm_ft.protocol import LaunchedRank, LauncherPacket, LauncherStarted, LaunchReply, LaunchRequest
-from slurm_ft.rank_command import detect_launcher
-from slurm_ft.train.progress import PACKET_BYTES
+from slurm_ft.node.rank_command import detect_launcher
+from slurm_ft.train.runtime.progress import PACKET_BYTES
+from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.processes import find_host_pid, open_log
+from slurm_ft.wire.protocol import LaunchedRank, LauncherPacket, LauncherStarted, LaunchReply, LaunchRequest
 
 IDENTITY = (
     "RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "NODE_RANK", "ROLE_RANK",

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.rank_command import (
+from slurm_ft.node.rank_command import (
     PER_NODE_LAUNCHERS,
     SUPPORTED_LAUNCHERS,
     detect_launcher,

@@ -1,4 +1,4 @@
-"""Passes on what a node's ranks have seen their program do with replicas (train/replica_use.py).
+"""Passes on what a node's ranks have seen their program do with replicas (train/runtime/replica_use.py).
 
 The report is part of every heartbeat until the controller has settled the layout, so it survives a controller's crash.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from slurm_ft.core.layout import Use
-from slurm_ft.protocol import Packet, RankCommand
+from slurm_ft.wire.protocol import Packet, RankCommand
 
 
 class LayoutReports:

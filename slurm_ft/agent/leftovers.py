@@ -18,10 +18,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from slurm_ft import env, gpus
-from slurm_ft.aio import wait_for
-from slurm_ft.io_thread import IOThread
-from slurm_ft.syscalls import ProcessHandle
+from slurm_ft import env
+from slurm_ft.node import gpus
+from slurm_ft.util.aio import wait_for
+from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.syscalls import ProcessHandle
 
 SHM = "/dev/shm/"
 POLL_INTERVAL = 0.02

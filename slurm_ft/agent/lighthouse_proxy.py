@@ -9,9 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from slurm_ft.aio import wait_for
-from slurm_ft.io_thread import IOThread
-from slurm_ft.storage import retry
+from slurm_ft.util.aio import wait_for
+from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.storage import retry
 
 ADDRESS_READ_TIMEOUT = 1.0
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 if __name__ == "__main__":
-    from slurm_ft import garbage
+    from slurm_ft.util import garbage
 
     garbage.collect_rarely()
 
@@ -14,11 +14,11 @@ import signal
 import socket
 import sys
 
-from slurm_ft import log_level
 from slurm_ft.agent.agent import Agent
 from slurm_ft.agent.standby import stand_by
 from slurm_ft.slurm.hostlist import expand
-from slurm_ft.stdio import ignore_stdio_errors
+from slurm_ft.util import log_level
+from slurm_ft.util.stdio import ignore_stdio_errors
 
 
 async def _main(arguments: argparse.Namespace) -> int:

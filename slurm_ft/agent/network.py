@@ -8,7 +8,7 @@ import os
 import socket
 from collections.abc import Sequence
 
-from slurm_ft.peer_stream import address_towards
+from slurm_ft.wire.peer_stream import address_towards
 
 PORTS = range(20_000, 32_000)
 """Ports for rendezvous. They are below the kernel's ephemeral range, so outgoing connections cannot take them."""

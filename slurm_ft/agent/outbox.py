@@ -17,10 +17,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import cast
 
-from slurm_ft.channel import MAX_MESSAGE_BYTES
 from slurm_ft.core.commits import Commits
-from slurm_ft.protocol import CommitRange, Report
-from slurm_ft.truncation import truncate_strings
+from slurm_ft.util.truncation import truncate_strings
+from slurm_ft.wire.channel import MAX_MESSAGE_BYTES
+from slurm_ft.wire.protocol import CommitRange, Report
 
 MAX_MESSAGES = 100_000
 """Maximum number of unacknowledged messages. Beyond this, the oldest are dropped."""

@@ -1,11 +1,11 @@
-"""Makes a node's ranks pause for a planned move, and reports on that in the heartbeats. See train/pause.py."""
+"""Makes a node's ranks pause for a planned move, and reports on that in the heartbeats. See train/runtime/pause.py."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
 from slurm_ft.core.move_state import Method
-from slurm_ft.protocol import Heartbeat, Packet, RankCommand
+from slurm_ft.wire.protocol import Heartbeat, Packet, RankCommand
 
 
 class Pauses:

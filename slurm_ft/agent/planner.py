@@ -14,27 +14,30 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from slurm_ft import config, env, lease, topology
-from slurm_ft.affinity import gpu_numbers, rank_cpus
+from slurm_ft import env
 from slurm_ft.agent.compile_cache import CompileCache, node_cache
+from slurm_ft.agent.containers.environ import drop_host_variables
 from slurm_ft.agent.environ import RankContext, rank_environment
-from slurm_ft.agent.preload import host_has_gpu, modules_to_preload
-from slurm_ft.agent.zygote_client import ZygoteSpec
-from slurm_ft.containers.environ import drop_host_variables
+from slurm_ft.agent.zygote.client import ZygoteSpec
+from slurm_ft.agent.zygote.preload import host_has_gpu, modules_to_preload
 from slurm_ft.core import timeouts
 from slurm_ft.core.layout import CHECKED
 from slurm_ft.core.spec import RunSpec, parse_cpus
-from slurm_ft.gpu_visibility import apply_visibility, step_mask, visibility
-from slurm_ft.interfaces import GLOO
-from slurm_ft.jit_dir import jit_directory
 from slurm_ft.keeper.address import socket_path
-from slurm_ft.paths import RunPaths
-from slurm_ft.rank_command import HOOK_DIR, detect_launcher, needs_launcher_hook, rank_argv, with_launcher_hook
-from slurm_ft.staging.layout import StagedEnvironment
-from slurm_ft.state_network import StateNetwork
+from slurm_ft.launch.staging.layout import StagedEnvironment
+from slurm_ft.node import topology
+from slurm_ft.node.affinity import gpu_numbers, rank_cpus
+from slurm_ft.node.gpu_visibility import apply_visibility, step_mask, visibility
+from slurm_ft.node.interfaces import GLOO
+from slurm_ft.node.rank_command import HOOK_DIR, detect_launcher, needs_launcher_hook, rank_argv, with_launcher_hook
+from slurm_ft.run_folder import lease
+from slurm_ft.run_folder.jit_dir import jit_directory
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings import config
+from slurm_ft.wire.state_network import StateNetwork
 
 if TYPE_CHECKING:
-    from slurm_ft.containers.runtimes import Container
+    from slurm_ft.agent.containers.runtimes import Container
 
 
 @dataclass(frozen=True)
@@ -90,7 +93,7 @@ class Planner:
     def _container(self) -> Container:
         """Prepares the container. Its name derives from the replica, so that it replaces a stale container of that
         replica. A standby agent has no replica yet and uses its PID."""
-        from slurm_ft.containers.runtimes import prepare_container  # most runs use no container
+        from slurm_ft.agent.containers.runtimes import prepare_container  # most runs use no container
 
         host = self.hosts[self.index]
         key = f"{self.paths.root}#{host}#{self.replica if self.socket else f'standby {os.getpid()}'}"

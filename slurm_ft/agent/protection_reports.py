@@ -1,4 +1,4 @@
-"""Passes on what a node's ranks say of their protection (train/protection.py).
+"""Passes on what a node's ranks say of their protection (train/runtime/protection.py).
 
 The descriptions are part of every heartbeat, so a controller that takes over learns them without a record of its own.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from slurm_ft.protocol import Packet
+from slurm_ft.wire.protocol import Packet
 
 
 class ProtectionReports:

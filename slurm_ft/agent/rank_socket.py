@@ -1,4 +1,4 @@
-"""The Unix socket between an agent and its ranks. The ranks' side is slurm_ft.train.progress."""
+"""The Unix socket between an agent and its ranks. The ranks' side is slurm_ft.train.runtime.progress."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ import struct
 from collections.abc import Callable
 from typing import cast
 
-from slurm_ft.protocol import LaunchRequest, Packet, RankCommand
-from slurm_ft.train.progress import MAX_QUEUED_PACKETS, PACKET_BYTES
-from slurm_ft.truncation import MAX_FIELD_LENGTH, truncate_strings
+from slurm_ft.train.runtime.progress import MAX_QUEUED_PACKETS, PACKET_BYTES
+from slurm_ft.util.truncation import MAX_FIELD_LENGTH, truncate_strings
+from slurm_ft.wire.protocol import LaunchRequest, Packet, RankCommand
 
 
 def _credentials(connection: socket.socket) -> tuple[int, int]:
@@ -30,7 +30,7 @@ class RankSocket:
 
     The socket is in the abstract namespace, so it leaves no file behind, and it accepts only processes of the same
     user. Several processes of a rank's command may connect under its number. Commands go to the first one that has
-    started to train (train/attachment.py), and until then to the oldest.
+    started to train (train/runtime/attachment.py), and until then to the oldest.
     """
 
     def __init__(

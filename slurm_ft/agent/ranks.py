@@ -24,12 +24,12 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.agent.planner import RankPlan
-from slurm_ft.agent.zygote_client import ZygoteClient, ZygoteSpec
-from slurm_ft.aio import wait_for
-from slurm_ft.files import write_json
-from slurm_ft.processes import die_with_parent, has_signal_handler, open_log, signal_main_thread, signal_name
+from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
 from slurm_ft.slurm import job_signals
-from slurm_ft.syscalls import ProcessHandle
+from slurm_ft.util.aio import wait_for
+from slurm_ft.util.files import write_json
+from slurm_ft.util.processes import die_with_parent, has_signal_handler, open_log, signal_main_thread, signal_name
+from slurm_ft.util.syscalls import ProcessHandle
 
 
 @dataclass(frozen=True)

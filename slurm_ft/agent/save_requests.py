@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterable
 
-from slurm_ft.protocol import Packet, RankCommand, Report, SaverDefaults
+from slurm_ft.wire.protocol import Packet, RankCommand, Report, SaverDefaults
 
 
 class SaveRequests:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from slurm_ft.errors import SlurmFTError
 from slurm_ft.launch.base import Session
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
 
 RECOVERY_SECONDS = 120.0

@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from slurm_ft.processes import open_log
+from slurm_ft.util.processes import open_log
 
 PYSPY_TIMEOUT = 3.0
 """Seconds for py-spy to dump all ranks of a node, in parallel."""

@@ -14,15 +14,15 @@ import time
 from slurm_ft.agent.agent import Agent
 from slurm_ft.agent.planner import Planner
 from slurm_ft.agent.ranks import Ranks
-from slurm_ft.aio import wait_for
-from slurm_ft.channel import AgentClient
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.files import read_json
-from slurm_ft.gpus import all_gpus
-from slurm_ft.paths import RunPaths
+from slurm_ft.node.gpus import all_gpus
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.hostlist import expand
-from slurm_ft.storage import retry
+from slurm_ft.util.aio import wait_for
+from slurm_ft.util.files import read_json
+from slurm_ft.util.storage import retry
+from slurm_ft.wire.channel import AgentClient
 
 READY_INTERVAL = 1.0
 """Seconds between the `ready` messages that a standby agent sends to the controller."""

@@ -1,4 +1,4 @@
-"""Notices that a rank trains without slurm-ft's hooks (train/attachment.py), from the processes of its command."""
+"""Notices that a rank trains without slurm-ft's hooks (train/runtime/attachment.py), from its processes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from slurm_ft import env
-from slurm_ft.io_thread import IOThread
-from slurm_ft.rank_command import BOOTSTRAP, HOOK_DIR, ZYGOTE, detect_launcher, is_python, program_index
+from slurm_ft.node.rank_command import BOOTSTRAP, HOOK_DIR, ZYGOTE, detect_launcher, is_python, program_index
+from slurm_ft.util.io_thread import IOThread
 
 WARNING_KEY = "not_attached"
 FIRST_INTERVAL = 0.5

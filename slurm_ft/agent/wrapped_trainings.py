@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from slurm_ft.core.phases import AFTER_TRAINING, TRAIN
-from slurm_ft.protocol import Packet
+from slurm_ft.wire.protocol import Packet
 
 
 class WrappedTrainings:

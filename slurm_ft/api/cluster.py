@@ -8,13 +8,13 @@ from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 
-from slurm_ft import config
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.api.run import Run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.event_log import log_size
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.event_log import log_size
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings import config
 from slurm_ft.slurm.units import sbatch_memory, sbatch_time
 from slurm_ft.submit import local_run, slurm_job
 from slurm_ft.submit.starting_point import announce

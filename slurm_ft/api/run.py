@@ -11,20 +11,21 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from slurm_ft import control, errors
+from slurm_ft import errors
+from slurm_ft.control import commands as control
+from slurm_ft.control.replacement import Replacement
 from slurm_ft.core import commits
 from slurm_ft.core.events import Event
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.files import read_json
 from slurm_ft.observe import liveness, logs, report, runs, status
 from slurm_ft.observe.job_failure import diagnose
 from slurm_ft.observe.jobs import JobWatch
 from slurm_ft.observe.report import Report
 from slurm_ft.observe.status import Snapshot
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.paths import RunPaths
-from slurm_ft.replacement import Replacement
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, cluster_of
+from slurm_ft.util.files import read_json
 
 POLL_SECONDS = 0.2
 FINAL_STATE_TIMEOUT = 5.0

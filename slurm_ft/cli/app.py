@@ -17,8 +17,9 @@ from typing import Any, NoReturn, TextIO
 import click
 from click.shell_completion import CompletionItem
 
-from slurm_ft import __version__, garbage, log_level
+from slurm_ft import __version__
 from slurm_ft.errors import UsageError
+from slurm_ft.util import garbage, log_level
 
 COMMANDS = {
     "submit": "Submit a training run to Slurm or Kubernetes, or start it locally.",

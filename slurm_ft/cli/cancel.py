@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from slurm_ft import control
 from slurm_ft.cli import common
+from slurm_ft.control import commands as control
 from slurm_ft.observe import runs
 
 

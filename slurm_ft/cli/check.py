@@ -11,16 +11,17 @@ from typing import Any
 
 import click
 
-from slurm_ft import config, env
+from slurm_ft import env
 from slurm_ft.cli import common
 from slurm_ft.cli.memory_options import memory_options
 from slurm_ft.core.memory import Workload, gigabytes
 from slurm_ft.errors import UsageError
-from slurm_ft.gpus import all_gpus
 from slurm_ft.health import software
 from slurm_ft.health.checks import AREAS, COLLECTIVES
 from slurm_ft.health.node import NodeRequirements
-from slurm_ft.option_types import POSITIVE_DURATION, SIZE
+from slurm_ft.node.gpus import all_gpus
+from slurm_ft.settings import config
+from slurm_ft.settings.option_types import POSITIVE_DURATION, SIZE
 
 CHECK_TIMEOUT = 4.0
 """Timeout of one check in seconds."""

@@ -12,7 +12,8 @@ from typing import Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from slurm_ft import config, env
+from slurm_ft import env
+from slurm_ft.settings import config
 
 PARAMETERS = {"runs": ("runs", "runs_folder"), "time": ("time_limit",)}
 """Maps settings to the command parameters they provide defaults for, where the names differ."""

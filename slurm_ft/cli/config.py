@@ -9,8 +9,8 @@ from pathlib import Path
 
 import click
 
-from slurm_ft import config
 from slurm_ft.cli import common
+from slurm_ft.settings import config
 
 
 @common.command(

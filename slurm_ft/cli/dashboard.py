@@ -18,7 +18,7 @@ def dashboard_command(run: str | None, runs_folder: str, port: int) -> None:
     The server listens on localhost only and requires the token in the printed URL. Ctrl-C stops it without affecting
     the run.
     """
-    from slurm_ft.observe.dashboard import Dashboard  # imports jinja2
+    from slurm_ft.observe.render.dashboard import Dashboard  # imports jinja2
 
     with Dashboard(runs.find(run, runs_folder), port) as dashboard:
         click.echo(dashboard.address)

@@ -9,9 +9,10 @@ from typing import NamedTuple
 
 import click
 
-from slurm_ft import config, env
+from slurm_ft import env
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.cli import common
+from slurm_ft.settings import config
 from slurm_ft.submit.job_environ import variables_to_drop
 
 
@@ -54,7 +55,7 @@ def _job(environ: Mapping[str, str]) -> Iterator[VariableRow]:
 
 
 def _step(environ: Mapping[str, str]) -> Iterator[VariableRow]:
-    from slurm_ft.launch.srun_command import INHERITED_VARIABLES, step_environment
+    from slurm_ft.launch.slurm.srun_command import INHERITED_VARIABLES, step_environment
 
     after = step_environment(environ, "")
     dropped = sorted(set(environ) - set(after)) if "SLURM_JOB_ID" in environ else ["SLURM_*", "SRUN_*", "SBATCH_*"]

@@ -14,7 +14,7 @@ from slurm_ft.cli.common import is_explicit, print_message
 from slurm_ft.cli.spec_options import make_spec
 from slurm_ft.errors import UsageError
 from slurm_ft.slurm.units import parse_memory
-from slurm_ft.units import MIB
+from slurm_ft.util.units import MIB
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -10,12 +10,13 @@ from typing import Any
 
 from slurm_ft.cli.common import is_explicit, warn
 from slurm_ft.errors import UsageError
-from slurm_ft.rank_command import detect_launcher, rank_argv
+from slurm_ft.node.rank_command import detect_launcher, rank_argv
 from slurm_ft.slurm import srun_syntax
 from slurm_ft.slurm.hostlist import expand
-from slurm_ft.submit import sbatch_lines, srun_options
+from slurm_ft.submit import srun_options
 from slurm_ft.submit.layout import LayoutRequest, resolve_layout
-from slurm_ft.submit.wrappers import find_launcher, requested_nodes
+from slurm_ft.submit.scripts import sbatch_lines
+from slurm_ft.submit.scripts.wrappers import find_launcher, requested_nodes
 
 INHERITED = ("gpu-bind", "gpus-per-task")
 """Options that srun also reads from the job's environment."""

@@ -8,8 +8,8 @@ import click
 
 from slurm_ft.core.memory import MODES
 from slurm_ft.env import KEEPER_MODES
-from slurm_ft.option_types import Quantity
-from slurm_ft.units import parse_count
+from slurm_ft.settings.option_types import Quantity
+from slurm_ft.util.units import parse_count
 
 OPTIONS = (
     click.option("--parameters", type=Quantity("count", parse_count, positive=True),

@@ -12,9 +12,9 @@ import click
 
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
-from slurm_ft.files import write_atomic
 from slurm_ft.observe import liveness, metrics, runs
-from slurm_ft.option_types import POSITIVE_DURATION
+from slurm_ft.settings.option_types import POSITIVE_DURATION
+from slurm_ft.util.files import write_atomic
 
 LOOPBACK = "127.0.0.1"
 

@@ -11,7 +11,7 @@ from slurm_ft.cli import common
 from slurm_ft.cli.memory_options import memory_options
 from slurm_ft.core.memory import COPY_BYTES, STATE_COPIES
 from slurm_ft.errors import UsageError
-from slurm_ft.option_types import DURATION_WITH_UNIT, RATE, SIZE
+from slurm_ft.settings.option_types import DURATION_WITH_UNIT, RATE, SIZE
 
 
 @common.command(

@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from slurm_ft.cli import common
+from slurm_ft.control.replacement import Replacement
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import moves, runs, text
-from slurm_ft.replacement import Replacement
 from slurm_ft.slurm.hostlist import compress
 
 

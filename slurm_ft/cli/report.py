@@ -10,12 +10,12 @@ from pathlib import Path
 
 import click
 
-from slurm_ft import event_log
 from slurm_ft.cli import common
 from slurm_ft.errors import UsageError
 from slurm_ft.observe import accounting, liveness, report, runs
 from slurm_ft.observe.comparison import comparison
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder import event_log
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import cluster_of
 
 PLOTS = (".png", ".svg", ".pdf")
@@ -77,7 +77,7 @@ def report_command(
 def _plot(paths: Sequence[RunPaths], file: Path, name: str | None) -> None:
     if file.suffix.lower() not in PLOTS:
         raise UsageError(f"`{file}` does not end in {', '.join(PLOTS)}", "the file extension selects the format")
-    figures = importlib.import_module("slurm_ft.observe.figures")  # imports matplotlib
+    figures = importlib.import_module("slurm_ft.observe.render.figures")  # imports matplotlib
     if name is not None and name not in figures.FIGURES:
         known = "; ".join(f"{known}: {content}" for known, content in figures.FIGURES.items())
         raise UsageError(f"there is no figure `{name}`", known)
@@ -86,7 +86,7 @@ def _plot(paths: Sequence[RunPaths], file: Path, name: str | None) -> None:
 
 
 def _write_page(paths: RunPaths, file: Path) -> None:
-    from slurm_ft.observe import page  # imports jinja2
+    from slurm_ft.observe.render import page  # imports jinja2
 
     content = page.of_run(paths)
     try:

@@ -11,25 +11,26 @@ from typing import Any
 
 import click
 
-from slurm_ft import config, env
+from slurm_ft import env
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli.common import Configured, is_explicit
 from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.option_groups import GroupedCommand
 from slurm_ft.cli.spec_options import SETTINGS, check_program, folder_name, make_spec, spec_options
-from slurm_ft.controller.head import HeadLocation
-from slurm_ft.controller.requeue import skip_reason
-from slurm_ft.controller.session import open_run, supervise_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
+from slurm_ft.head.head import HeadLocation
+from slurm_ft.head.requeue import skip_reason
+from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.launch.base import StepRequest
 from slurm_ft.launch.layout import assign
-from slurm_ft.launch.srun_command import allocation_from, step_argv
+from slurm_ft.launch.slurm.srun_command import allocation_from, step_argv
+from slurm_ft.launch.staging.layout import staging_dir, start_argv
+from slurm_ft.node.rank_command import IMAGE_PYTHON, rank_argv
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.paths import RunPaths
-from slurm_ft.rank_command import IMAGE_PYTHON, rank_argv
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings import config
 from slurm_ft.slurm import job_signals
-from slurm_ft.staging.layout import staging_dir, start_argv
 from slurm_ft.submit.batch_step import (
     cancel_job_if_stopped,
     folder_in_job,
@@ -38,10 +39,10 @@ from slurm_ft.submit.batch_step import (
     wait_for_first_task,
 )
 from slurm_ft.submit.job_log import stream_to_job_log
-from slurm_ft.submit.job_script import job_script_args, job_script_environ
 from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.placement import allocation_placement, check_gpus, local_placement, new_job_id
-from slurm_ft.submit.script import without_suffix
+from slurm_ft.submit.scripts.job_script import job_script_args, job_script_environ
+from slurm_ft.submit.scripts.script import without_suffix
 from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import time_limit_alarm
 

@@ -6,11 +6,11 @@ import time
 
 import click
 
-from slurm_ft import control
 from slurm_ft.cli import common
+from slurm_ft.control import commands as control
 from slurm_ft.errors import RunFailed
-from slurm_ft.event_log import Follower
 from slurm_ft.observe import liveness, runs
+from slurm_ft.run_folder.event_log import Follower
 
 
 @common.command("save", examples=("slurm-ft save", "slurm-ft save titan-4711 --no-wait"))

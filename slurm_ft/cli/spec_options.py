@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from slurm_ft import config, env
+from slurm_ft import env
 from slurm_ft.agent.launchers import strip_launcher
 from slurm_ft.cli.common import DRY_RUN_HELP, RUNS_HELP, VERBOSE_HELP, F, is_explicit
 from slurm_ft.cli.timeout_option import TIMEOUT, with_timeouts
@@ -30,9 +30,10 @@ from slurm_ft.core.spec import (
 )
 from slurm_ft.env import KEEPER_MODES
 from slurm_ft.errors import SpecError, UsageError
-from slurm_ft.option_types import DURATION, POSITIVE_DURATION
-from slurm_ft.rank_command import detect_launcher, expand_titan, is_python, program_index, split_program_flag
-from slurm_ft.submit.launch_hint import main_program
+from slurm_ft.node.rank_command import detect_launcher, expand_titan, is_python, program_index, split_program_flag
+from slurm_ft.settings import config
+from slurm_ft.settings.option_types import DURATION, POSITIVE_DURATION
+from slurm_ft.submit.scripts.launch_hint import main_program
 
 _DEFAULTS = Policy()
 

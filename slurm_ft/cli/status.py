@@ -12,7 +12,7 @@ from slurm_ft.observe import liveness, runs, status, text, training
 from slurm_ft.observe.jobs import describe_job
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.live import follow
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 HISTORY = 10
 

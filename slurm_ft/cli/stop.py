@@ -6,8 +6,8 @@ import time
 
 import click
 
-from slurm_ft import control
 from slurm_ft.cli import common
+from slurm_ft.control import commands as control
 from slurm_ft.errors import RunFailed
 from slurm_ft.observe import ledger, liveness, results, runs
 from slurm_ft.observe.jobs import was_cancelled

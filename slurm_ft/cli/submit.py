@@ -13,7 +13,6 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from slurm_ft import config
 from slurm_ft.agent.launchers import check_launcher
 from slurm_ft.cli import run
 from slurm_ft.cli.common import Configured, is_explicit, warn
@@ -25,18 +24,19 @@ from slurm_ft.cli.submit_follow import follow_run
 from slurm_ft.cli.submit_script import SBATCH, build_submission
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.event_log import log_size
-from slurm_ft.files import write_json
 from slurm_ft.health.software import run_warnings
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.event_log import log_size
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings import config
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob
 from slurm_ft.slurm.units import sbatch_memory, sbatch_time
-from slurm_ft.submit import local_run, sbatch_lines, slurm_job
-from slurm_ft.submit import script as scripts
+from slurm_ft.submit import local_run, slurm_job
 from slurm_ft.submit.chain import record_chain, submit_chain
 from slurm_ft.submit.placement import local_placement
-from slurm_ft.submit.script import Script
 from slurm_ft.submit.script_submission import as_chain_link, submit_script
+from slurm_ft.submit.scripts import sbatch_lines
+from slurm_ft.submit.scripts import script as scripts
+from slurm_ft.submit.scripts.script import Script
 from slurm_ft.submit.slurm_job import (
     Submitted,
     after_submission,
@@ -48,6 +48,7 @@ from slurm_ft.submit.slurm_job import (
 from slurm_ft.submit.starting_point import announce
 from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
 from slurm_ft.submit.titan_check import check_titan
+from slurm_ft.util.files import write_json
 
 EPILOG = """\b
 Examples:

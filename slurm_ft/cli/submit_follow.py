@@ -10,17 +10,17 @@ from functools import partial
 
 import click
 
-from slurm_ft import control
-from slurm_ft.controller import requeue
-from slurm_ft.controller.requeue import wait_for_next_job, wait_for_resume
+from slurm_ft.control import commands as control
 from slurm_ft.errors import EXIT_TRY_AGAIN
-from slurm_ft.event_log import log_size
+from slurm_ft.head import requeue
+from slurm_ft.head.requeue import wait_for_next_job, wait_for_resume
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.job_failure import diagnose
 from slurm_ft.observe.jobs import JobWatch
 from slurm_ft.observe.live import POLL_SECONDS, follow
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.event_log import log_size
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
 
 DETACHED = "detached from the run"

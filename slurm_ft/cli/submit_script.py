@@ -20,18 +20,19 @@ from slurm_ft.controller.resume import check_same_training
 from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.paths import RunPaths
-from slurm_ft.rank_command import detect_launcher
+from slurm_ft.node.rank_command import detect_launcher
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import srun_syntax
-from slurm_ft.submit import run_line, sbatch_lines, srun_options
-from slurm_ft.submit import script as scripts
-from slurm_ft.submit.script import Script
-from slurm_ft.submit.script_checks import check_launch, late_signal_warning, limit_and_warning, script_warnings
+from slurm_ft.submit import srun_options
 from slurm_ft.submit.script_submission import Submission, missing_options
+from slurm_ft.submit.scripts import run_line, sbatch_lines
+from slurm_ft.submit.scripts import script as scripts
+from slurm_ft.submit.scripts.script import Script
+from slurm_ft.submit.scripts.script_checks import check_launch, late_signal_warning, limit_and_warning, script_warnings
+from slurm_ft.submit.scripts.wrappers import find_launcher, requested_nodes
 from slurm_ft.submit.starting_point import warn_if_name_reused
 from slurm_ft.submit.time_limit import short_limit_warning, warning_seconds
 from slurm_ft.submit.titan_check import check_titan
-from slurm_ft.submit.wrappers import find_launcher, requested_nodes
 
 SBATCH = {"time_limit": "time", "partition": "partition", "account": "account", "qos": "qos",
           "gpus_per_node": "gpus-per-node", "cpus_per_node": "cpus-per-task", "mem": "mem"}  # fmt: skip

@@ -8,10 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from slurm_ft import config
 from slurm_ft.core.spec import Policy
-from slurm_ft.option_types import Quantity
-from slurm_ft.timeout_settings import SETTINGS, parse_timeout
+from slurm_ft.core.timeout_settings import SETTINGS, parse_timeout
+from slurm_ft.settings import config
+from slurm_ft.settings.option_types import Quantity
 
 TIMEOUT = Quantity("timeout", lambda text: "{}={}".format(*parse_timeout(text)))
 """Validates the option and keeps it a string, which `submit SCRIPT` passes on to the job."""

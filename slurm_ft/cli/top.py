@@ -28,7 +28,7 @@ def top_command(run: str | None, runs_folder: str) -> None:
     except ImportError:
         hint = f'pip install "slurm-ft[top]"; {FALLBACK_HINT}'
         raise UsageError("`slurm-ft top` needs textual, which is not installed", hint) from None
-    from slurm_ft.observe import top
-    from slurm_ft.observe.top_data import Watch
+    from slurm_ft.observe.render import top
+    from slurm_ft.observe.render.top_data import Watch
 
     top.Top(Watch(paths)).run(mouse=False)  # keep the terminal's text selection working

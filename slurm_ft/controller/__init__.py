@@ -1,1 +1,1 @@
-"""The processes on the head node that supervise a run: the head, the controller and the Lighthouse."""
+"""The controller, which records the events of a run and carries out the decisions of `core`."""

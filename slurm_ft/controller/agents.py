@@ -10,9 +10,9 @@ import time
 from collections.abc import KeysView
 from dataclasses import dataclass
 
-from slurm_ft.channel import AgentServer
 from slurm_ft.core.state import Replica
-from slurm_ft.protocol import Command, JitState
+from slurm_ft.wire.channel import AgentServer
+from slurm_ft.wire.protocol import Command, JitState
 
 AgentKey = tuple[int, int, int]
 """Replica, job step and node index. Unlike a connection's name, it can be derived from the event log."""

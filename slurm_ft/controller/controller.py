@@ -15,37 +15,36 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from slurm_ft.channel import AgentServer
 from slurm_ft.controller.agents import Peers
-from slurm_ft.controller.checkpoint_manager import CheckpointManager
-from slurm_ft.controller.confirmations import Confirmations
+from slurm_ft.controller.checkpoints.jit import JitTracker
+from slurm_ft.controller.checkpoints.manager import CheckpointManager
+from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
 from slurm_ft.controller.deliveries import Deliveries
+from slurm_ft.controller.detect.drains import watch_drains
+from slurm_ft.controller.detect.failure_detector import FailureDetector
+from slurm_ft.controller.detect.host_probe import HostProber
+from slurm_ft.controller.detect.liveness import LivenessMonitor
 from slurm_ft.controller.dispatch import Dispatcher
-from slurm_ft.controller.drains import watch_drains
 from slurm_ft.controller.effects import ClusterEffects
 from slurm_ft.controller.endpoint import keep_published
 from slurm_ft.controller.event_writer import EventWriter
 from slurm_ft.controller.exits import EXIT_DEPOSED, EXIT_RELAUNCH
-from slurm_ft.controller.failure_detector import FailureDetector
-from slurm_ft.controller.host_probe import HostProber
 from slurm_ft.controller.injector import Injector
-from slurm_ft.controller.jit import JitTracker
-from slurm_ft.controller.job_comment import JobComment
-from slurm_ft.controller.join_timeout import trains_between
-from slurm_ft.controller.keepers import Keepers
 from slurm_ft.controller.layout_check import LayoutCheck
-from slurm_ft.controller.liveness import LivenessMonitor
+from slurm_ft.controller.lighthouse.confirmations import Confirmations
+from slurm_ft.controller.lighthouse.join_timeout import trains_between
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
-from slurm_ft.controller.notify import Notifier
 from slurm_ft.controller.protection import ProtectionTracker
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.requests import poll_requests
-from slurm_ft.controller.save_deadline import SaveDeadline
 from slurm_ft.controller.save_requests import SaveRequests
-from slurm_ft.controller.spares import ReturnWatch, SpareWatch
-from slurm_ft.controller.staging import Staging
-from slurm_ft.controller.standbys import Standbys
+from slurm_ft.controller.services.job_comment import JobComment
+from slurm_ft.controller.services.keepers import Keepers
+from slurm_ft.controller.services.notify import Notifier
+from slurm_ft.controller.services.spares import ReturnWatch, SpareWatch
+from slurm_ft.controller.services.staging import Staging
+from slurm_ft.controller.services.standbys import Standbys
 from slurm_ft.controller.startup import Startup
 from slurm_ft.controller.state_writer import StateWriter
 from slurm_ft.controller.steps import Steps
@@ -58,12 +57,13 @@ from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.save_time import SaveTime
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.timeouts import heartbeat_interval
-from slurm_ft.event_log import Clock, EventLog
-from slurm_ft.io_thread import IOThread
 from slurm_ft.launch.base import Ended, Launcher
-from slurm_ft.lease import LeaseHolder
-from slurm_ft.paths import RunPaths
-from slurm_ft.storage import retry
+from slurm_ft.run_folder.event_log import Clock, EventLog
+from slurm_ft.run_folder.lease import LeaseHolder
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.storage import retry
+from slurm_ft.wire.channel import AgentServer
 
 TICK = 0.25
 PAUSE_THRESHOLD = 2.0

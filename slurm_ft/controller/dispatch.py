@@ -7,30 +7,30 @@ import time
 from dataclasses import dataclass
 from typing import TypeGuard, get_args
 
-from slurm_ft import protocol
-from slurm_ft.channel import AgentServer
 from slurm_ft.controller.agents import AgentKey, Peer, Peers
-from slurm_ft.controller.checkpoint_manager import CheckpointManager
-from slurm_ft.controller.confirmations import Confirmations, outdated
+from slurm_ft.controller.checkpoints.jit import JitTracker
+from slurm_ft.controller.checkpoints.manager import CheckpointManager
 from slurm_ft.controller.deliveries import Deliveries, Verdict
+from slurm_ft.controller.detect.failure_detector import FailureDetector
+from slurm_ft.controller.detect.host_probe import HostProber
 from slurm_ft.controller.exits import SIGNALS
-from slurm_ft.controller.failure_detector import FailureDetector
-from slurm_ft.controller.host_probe import HostProber
-from slurm_ft.controller.jit import JitTracker
-from slurm_ft.controller.keepers import Keepers
 from slurm_ft.controller.layout_check import LayoutCheck
+from slurm_ft.controller.lighthouse.confirmations import Confirmations, outdated
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.moves import MoveCoordinator
 from slurm_ft.controller.protection import ProtectionTracker
 from slurm_ft.controller.recorder import Recorder
-from slurm_ft.controller.standbys import Standbys
+from slurm_ft.controller.services.keepers import Keepers
+from slurm_ft.controller.services.standbys import Standbys
 from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, STEP_EXISTS, Replica, State
-from slurm_ft.lease import LeaseHolder
+from slurm_ft.run_folder.lease import LeaseHolder
+from slurm_ft.wire import protocol
+from slurm_ft.wire.channel import AgentServer
 
 REPORT_TYPES = frozenset(get_args(report.__annotations__["type"])[0] for report in get_args(protocol.Report))
 

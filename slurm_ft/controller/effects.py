@@ -5,19 +5,19 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
-from slurm_ft import protocol
 from slurm_ft.controller.agents import Peers
+from slurm_ft.controller.detect.failure_detector import FailureDetector
+from slurm_ft.controller.detect.liveness import LivenessMonitor
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, NOT_RESPONDING
-from slurm_ft.controller.failure_detector import FailureDetector
-from slurm_ft.controller.liveness import LivenessMonitor
 from slurm_ft.controller.recorder import Recorder
-from slurm_ft.controller.staging import BUSY, Staging
+from slurm_ft.controller.services.staging import BUSY, Staging
 from slurm_ft.controller.steps import Launched, Steps
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import Replica
 from slurm_ft.errors import LaunchError
-from slurm_ft.lease import LeaseHolder
+from slurm_ft.run_folder.lease import LeaseHolder
+from slurm_ft.wire import protocol
 
 
 @dataclass

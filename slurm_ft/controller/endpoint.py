@@ -10,9 +10,9 @@ import contextlib
 from functools import partial
 from pathlib import Path
 
-from slurm_ft.files import write_atomic
-from slurm_ft.io_thread import IOThread
-from slurm_ft.lease import LeaseHolder
+from slurm_ft.run_folder.lease import LeaseHolder
+from slurm_ft.util.files import write_atomic
+from slurm_ft.util.io_thread import IOThread
 
 CHECK_INTERVAL = 1.0
 

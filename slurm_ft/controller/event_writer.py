@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from slurm_ft.core.events import Event
-from slurm_ft.event_log import EventLog
+from slurm_ft.run_folder.event_log import EventLog
 
 STALLED_AFTER = 1.0
 """The file system counts as stalled once a write has taken this many seconds."""

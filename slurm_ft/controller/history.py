@@ -14,7 +14,7 @@ from slurm_ft.core.jit import JitIndex
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RunState
 from slurm_ft.core.transitions import observe
-from slurm_ft.event_log import Follower
+from slurm_ft.run_folder.event_log import Follower
 
 
 @dataclass

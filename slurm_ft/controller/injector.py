@@ -19,10 +19,10 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import Replica, RunState
 from slurm_ft.faults.kinds import FAULTS
-from slurm_ft.paths import RunPaths
-from slurm_ft.protocol import FaultRequest
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.wire.protocol import FaultRequest
 
-LIGHTHOUSE = b"slurm_ft.controller.lighthouse"
+LIGHTHOUSE = b"slurm_ft.controller.lighthouse.server"
 
 
 def _write_fault(kind: str, seconds: float) -> Callable[[], None]:

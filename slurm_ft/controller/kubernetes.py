@@ -19,7 +19,7 @@ from slurm_ft.launch.kubernetes.api import Busy, Refused
 from slurm_ft.launch.kubernetes.launcher import KubernetesLauncher, pod_names
 from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, MAY_EXIT, STEP, Manifest
 from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_suspended, node_of
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 POD_INTERVAL = 0.25
 """Seconds between scans of the pod cache, which need no API request."""

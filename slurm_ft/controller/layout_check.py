@@ -12,8 +12,8 @@ from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.events import Kind
 from slurm_ft.core.layout import CHECKED, Origin, Use, describe, needed_replicas
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.files import write_json
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import write_json
 
 FINDINGS: dict[str, str] = {
     Use.UNAWARE: "the program neither uses torchft nor reads the replica variables, so each node would train a copy",

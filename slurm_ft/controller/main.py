@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 if __name__ == "__main__":
-    from slurm_ft import garbage
+    from slurm_ft.util import garbage
 
     garbage.collect_rarely()
 
@@ -21,21 +21,21 @@ import signal
 import sys
 import threading
 
-from slurm_ft import garbage, log_level
-from slurm_ft.channel import AgentServer
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.exits import EXIT_CRASHED
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.files import read_json
 from slurm_ft.launch.base import Session
-from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.launch.srun import SrunLauncher
-from slurm_ft.lease import Lease, LeaseHolder
-from slurm_ft.paths import RunPaths
-from slurm_ft.processes import raise_open_file_limit
-from slurm_ft.stdio import ignore_stdio_errors
-from slurm_ft.storage import retry
+from slurm_ft.launch.local.launcher import LocalLauncher
+from slurm_ft.launch.slurm.srun import SrunLauncher
+from slurm_ft.run_folder.lease import Lease, LeaseHolder
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util import garbage, log_level
+from slurm_ft.util.files import read_json
+from slurm_ft.util.processes import raise_open_file_limit
+from slurm_ft.util.stdio import ignore_stdio_errors
+from slurm_ft.util.storage import retry
+from slurm_ft.wire.channel import AgentServer
 
 LOG_FLUSH_TIMEOUT = 2.0
 log = logging.getLogger("slurm_ft.controller")

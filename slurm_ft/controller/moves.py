@@ -12,22 +12,22 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from slurm_ft import protocol
 from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.checkpoints.retention import Catalog
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT, EventWriter
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.requests import POLL_INTERVAL, consume_flag
-from slurm_ft.controller.retention import Catalog
 from slurm_ft.core.events import Kind
 from slurm_ft.core.move_decisions import unwanted
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import RANKS_RUN, Replica
 from slurm_ft.errors import RunFolderError
-from slurm_ft.files import read_json
-from slurm_ft.io_thread import IOThread
-from slurm_ft.paths import RunPaths
-from slurm_ft.storage import is_transient
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json
+from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.storage import is_transient
+from slurm_ft.wire import protocol
 
 
 class MoveCoordinator:

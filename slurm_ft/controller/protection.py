@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from slurm_ft.controller.agents import Peer, Peers
-from slurm_ft.controller.checkpoint_manager import CheckpointManager
+from slurm_ft.controller.checkpoints.manager import CheckpointManager
 from slurm_ft.controller.history import History
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.core.events import Kind
@@ -17,7 +17,7 @@ from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_PERMANENT
-from slurm_ft.protocol import Packet
+from slurm_ft.wire.protocol import Packet
 
 
 class ProtectionTracker:

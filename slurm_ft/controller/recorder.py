@@ -12,7 +12,7 @@ from typing import Any
 from slurm_ft.controller.event_writer import Backlog, EventWriter
 from slurm_ft.controller.loop import REPLICA_LOCAL
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.lease import LeaseHolder
+from slurm_ft.run_folder.lease import LeaseHolder
 
 PASSIVE = frozenset(
     {Kind.COMMIT, Kind.COMMITS, Kind.PROGRESS, Kind.NOTE, Kind.KEEPER, Kind.SURVIVORS_TOLD, Kind.PROTECTION}

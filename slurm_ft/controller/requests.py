@@ -19,10 +19,10 @@ from slurm_ft.controller.stopping import Stopper
 from slurm_ft.core.reasons import Reason
 from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.faults.kinds import Target, parse_fault
-from slurm_ft.files import read_json
-from slurm_ft.io_thread import IOThread
-from slurm_ft.paths import RunPaths
-from slurm_ft.storage import is_transient
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json
+from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.storage import is_transient
 
 POLL_INTERVAL = 0.5
 

@@ -15,10 +15,10 @@ from slurm_ft.controller.history import History
 from slurm_ft.controller.spec_changes import changes, data_position, program_of
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
-from slurm_ft.event_log import log_size
-from slurm_ft.files import read_json, write_json
-from slurm_ft.jit_dir import jit_checkpoints, jit_directory
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.event_log import log_size
+from slurm_ft.run_folder.jit_dir import jit_checkpoints, jit_directory
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json, write_json
 
 
 def previous_spec(paths: RunPaths) -> RunSpec | None:

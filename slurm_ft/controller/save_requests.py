@@ -7,7 +7,7 @@ from typing import Any
 
 from slurm_ft.controller.agents import Peers
 from slurm_ft.core.state import FINAL, RunState, State
-from slurm_ft.protocol import Save
+from slurm_ft.wire.protocol import Save
 
 RESEND_INTERVAL, MAX_RESEND_INTERVAL = 2.0, 60.0
 

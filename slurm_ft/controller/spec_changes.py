@@ -18,7 +18,7 @@ from typing import Any
 
 from slurm_ft.agent.launchers import strip_launcher
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.rank_command import detect_launcher, is_python, program_index, split_program_flag
+from slurm_ft.node.rank_command import detect_launcher, is_python, program_index, split_program_flag
 from slurm_ft.train import titan
 
 SHELLS = frozenset({"sh", "bash", "zsh"})

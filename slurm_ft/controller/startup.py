@@ -11,32 +11,32 @@ from dataclasses import dataclass
 from functools import partial
 
 from slurm_ft import __version__
-from slurm_ft.affinity import few_cpus_warning
-from slurm_ft.controller import lighthouse
 from slurm_ft.controller.agents import Peers
-from slurm_ft.controller.checkpoint_manager import CheckpointManager
+from slurm_ft.controller.checkpoints.manager import CheckpointManager
+from slurm_ft.controller.detect.failure_detector import FailureDetector
+from slurm_ft.controller.detect.liveness import RECONNECT_TIMEOUT
 from slurm_ft.controller.dispatch import Dispatcher
 from slurm_ft.controller.event_writer import FLUSH_TIMEOUT
-from slurm_ft.controller.failure_detector import FailureDetector
 from slurm_ft.controller.history import History
-from slurm_ft.controller.keepers import Keepers
-from slurm_ft.controller.liveness import RECONNECT_TIMEOUT
+from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.resume import Resume
-from slurm_ft.controller.staging import Staging
+from slurm_ft.controller.services.keepers import Keepers
+from slurm_ft.controller.services.staging import Staging
 from slurm_ft.controller.steps import Steps
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
 from slurm_ft.core.layout import REASONS, describe
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import STEP_EXISTS, State
-from slurm_ft.event_log import SNAPSHOT_INTERVAL, Clock, Follower, fold_cached, last_timestamp
-from slurm_ft.io_thread import IOThread
 from slurm_ft.launch.layout import assign
-from slurm_ft.lease import LeaseHolder
-from slurm_ft.paths import RunPaths
-from slurm_ft.storage import retry
+from slurm_ft.node.affinity import few_cpus_warning
+from slurm_ft.run_folder.event_log import SNAPSHOT_INTERVAL, Clock, Follower, fold_cached, last_timestamp
+from slurm_ft.run_folder.lease import LeaseHolder
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.storage import retry
 
 log = logging.getLogger("slurm_ft.controller")
 

@@ -10,17 +10,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.controller.job_comment import JobComment, summary
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
+from slurm_ft.controller.services.job_comment import JobComment, summary
 from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.decide import explain, is_steady
 from slurm_ft.core.divergence import DivergenceDetector
 from slurm_ft.core.state_json import snapshot
-from slurm_ft.event_log import Clock
-from slurm_ft.files import write_json
-from slurm_ft.io_thread import IOThread
-from slurm_ft.lease import LeaseHolder
+from slurm_ft.run_folder.event_log import Clock
+from slurm_ft.run_folder.lease import LeaseHolder
+from slurm_ft.util.files import write_json
+from slurm_ft.util.io_thread import IOThread
 
 WRITE_INTERVAL = 1.0
 MAX_WRITE_INTERVAL = 5.0

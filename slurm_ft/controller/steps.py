@@ -9,15 +9,15 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import NamedTuple
 
-from slurm_ft.aio import wait_for
 from slurm_ft.controller.agents import Peers
-from slurm_ft.controller.standbys import Standbys, combine_steps
+from slurm_ft.controller.services.standbys import Standbys, combine_steps
 from slurm_ft.controller.tasks import Spawn
 from slurm_ft.core.state import Replica
 from slurm_ft.launch.base import Ended, Launcher, StepHandle, StepRequest
 from slurm_ft.launch.coupling import CoupledStep
 from slurm_ft.launch.group import StepGroup
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.aio import wait_for
 
 ESCALATE_AFTER = 10.0
 """Seconds for a job step to exit before termination escalates: from the shutdown command to SIGTERM, then SIGKILL."""

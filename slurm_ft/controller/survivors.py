@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
-from slurm_ft import protocol
 from slurm_ft.controller.agents import Peers
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.tasks import Spawn
@@ -13,6 +12,7 @@ from slurm_ft.controller.training import TrainingTracker
 from slurm_ft.core.events import Kind
 from slurm_ft.core.move_state import Method
 from slurm_ft.core.state import RANKS_RUN, RunState, State
+from slurm_ft.wire import protocol
 
 BATCH_SIZE = 50
 BATCH_PAUSE = 0.001

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from slurm_ft import protocol
 from slurm_ft.controller.loop import Supervisor
 from slurm_ft.controller.recorder import Recorder
 from slurm_ft.controller.resume import Resume
@@ -14,7 +13,8 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.progress import SAMPLE_INTERVAL, RunProgress, record_interval
 from slurm_ft.core.state import State
-from slurm_ft.event_log import Clock
+from slurm_ft.run_folder.event_log import Clock
+from slurm_ft.wire import protocol
 
 MIN_COMMIT_INTERVAL = 0.25
 """Seconds between COMMITS events after an incident. The interval grows while the run is in a steady state."""

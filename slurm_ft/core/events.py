@@ -1,9 +1,10 @@
-"""The events of a run and their JSON form. slurm_ft/event_log.py stores them in `events.jsonl`.
+"""The events of a run and their JSON form. slurm_ft/run_folder/event_log.py stores them in `events.jsonl`.
 
 Both observations and decisions are events, so replaying the log restores the state of the run. A restarted controller,
 `status` and `report` all rely on that.
 
-Readers drop what a deposed controller (slurm_ft/lease.py) wrote after the first event of a higher epoch; see `Fence`.
+Readers drop what a deposed controller (slurm_ft/run_folder/lease.py) wrote after the first event of a higher epoch; see
+`Fence`.
 """
 
 from __future__ import annotations

@@ -11,9 +11,9 @@ A replica moves when it reports a new training step or a commit. It hangs if it 
 - All replicas have stalled for that long. They are deadlocked, and the one that stalled first is restarted.
 
 A program that reports neither steps nor commits is judged by its optimizer steps. It cannot announce an evaluation, so
-it is restarted only if the user has set `hang_after`; controller/alerts.py reports its stall in any case. Without
-torchft, the same holds in a phase without steps, where no peer is kept waiting. A script that has finished its training
-never hangs.
+it is restarted only if the user has set `hang_after`; controller/detect/alerts.py reports its stall in any case.
+Without torchft, the same holds in a phase without steps, where no peer is kept waiting. A script that has finished its
+training never hangs.
 
 A new controller resets each replica's timer and gets its step time from the agents.
 """

@@ -6,7 +6,7 @@ import re
 from typing import NamedTuple
 
 from slurm_ft.errors import UsageError
-from slurm_ft.units import parse_duration
+from slurm_ft.util.units import parse_duration
 
 HINT = "give a duration (90s, 30m, 1h30m), a number of steps (500), or `off`"
 

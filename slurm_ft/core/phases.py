@@ -13,7 +13,7 @@ from slurm_ft.core.ranges import from_ranges, to_ranges
 
 TRAIN = "train"
 CHECKPOINT = "checkpoint"
-"""The phases of a rank that is training or saving; see slurm_ft.train.progress."""
+"""The phases of a rank that is training or saving; see slurm_ft.train.runtime.progress."""
 
 AFTER_TRAINING = "finished"
 """The phase of a rank whose training loop has returned. The script may continue for hours."""

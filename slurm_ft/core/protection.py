@@ -2,8 +2,8 @@
 
     statement = assess(descriptions, setup)
 
-The ranks describe their program (train/protection.py), and the controller adds what it knows of the run. Wherever the
-two leave a doubt, the statement names the higher cost.
+The ranks describe their program (train/runtime/protection.py), and the controller adds what it knows of the run.
+Wherever the two leave a doubt, the statement names the higher cost.
 """
 
 from __future__ import annotations

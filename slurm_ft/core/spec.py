@@ -17,7 +17,7 @@ from typing import Any, TypeVar, get_type_hints
 from slurm_ft.core import interval
 from slurm_ft.env import KEEPER_MODES, STATE_TRANSPORT, STATE_TRANSPORT_HINT, STATE_TRANSPORTS
 from slurm_ft.errors import SpecError
-from slurm_ft.units import parse_duration
+from slurm_ft.util.units import parse_duration
 
 SCHEMA = 1
 CLUSTERS = ("slurm", "local", "kubernetes")
@@ -27,7 +27,7 @@ CONTAINER_RUNTIMES = ("apptainer", "podman", "pyxis", "oci")
 BIND = re.compile(r"/[^:,]*(:/[^:,]*(:(ro|rw))?)?")
 
 MIN_HEAD_TIMEOUT = 3.0
-"""Seconds: three lease renewals (slurm_ft/lease.py), and longer than a controller takes to start."""
+"""Seconds: three lease renewals (slurm_ft/run_folder/lease.py), and longer than a controller takes to start."""
 
 Problem = tuple[str, str]
 """An error message and a hint."""

@@ -16,7 +16,7 @@ from math import ceil
 from typing import NamedTuple
 
 from slurm_ft.core.spec import Policy
-from slurm_ft.timeout_settings import SETTINGS
+from slurm_ft.core.timeout_settings import SETTINGS
 
 HANG_AFTER = 300.0
 """Used instead of `hang_after` to derive other timeouts when hang detection is disabled."""

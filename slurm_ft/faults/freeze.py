@@ -33,7 +33,7 @@ def descendants(pid: int, proc: Path = Path("/proc")) -> list[int]:
 
 def main(seconds: float, pids: list[int]) -> None:
     sys.path.append(str(Path(__file__).parents[2]))  # started with -I -S
-    from slurm_ft.syscalls import ProcessHandle
+    from slurm_ft.util.syscalls import ProcessHandle
 
     handles = []  # a PID may be reused before the thaw
     for pid in pids:

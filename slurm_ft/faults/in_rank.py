@@ -12,7 +12,7 @@ import threading
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from slurm_ft.protocol import RankFault
+    from slurm_ft.wire.protocol import RankFault
 
 CHUNK_BYTES = 64 << 20
 
@@ -49,7 +49,7 @@ _wait_forever = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(_wait)
 
 def _abort_communication() -> None:
     """Breaks the connections of each torchft Manager's process group, or else aborts torch's default group."""
-    survivors = sys.modules.get("slurm_ft.train.survivors")
+    survivors = sys.modules.get("slurm_ft.train.replicas.survivors")
     distributed = sys.modules.get("torch.distributed")
     if survivors is not None and survivors.abort_all():
         return

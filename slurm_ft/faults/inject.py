@@ -13,8 +13,8 @@ from typing import cast
 from slurm_ft.errors import UsageError
 from slurm_ft.faults.freeze import descendants, freeze_argv
 from slurm_ft.faults.kinds import Target, parse_fault
-from slurm_ft.oom import memory_limit
-from slurm_ft.protocol import InProcessFault, RankFault
+from slurm_ft.node.oom import memory_limit
+from slurm_ft.wire.protocol import InProcessFault, RankFault
 
 NODE_FAULT_DELAY = 0.3
 """Seconds to delay a node fault, so that the agent's response reaches the controller first."""

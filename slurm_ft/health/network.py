@@ -6,9 +6,9 @@ import ctypes
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from slurm_ft import gpus
-from slurm_ft.interfaces import GLOO, SOCKET, ipv4_address, match_names
-from slurm_ft.nccl_plugins import network_plugins, requested_plugins
+from slurm_ft.node import gpus
+from slurm_ft.node.interfaces import GLOO, SOCKET, ipv4_address, match_names
+from slurm_ft.node.nccl_plugins import network_plugins, requested_plugins
 
 HCA = "NCCL_IB_HCA"
 PLUGIN_SYMBOLS = tuple(f"ncclNetPlugin_v{number}" for number in range(12, 3, -1))

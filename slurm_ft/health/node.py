@@ -10,9 +10,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from slurm_ft import env, gpus
+from slurm_ft import env
 from slurm_ft.core.memory import Workload
 from slurm_ft.health.network import has_rdma
+from slurm_ft.node import gpus
 
 GIB = 1 << 30
 MIB = 1 << 20

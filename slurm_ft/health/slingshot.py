@@ -11,9 +11,9 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from slurm_ft.gpu_visibility import VNIS
 from slurm_ft.launch.base import Allocation
-from slurm_ft.launch.srun_command import PROBE_OPTIONS, helper_argv, step_environment
+from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, step_environment
+from slurm_ft.node.gpu_visibility import VNIS
 
 STEP_TIMEOUT = 30.0
 HINT = "add #SBATCH --network=job_vni,single_node_vni, or your site's option for a job-wide VNI"

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.rank_command import BOOTSTRAP, is_python
+from slurm_ft.node.rank_command import BOOTSTRAP, is_python
 from slurm_ft.train.patches.versions import AT_RISK, find_version, titan_conflict, untested_warning
 
 PROBE_TIMEOUT = 300.0
@@ -51,13 +51,13 @@ def run_warnings(spec: RunSpec) -> list[str]:
 
 
 def probe(python: str, timeout: float) -> SoftwareReport:
-    """Runs train/probe.py in the interpreter `python`. Raises UsageError if it cannot be started."""
+    """Runs health/probe.py in the interpreter `python`. Raises UsageError if it cannot be started."""
     # Inside a job, the probe must not join the run.
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("SLURM_FT_", "TORCHFT_"))}
     with tempfile.NamedTemporaryFile(prefix="slurm-ft-check-") as output:
         try:
             result = subprocess.run(
-                [python, BOOTSTRAP, "-m", "slurm_ft.train.probe", output.name],
+                [python, BOOTSTRAP, "-m", "slurm_ft.health.probe", output.name],
                 env=environ,
                 stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=timeout,
             )  # fmt: skip

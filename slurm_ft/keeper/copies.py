@@ -36,7 +36,7 @@ from slurm_ft.keeper.sending import (
     send_snapshot,
 )
 from slurm_ft.keeper.store import Entry, MemoryStore
-from slurm_ft.peer_stream import (
+from slurm_ft.wire.peer_stream import (
     HANDSHAKE_SECONDS,
     Connection,
     Refused,

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from slurm_ft.errors import RunFolderError
-from slurm_ft.files import read_json, write_json
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json, write_json
 
 MAX_CANDIDATES = 16
 """How many keepers' address files one search reads. Otherwise 1,000 keepers would read a million files."""

@@ -1,4 +1,4 @@
-"""Transfers one snapshot between keepers over an authenticated stream (slurm_ft/peer_stream.py).
+"""Transfers one snapshot between keepers over an authenticated stream (slurm_ft/wire/peer_stream.py).
 
 The sender transmits (offset, bytes) segments in the order in which a rank writes them: it invalidates the old record,
 then sends the tensors, the new record and finally the commit word. An interrupted transfer therefore leaves the
@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator
 
 from slurm_ft.keeper.memory_format import COMMIT_AT, HEADER, WORD, SnapshotFile, SnapshotInfo
-from slurm_ft.peer_stream import Connection, Refused
+from slurm_ft.wire.peer_stream import Connection, Refused
 
 try:
     import xxhash

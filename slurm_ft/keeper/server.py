@@ -26,7 +26,6 @@ from typing import Any
 
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.files import read_json
 from slurm_ft.keeper.address import make_private_directory, socket_path
 from slurm_ft.keeper.copies import PURPOSE, Replicator
 from slurm_ft.keeper.neighbors import KeeperRegistry, switch_of
@@ -43,11 +42,12 @@ from slurm_ft.keeper.protocol import (
     send,
 )
 from slurm_ft.keeper.store import MemoryStore
-from slurm_ft.paths import RunPaths
-from slurm_ft.peer_stream import address_towards, derived_key
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm import job_signals
-from slurm_ft.state_network import select_network
-from slurm_ft.stdio import ignore_stdio_errors
+from slurm_ft.util.files import read_json
+from slurm_ft.util.stdio import ignore_stdio_errors
+from slurm_ft.wire.peer_stream import address_towards, derived_key
+from slurm_ft.wire.state_network import select_network
 
 MAX_CONNECTIONS = 512
 TICK = 1.0

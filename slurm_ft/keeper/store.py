@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from slurm_ft.keeper.protocol import MAX_ENTRIES, EntryNotFound, KeeperRefused, Packet, close_all
-from slurm_ft.syscalls import ProcessHandle, memfd_create, seal_size
+from slurm_ft.util.syscalls import ProcessHandle, memfd_create, seal_size
 
 ALLOCATION_CHUNK_BYTES = 256 << 20
 

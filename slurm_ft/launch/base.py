@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import ClassVar, Protocol
 
 from slurm_ft.errors import RunFolderError
-from slurm_ft.files import read_json, write_json
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.hostlist import compress
+from slurm_ft.util.files import read_json, write_json
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from slurm_ft.aio import wait_for
+from slurm_ft.util.aio import wait_for
 
 RETRY_INTERVAL = 1.0
 KILL_TIMEOUT = 1.0

@@ -14,9 +14,9 @@ from slurm_ft import env
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Allocation, Ended, Request, StepHandle
 from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
-from slurm_ft.launch.srun import SrunStep, StepListing, watch_if_same
-from slurm_ft.launch.srun_command import INDEPENDENT_TASKS, helper_argv, step_environment
-from slurm_ft.paths import RunPaths
+from slurm_ft.launch.slurm.srun import SrunStep, StepListing, watch_if_same
+from slurm_ft.launch.slurm.srun_command import INDEPENDENT_TASKS, helper_argv, step_environment
+from slurm_ft.run_folder.paths import RunPaths
 
 KEEPER_MODULE = "slurm_ft.keeper.server"
 

@@ -10,8 +10,8 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from slurm_ft.processes import open_log, signal_name
-from slurm_ft.syscalls import ProcessHandle
+from slurm_ft.util.processes import open_log, signal_name
+from slurm_ft.util.syscalls import ProcessHandle
 
 
 def start_detached(argv: Sequence[str], environ: Mapping[str, str], log: Path) -> subprocess.Popen[bytes]:

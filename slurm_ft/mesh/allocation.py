@@ -12,16 +12,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from slurm_ft import env
-from slurm_ft.channel import make_keys
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import SpecError, UsageError
-from slurm_ft.files import write_json
 from slurm_ft.launch.base import Launcher
 from slurm_ft.launch.layout import assign
-from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.launch.local import hosts as local_hosts
-from slurm_ft.launch.srun import SrunLauncher
-from slurm_ft.launch.srun_command import site_allocation
+from slurm_ft.launch.local.launcher import LocalLauncher
+from slurm_ft.launch.local.launcher import hosts as local_hosts
+from slurm_ft.launch.slurm.srun import SrunLauncher
+from slurm_ft.launch.slurm.srun_command import site_allocation
 from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.caller import next_id
 from slurm_ft.mesh.errors import MeshFailure
@@ -31,7 +29,9 @@ from slurm_ft.mesh.process_mesh import ProcessMesh
 from slurm_ft.mesh.runtime import Runtime
 from slurm_ft.mesh.state import MeshState
 from slurm_ft.mesh.values import log
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import write_json
+from slurm_ft.wire.channel import make_keys
 
 
 def default_fault_hook(failure: MeshFailure) -> None:

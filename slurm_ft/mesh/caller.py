@@ -17,9 +17,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.mesh.call import Call, Response, Responses, to_single_value, to_value_mesh
 from slurm_ft.mesh.extent import Extent, Point, Region
 from slurm_ft.mesh.future import Future
-from slurm_ft.mesh.runtime import (
-    Runtime,
-)
+from slurm_ft.mesh.runtime import Runtime
 from slurm_ft.mesh.serialization import DEFAULT_SIZE_LIMIT, dump
 from slurm_ft.mesh.state import ProcessState
 from slurm_ft.mesh.values import ValueMesh

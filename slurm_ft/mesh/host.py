@@ -10,7 +10,7 @@ could wait forever for a message that was lost with the connection.
 from __future__ import annotations
 
 if __name__ == "__main__":
-    from slurm_ft import garbage
+    from slurm_ft.util import garbage
 
     garbage.collect_rarely()
 
@@ -30,21 +30,21 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.affinity import split_cpus
-from slurm_ft.agent.preload import host_has_gpu
-from slurm_ft.agent.zygote_client import ZygoteClient, ZygoteSpec
-from slurm_ft.channel import HEARTBEAT
+from slurm_ft.agent.zygote.client import ZygoteClient, ZygoteSpec
+from slurm_ft.agent.zygote.preload import host_has_gpu
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED
-from slurm_ft.files import read_json
-from slurm_ft.gpu_visibility import apply_visibility, visibility
-from slurm_ft.gpus import all_gpus
 from slurm_ft.mesh.framing import FramedConnection, Header, serve_framed
 from slurm_ft.mesh.host_step import mesh_file, worker_log
 from slurm_ft.mesh.wire import HostSocket
-from slurm_ft.paths import RunPaths
-from slurm_ft.peer_stream import address_towards
-from slurm_ft.stdio import ignore_stdio_errors
-from slurm_ft.syscalls import ProcessHandle
+from slurm_ft.node.affinity import split_cpus
+from slurm_ft.node.gpu_visibility import apply_visibility, visibility
+from slurm_ft.node.gpus import all_gpus
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json
+from slurm_ft.util.stdio import ignore_stdio_errors
+from slurm_ft.util.syscalls import ProcessHandle
+from slurm_ft.wire.channel import HEARTBEAT
+from slurm_ft.wire.peer_stream import address_towards
 
 WORKER = (sys.executable, "-c", "from slurm_ft.mesh.worker import main; main()")
 PRELOAD = ("slurm_ft.mesh.worker",)

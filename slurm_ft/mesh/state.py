@@ -23,7 +23,7 @@ from slurm_ft.mesh.call import Call
 from slurm_ft.mesh.decisions import RestartRecord
 from slurm_ft.mesh.errors import MeshFailure
 from slurm_ft.mesh.extent import Extent
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 if TYPE_CHECKING:
     from slurm_ft.mesh.framing import Header

@@ -16,7 +16,6 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
 
-from slurm_ft.aio import wait_for
 from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Launcher, StepHandle
 from slurm_ft.mesh.decisions import Action, Decision, Loss, decide, decide_from_handler
@@ -27,7 +26,8 @@ from slurm_ft.mesh.host_step import HostStep, worker_log
 from slurm_ft.mesh.router import CallRouter
 from slurm_ft.mesh.state import TERMINAL_STATES, Handler, MeshProcess, MeshSlot, MeshState, ProcessState
 from slurm_ft.mesh.values import log
-from slurm_ft.processes import signal_name
+from slurm_ft.util.aio import wait_for
+from slurm_ft.util.processes import signal_name
 
 CHECK_INTERVAL = 0.5
 """Seconds between heartbeat checks."""

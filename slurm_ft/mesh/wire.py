@@ -1,8 +1,8 @@
 """ZeroMQ messaging with CURVE encryption between the mesh client and its host processes.
 
-A message is a small JSON header followed by opaque byte strings. Keys and authentication come from `slurm_ft.channel`.
-Sockets are drained from an event loop reader callback, because a future per message would cost more than the message
-itself.
+A message is a small JSON header followed by opaque byte strings. Keys and authentication come from
+`slurm_ft.wire.channel`. Sockets are drained from an event loop reader callback, because a future per message would cost
+more than the message itself.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ import zmq.asyncio
 from zmq.auth.asyncio import AsyncioAuthenticator
 from zmq.utils.monitor import parse_monitor_message
 
-from slurm_ft.channel import Keys, bind
 from slurm_ft.errors import LaunchError
-from slurm_ft.files import write_atomic
 from slurm_ft.mesh.framing import Header, decode
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import write_atomic
+from slurm_ft.wire.channel import Keys, bind
 
 log = logging.getLogger(__name__)
 

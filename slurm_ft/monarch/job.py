@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.errors import UsageError
-from slurm_ft.launch import local
 from slurm_ft.launch.base import Launcher
-from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.launch.srun import SrunLauncher
-from slurm_ft.launch.srun_command import site_allocation
+from slurm_ft.launch.local import launcher as local
+from slurm_ft.launch.local.launcher import LocalLauncher
+from slurm_ft.launch.slurm.srun import SrunLauncher
+from slurm_ft.launch.slurm.srun_command import site_allocation
 from slurm_ft.monarch.slots import Slot, Slots
 from slurm_ft.monarch.tls import copy_authority, prepare_client
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.placement import LOOPBACK, allocation_placement
 
 CLIENT_FOLDER = prepare_client(os.environ)  # Monarch reads the certificate when it is first imported

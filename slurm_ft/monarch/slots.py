@@ -17,14 +17,14 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from slurm_ft.channel import Server, make_keys
 from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.errors import LaunchError, RunFailed
 from slurm_ft.launch.base import Launcher, StepHandle
 from slurm_ft.mesh.decisions import Action, Loss, RestartRecord, decide
 from slurm_ft.mesh.host_step import HostStep
-from slurm_ft.paths import RunPaths
-from slurm_ft.protocol import Disconnected, WorkerCommand, WorkerHello
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.wire.channel import Server, make_keys
+from slurm_ft.wire.protocol import Disconnected, WorkerCommand, WorkerHello
 
 POLICY = Policy(step=Budget(5, 600.0), backoff=0.5)
 START_TIMEOUT = 60.0

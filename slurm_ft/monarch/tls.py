@@ -20,8 +20,8 @@ from pathlib import Path
 import trustme
 
 from slurm_ft.errors import UsageError
-from slurm_ft.files import write_atomic
 from slurm_ft.submit.placement import LOOPBACK, allocation_placement
+from slurm_ft.util.files import write_atomic
 
 VARIABLES = ("HYPERACTOR_TLS_CERT", "HYPERACTOR_TLS_KEY", "HYPERACTOR_TLS_CA")
 """The environment variables from which Monarch reads the paths of the certificate, key and authority."""

@@ -13,12 +13,12 @@ import socket
 import threading
 import time
 
-from slurm_ft.channel import HEARTBEAT, Client
 from slurm_ft.errors import EXIT_TRY_AGAIN
 from slurm_ft.monarch.tls import use_certificate
-from slurm_ft.paths import RunPaths
-from slurm_ft.peer_stream import address_towards
-from slurm_ft.protocol import WorkerCommand, WorkerHello
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.wire.channel import HEARTBEAT, Client
+from slurm_ft.wire.peer_stream import address_towards
+from slurm_ft.wire.protocol import WorkerCommand, WorkerHello
 
 CLIENT_TIMEOUT = 10.0
 SEND_INTERVAL = HEARTBEAT / 2

@@ -14,12 +14,7 @@ from enum import IntFlag
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from slurm_ft.native.errors import (
-    NativeError,
-    Status,
-    Unavailable,
-    error_of,
-)
+from slurm_ft.native.errors import NativeError, Status, Unavailable, error_of
 from slurm_ft.native.wheels import load_collectives
 
 ABI = 1

@@ -7,10 +7,10 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from slurm_ft.gpus import Gpu, Holder, all_gpus, bus_id, holders
 from slurm_ft.native.errors import NativeError
 from slurm_ft.native.library import PLATFORMS, DeviceInfo, Feature, Library, allowed, built, load
-from slurm_ft.nccl_plugins import Plugin, network_plugins
+from slurm_ft.node.gpus import Gpu, Holder, all_gpus, bus_id, holders
+from slurm_ft.node.nccl_plugins import Plugin, network_plugins
 
 GIB = 1 << 30
 NO_FEATURES = Feature(0)

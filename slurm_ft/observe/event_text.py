@@ -17,9 +17,7 @@ from slurm_ft.core.events import Event, Kind, get_float, get_int, get_number
 from slurm_ft.core.protection import lines_of
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.state import BY_STEP, FREE, SPARE, State, with_node_names
-from slurm_ft.errors import (
-    EXIT_LAUNCH,
-)
+from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.faults.kinds import FAULTS, Target
 from slurm_ft.observe import moves
 from slurm_ft.observe.lost_updates import LostUpdateCounter, LostUpdates

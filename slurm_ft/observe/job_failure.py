@@ -7,8 +7,8 @@ from pathlib import Path
 
 from slurm_ft.errors import RunFailed
 from slurm_ft.observe import liveness, text
-from slurm_ft.paths import RunPaths
-from slurm_ft.postmortem import tail
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.postmortem import tail
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown
 
 

@@ -7,12 +7,12 @@ import os
 import time
 from collections.abc import Callable
 
-from slurm_ft.controller import requeue
-from slurm_ft.controller.requeue import links_after
+from slurm_ft.head import requeue
+from slurm_ft.head.requeue import links_after
 from slurm_ft.observe import liveness, runs
 from slurm_ft.observe.liveness import holder
 from slurm_ft.observe.status import STALE_SECONDS, Snapshot
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, cluster_of
 from slurm_ft.slurm.reasons import explain_pending
 

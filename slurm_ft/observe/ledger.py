@@ -19,12 +19,12 @@ from slurm_ft.core.move_state import Method
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.state import RANKS_RUN, RunState, State
 from slurm_ft.core.transitions import observe
-from slurm_ft.event_log import Follower, fold_cached
 from slurm_ft.observe.incidents import IncidentTracker, Vote
 from slurm_ft.observe.lost_updates import LostUpdateCounter
 from slurm_ft.observe.pace import Pace
 from slurm_ft.observe.transfers import Transfers
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.event_log import Follower, fold_cached
+from slurm_ft.run_folder.paths import RunPaths
 
 
 @dataclass

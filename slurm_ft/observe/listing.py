@@ -10,7 +10,7 @@ from slurm_ft.observe import text
 from slurm_ft.observe.liveness import is_alive
 from slurm_ft.observe.runs import all_runs, job_in_name, read
 from slurm_ft.observe.status import Snapshot
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 COLUMNS = ("NAME", "JOB", "STATE", "REPLICAS", "RESTARTS", "TRAIN_STEP", "STARTED", "ELAPSED")
 RIGHT = ("REPLICAS", "RESTARTS", "TRAIN_STEP", "ELAPSED")

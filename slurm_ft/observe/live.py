@@ -15,12 +15,12 @@ from typing import TextIO
 
 from slurm_ft.core.events import Event, Kind, get_int
 from slurm_ft.core.spec import Policy
-from slurm_ft.event_log import Follower, read_before
 from slurm_ft.observe import text, training
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger, read
 from slurm_ft.observe.status import COLUMNS, ReplicaRow, Snapshot, color, from_ledger, headline, table, with_newest
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.event_log import Follower, read_before
+from slurm_ft.run_folder.paths import RunPaths
 
 POLL_SECONDS = 0.2
 INDENT = 14

@@ -7,11 +7,11 @@ import os
 import time
 from collections.abc import Callable
 
-from slurm_ft import event_log, lease
 from slurm_ft.core import events
-from slurm_ft.lease import Claim
 from slurm_ft.observe.status import STALE_SECONDS, Snapshot
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder import event_log, lease
+from slurm_ft.run_folder.lease import Claim
+from slurm_ft.run_folder.paths import RunPaths
 
 FAILOVER_SECONDS = 40.0
 """How long after the last lease renewal a new head may still take over. Covers the default `head_timeout` of 10 s,

@@ -17,7 +17,7 @@ from typing import BinaryIO
 
 from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.observe.text import selected
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 TARGET = re.compile(r"(?P<replicas>[\d,-]+)(?:/(?P<rank>\d{1,6}))?")
 POLL_SECONDS = 0.2

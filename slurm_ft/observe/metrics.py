@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from slurm_ft.core.events import get_number
 from slurm_ft.core.state import BY_STEP, IN_PLACE, RANKS_RUN, SPARE, State
 from slurm_ft.errors import RunFolderError, UsageError
-from slurm_ft.files import read_json
 from slurm_ft.observe import ledger, liveness, runs, status
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import KNOWN_CAUSES, Incident
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import Snapshot
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json
 
 if TYPE_CHECKING:
     from wsgiref.simple_server import WSGIServer

@@ -6,11 +6,11 @@ from typing import Any
 
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import Policy, RunSpec
+from slurm_ft.core.timeout_settings import SETTINGS, Feature
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.files import read_json
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.paths import RunPaths
-from slurm_ft.timeout_settings import SETTINGS, Feature
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json
 
 TIMES = {setting.field: name for name, setting in SETTINGS.items() if hasattr(Policy, setting.field)}
 """The name for `--timeout` of each timeout of `Policy`."""

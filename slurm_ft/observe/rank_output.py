@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from slurm_ft.observe import logs
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 MAX_LINE_BYTES = 1 << 14
 BAR_INTERVAL = 30.0

@@ -27,7 +27,7 @@ from slurm_ft.observe.status import RIGHT, Snapshot, from_ledger, headline, note
 from slurm_ft.observe.text import exit_meaning
 from slurm_ft.observe.training import Training
 from slurm_ft.observe.transfers import Transfer
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 COLUMNS = ("REPLICA", "STATE", "HOSTS", "ATTEMPT", "RESTARTS", "TRAIN_STEP", "LOSS", "COMMITTED", "TOKENS")
 REPLICA_KEYS = ("replica", "state", "hosts", "attempt", "restarts", "step", "loss", "committed", "tokens", "reason")

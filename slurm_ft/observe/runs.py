@@ -19,12 +19,12 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.core.spec import Policy, RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError
-from slurm_ft.files import read_json
 from slurm_ft.observe.ledger import Ledger, ledger_of
 from slurm_ft.observe.status import STALE_SECONDS, Snapshot, from_ledger, from_state
 from slurm_ft.observe.step_creation import with_srun_reasons
 from slurm_ft.observe.text import SELECTOR
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json
 
 LAST = "last"
 MAX_SUGGESTIONS = 5

@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 
 from slurm_ft.observe import logs
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 NO_STACKS = (
     "No stack dumps found. Ranks write one when slurm-ft detects a hang or when",

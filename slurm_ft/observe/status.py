@@ -18,10 +18,10 @@ from slurm_ft.core.events import get_float, get_int, get_number
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import FINAL, RANKS_RUN, Replica, State
 from slurm_ft.errors import EXIT_FAILED, EXIT_LAUNCH, EXIT_PERMANENT, RunFolderError, UsageError
-from slurm_ft.files import read_json
 from slurm_ft.observe import text
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json
 
 COLUMNS = ("REPLICA", "STATE", "HOSTS", "TRAIN_STEP", "ATTEMPT", "RESTARTS", "COMMITTED", "LOSS", "REASON")
 RIGHT = ("REPLICA", "TRAIN_STEP", "STEP", "ATTEMPT", "RESTARTS", "COMMITTED", "LOSS", "TOKENS", "QUORUM", "TIME")

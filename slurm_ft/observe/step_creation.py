@@ -7,7 +7,7 @@ import re
 from dataclasses import replace
 
 from slurm_ft.observe.status import Snapshot
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 LAUNCHING = "LAUNCHING"
 SRUN_MESSAGE = re.compile(

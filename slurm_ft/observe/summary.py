@@ -7,7 +7,7 @@ from slurm_ft.errors import EXIT_PERMANENT
 from slurm_ft.observe import results
 from slurm_ft.observe.explain import failure_lines
 from slurm_ft.observe.ledger import ledger_of
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 MAX_REPLICAS = 3
 LOG_LINES = 12

@@ -202,7 +202,7 @@ def exit_meaning(code: int | None) -> str:
     return f"terminated by {_signal_name(code - 128)}" if 128 < code < 193 else "the program's own exit code"
 
 
-def _signal_name(number: int) -> str:  # duplicated from slurm_ft.processes to avoid importing asyncio
+def _signal_name(number: int) -> str:  # duplicated from slurm_ft.util.processes to avoid importing asyncio
     try:
         return signal.Signals(number).name
     except ValueError:

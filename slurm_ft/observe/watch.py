@@ -7,10 +7,10 @@ import contextlib
 from slurm_ft.core.events import Event
 from slurm_ft.core.state import RANKS_RUN
 from slurm_ft.errors import RunFolderError
-from slurm_ft.files import read_json
 from slurm_ft.observe import ledger
 from slurm_ft.observe.status import from_state
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json
 
 
 class RunWatch:

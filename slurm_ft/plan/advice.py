@@ -12,10 +12,10 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import NamedTuple
 
-from slurm_ft.affinity import CPUS_PER_RANK
 from slurm_ft.core.memory import COPY_BYTES, STATE_COPIES, Workload
 from slurm_ft.core.spec import Policy
 from slurm_ft.errors import UsageError
+from slurm_ft.node.affinity import CPUS_PER_RANK
 from slurm_ft.observe.text import elapsed, plural
 from slurm_ft.plan.rates import Rates
 from slurm_ft.plan.simulate import Cause, Outcome, Recovery, Setting, Simulation

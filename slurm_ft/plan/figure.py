@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING
 
-from slurm_ft.observe import figures
+from slurm_ft.observe.render import figures
 from slurm_ft.plan.advice import Plan, simulate
 
 if TYPE_CHECKING:

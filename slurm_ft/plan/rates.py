@@ -13,14 +13,14 @@ from typing import NamedTuple
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import BY_STEP, IN_PLACE, SPARE
 from slurm_ft.errors import UsageError
-from slurm_ft.files import read_json
 from slurm_ft.observe.goodput import measure
 from slurm_ft.observe.incidents import Incident
 from slurm_ft.observe.ledger import Ledger, SessionLedger, ledger_of
 from slurm_ft.observe.text import plural
-from slurm_ft.paths import RunPaths
 from slurm_ft.plan.simulate import Cause, Recovery
-from slurm_ft.text_files import decode_text, parse_toml
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json
+from slurm_ft.util.text_files import decode_text, parse_toml
 
 DAY = 86_400.0
 NODE_LOSS_CAUSES = ("agent lost", "host lost", "head lost")

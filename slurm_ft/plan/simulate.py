@@ -301,7 +301,7 @@ class Simulation:
         setting, recovery, each_step = self._setting, self._setting.recovery, self._setting.sync_steps == 1
         if recovery.peers is not None:
             return recovery.peers
-        if cause is Cause.HANG:  # its heartbeats continue, so its peers wait once (controller/join_timeout.py)
+        if cause is Cause.HANG:  # its heartbeats continue, so its peers wait once (see join_timeout.py)
             group = torchft_defaults(self._policy)["process_group"]
             waits = group + max(5.0, 3 * setting.step) if each_step else min(60.0, max(5.0, 10 * setting.interval))
             return waits + recovery.connect

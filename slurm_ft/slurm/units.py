@@ -13,7 +13,7 @@ import math
 import re
 
 from slurm_ft.errors import UsageError
-from slurm_ft.units import DAY, HOUR, MIB, MINUTE, parse_duration, parse_size, slurm_seconds
+from slurm_ft.util.units import DAY, HOUR, MIB, MINUTE, parse_duration, parse_size, slurm_seconds
 
 
 class NoTime(enum.Enum):

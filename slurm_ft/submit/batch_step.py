@@ -9,19 +9,19 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from slurm_ft import lease
-from slurm_ft.controller.requeue import FINISHED
 from slurm_ft.controller.spec_changes import program_of
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError, TryAgain
-from slurm_ft.files import read_json
+from slurm_ft.head.requeue import FINISHED
 from slurm_ft.launch.base import Session
-from slurm_ft.launch.srun_command import array_task
+from slurm_ft.launch.slurm.srun_command import array_task
 from slurm_ft.observe.ledger import ledger_of
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder import lease
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.submit.layout import with_recorded_layout
 from slurm_ft.submit.time_limit import signal_warning
+from slurm_ft.util.files import read_json
 
 
 def job_warnings(environ: Mapping[str, str] = os.environ) -> list[str]:

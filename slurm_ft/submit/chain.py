@@ -2,18 +2,18 @@
 
 All links are submitted at once with `--dependency=afterany`. The chain therefore survives any failure of a link,
 including the loss of its head node, and later links are already queued while earlier ones run. A finished run cancels
-the remaining links. One that starts anyway sees that the run has ended, and exits (controller/requeue.py).
+the remaining links. One that starts anyway sees that the run has ended, and exits (head/requeue.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from slurm_ft.controller import exclusion
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.files import write_json
-from slurm_ft.paths import RunPaths
+from slurm_ft.head import exclusion
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable
+from slurm_ft.util.files import write_json
 
 SubmitLink = Callable[[int, str, tuple[str, ...]], SubmittedJob]
 """A function that submits one link and returns its job.

@@ -18,13 +18,13 @@ from typing import Any, BinaryIO, Literal, cast
 
 from slurm_ft.core.state import State
 from slurm_ft.errors import RunFolderError
-from slurm_ft.event_log import SNAPSHOT_INTERVAL, log_size
-from slurm_ft.files import read_json, write_atomic, write_json
 from slurm_ft.observe import live, status
 from slurm_ft.observe.ledger import ledger_of
 from slurm_ft.observe.logs import LogTarget
 from slurm_ft.observe.rank_output import Position, RankOutput, end_of_output
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.event_log import SNAPSHOT_INTERVAL, log_size
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json, write_atomic, write_json
 
 POLL_INTERVAL = 1.0
 FLUSH_TIMEOUT = 5.0

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from slurm_ft import env
-from slurm_ft.controller.requeue import skip_reason
-from slurm_ft.controller.session import open_run, supervise_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError
+from slurm_ft.head.requeue import skip_reason
+from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.batch_step import cancel_job_if_stopped, job_warnings
 from slurm_ft.submit.job_log import stream_to_job_log
 from slurm_ft.submit.placement import allocation_placement, check_gpus

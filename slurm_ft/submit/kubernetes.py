@@ -16,26 +16,27 @@ import sys
 import time
 from pathlib import Path
 
-from slurm_ft import env, log_level
-from slurm_ft import lease as leases
-from slurm_ft.control import clear_stop
-from slurm_ft.controller.head import HeadLocation, print_status
-from slurm_ft.controller.session import open_run, release_run, run_head, supervise_run
+from slurm_ft import env
+from slurm_ft.control.commands import clear_stop
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
-from slurm_ft.files import read_json
+from slurm_ft.head.head import HeadLocation, print_status
+from slurm_ft.head.session import open_run, release_run, run_head, supervise_run
 from slurm_ft.launch.base import Session
 from slurm_ft.launch.kubernetes.api import Api
 from slurm_ft.launch.kubernetes.entry import KEYS_DIR, SECRET_DIR
 from slurm_ft.launch.kubernetes.head_pod import finish_job
 from slurm_ft.launch.kubernetes.launcher import hosts
 from slurm_ft.launch.kubernetes.manifests import NODE_NAME, SPEC_FILE
-from slurm_ft.lease import RENEW
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.paths import RunPaths
-from slurm_ft.stdio import ignore_stdio_errors
-from slurm_ft.storage import retry
+from slurm_ft.run_folder import lease as leases
+from slurm_ft.run_folder.lease import RENEW
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.job_log import stream_to_job_log
+from slurm_ft.util import log_level
+from slurm_ft.util.files import read_json
+from slurm_ft.util.stdio import ignore_stdio_errors
+from slurm_ft.util.storage import retry
 
 EXIT_REPLACE = 128 + signal.SIGTERM
 """An exit code after which the Job starts another head, as soon as it is not suspended."""

@@ -27,7 +27,6 @@ from typing import Any
 
 import slurm_ft
 from slurm_ft import __version__
-from slurm_ft.channel import make_keys
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import SlurmFTError, UsageError
 from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
@@ -57,8 +56,9 @@ from slurm_ft.launch.kubernetes.manifests import (
 )
 from slurm_ft.launch.kubernetes.status import describe_head_failure, exit_status, is_suspended, pending_reason
 from slurm_ft.launch.kubernetes.template import find_type_error, without_nulls
-from slurm_ft.paths import RunPaths
-from slurm_ft.text_files import read_text_file
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.text_files import read_text_file
+from slurm_ft.wire.channel import make_keys
 
 HEAD_SCRIPT = "kubernetes_head.sh"
 POLL_INTERVAL = 1.0

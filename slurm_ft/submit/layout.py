@@ -13,15 +13,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from slurm_ft.agent.launchers import strip_launcher
-from slurm_ft.agent.preload import scan_program
+from slurm_ft.agent.zygote.preload import scan_program
 from slurm_ft.controller.resume import previous_spec
 from slurm_ft.core.layout import GUESSES, Origin
 from slurm_ft.core.spec import RunSpec
+from slurm_ft.node.rank_command import detect_launcher, expand_titan, is_python, split_program_flag
 from slurm_ft.observe.ledger import ledger_of
-from slurm_ft.paths import RunPaths
-from slurm_ft.rank_command import detect_launcher, expand_titan, is_python, split_program_flag
-from slurm_ft.submit import wrappers
-from slurm_ft.train.replica_use import REPLICA_VARIABLES
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.submit.scripts import wrappers
+from slurm_ft.train.runtime.replica_use import REPLICA_VARIABLES
 
 _TORCHFT_NAME = re.compile(
     r"torchft\b|torchtitan\.experiments\.(torch)?ft\b|slurm_ft\.train\.(ReplicatedOptimizer|replicated|ft|local_sgd)\b"

@@ -7,7 +7,7 @@ outlives the terminal. A JSON RunSpec on its standard input replaces the one in 
 from __future__ import annotations
 
 if __name__ == "__main__":
-    from slurm_ft import garbage
+    from slurm_ft.util import garbage
 
     garbage.collect_rarely()
 
@@ -19,16 +19,16 @@ import threading
 import time
 from pathlib import Path
 
-from slurm_ft.control import clear_stop
-from slurm_ft.controller.session import open_run, supervise_run
+from slurm_ft.control.commands import clear_stop
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError, SlurmFTError
-from slurm_ft.files import read_json
+from slurm_ft.head.session import open_run, supervise_run
 from slurm_ft.observe.liveness import session_start
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.placement import local_placement, new_job_id
 from slurm_ft.submit.slurm_job import Submitted
+from slurm_ft.util.files import read_json
 
 START_TIMEOUT = 120.0
 

@@ -11,10 +11,10 @@ from pathlib import Path
 
 from slurm_ft import env
 from slurm_ft.agent.network import reachable_address
-from slurm_ft.controller.head import HeadLocation
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import LaunchError, UsageError
-from slurm_ft.launch import local
+from slurm_ft.head.head import HeadLocation
+from slurm_ft.launch.local import launcher as local
 from slurm_ft.slurm.client import SlurmClient
 from slurm_ft.slurm.commands import command_environment
 from slurm_ft.slurm.hostlist import expand

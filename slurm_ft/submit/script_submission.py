@@ -21,7 +21,6 @@ import click
 from slurm_ft import env
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import SubmittedJob
-from slurm_ft.submit import run_line
 from slurm_ft.submit.job_environ import variables_to_drop
 from slurm_ft.submit.sbatch import (
     nodes_unavailable_warning,
@@ -30,7 +29,8 @@ from slurm_ft.submit.sbatch import (
     run_sbatch,
     submitted_job,
 )
-from slurm_ft.submit.script import Script, options_with
+from slurm_ft.submit.scripts import run_line
+from slurm_ft.submit.scripts.script import Script, options_with
 
 REJECTED_PREFIX = re.compile(r"^#(?=SLURM_FT\b)", re.MULTILINE)
 TASK_OPTIONS = frozenset({"ntasks", "ntasks-per-node", "ntasks-per-gpu", "ntasks-per-socket", "ntasks-per-core",

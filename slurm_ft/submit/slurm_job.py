@@ -20,14 +20,13 @@ from pathlib import Path
 import click
 
 from slurm_ft import __version__
-from slurm_ft.config import Settings
-from slurm_ft.control import clear_stop
-from slurm_ft.controller.session import open_run
+from slurm_ft.control.commands import clear_stop
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import RunFolderError, SlurmFTError, UsageError
-from slurm_ft.paths import RunPaths
+from slurm_ft.head.session import open_run
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings.config import Settings
 from slurm_ft.slurm.client import SubmittedJob
-from slurm_ft.submit import sbatch_lines
 from slurm_ft.submit.chain import record_chain, submit_chain
 from slurm_ft.submit.job_environ import submission_environment
 from slurm_ft.submit.job_main import SuperviseRun
@@ -40,6 +39,7 @@ from slurm_ft.submit.sbatch import (
     strip_error_prefixes,
     submitted_job,
 )
+from slurm_ft.submit.scripts import sbatch_lines
 from slurm_ft.submit.time_limit import warning_seconds
 
 LookAfter = SuperviseRun

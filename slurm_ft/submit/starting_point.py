@@ -12,9 +12,9 @@ import click
 from slurm_ft.controller.history import History
 from slurm_ft.controller.resume import Resume, check_same_training, recorded_checkpoints
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.event_log import fold_cached, log_size
 from slurm_ft.observe import runs
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.event_log import fold_cached, log_size
+from slurm_ft.run_folder.paths import RunPaths
 
 MAX_EARLIER_RUNS = 20
 """How many earlier runs of the same name are read: a sweep may have thousands."""

@@ -14,16 +14,16 @@ from pathlib import Path
 
 from submitit.core.utils import JobPaths, cloudpickle_dump, temporary_save_path
 
-from slurm_ft.controller.requeue import requeue_or_end
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.core.state import State
 from slurm_ft.core.transitions import fold
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN
-from slurm_ft.event_log import read
+from slurm_ft.head.requeue import requeue_or_end
 from slurm_ft.launch.base import Session
 from slurm_ft.observe.summary import exit_summary
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.event_log import read
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView, SlurmClient
 from slurm_ft.submit.submitit_files import NO_OUTCOME, attempt_result, requeue_marker
 

@@ -14,21 +14,21 @@ import sys
 import time
 from functools import partial
 
-from slurm_ft.controller.head import HeadLocation
-from slurm_ft.controller.requeue import requeue_or_end
-from slurm_ft.controller.session import release_run, run_head
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_TRY_AGAIN, SlurmFTError
-from slurm_ft.files import read_json
+from slurm_ft.head.head import HeadLocation
+from slurm_ft.head.requeue import requeue_or_end
+from slurm_ft.head.session import release_run, run_head
 from slurm_ft.launch.base import Session
-from slurm_ft.lease import Deposed, Lease
-from slurm_ft.paths import RunPaths
-from slurm_ft.processes import open_log
+from slurm_ft.run_folder.lease import Deposed, Lease
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient, Unreachable
-from slurm_ft.stdio import ignore_stdio_errors
-from slurm_ft.storage import retry
 from slurm_ft.submit.job_log import continue_job_log
 from slurm_ft.submit.time_limit import seconds_until_warning, warning_seconds
+from slurm_ft.util.files import read_json
+from slurm_ft.util.processes import open_log
+from slurm_ft.util.stdio import ignore_stdio_errors
+from slurm_ft.util.storage import retry
 
 BATCH_EXIT_GRACE = 4.0
 RETRY_DELAY = 30.0

@@ -9,7 +9,7 @@ import sys
 from slurm_ft import env
 from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import EXIT_USAGE, UsageError
-from slurm_ft.rank_command import expand_titan
+from slurm_ft.node.rank_command import expand_titan
 from slurm_ft.train import titan
 from slurm_ft.train.patches.versions import titan_conflict
 from slurm_ft.train.titan.options import UnavailableHere

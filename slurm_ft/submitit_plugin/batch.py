@@ -10,11 +10,11 @@ import os
 import shutil
 import sys
 
-from slurm_ft.controller.head import HeadLocation
-from slurm_ft.controller.session import open_run, supervise_run
 from slurm_ft.core.spec import RunSpec
 from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, SlurmFTError
-from slurm_ft.paths import RunPaths
+from slurm_ft.head.head import HeadLocation
+from slurm_ft.head.session import open_run, supervise_run
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.placement import allocation_placement
 from slurm_ft.submit.submitit_files import run_folder, torchft_marker
 from slurm_ft.submit.submitit_results import finish_submitit_job, write_missing_results

@@ -54,7 +54,7 @@ class SlurmFTJobEnvironment(SlurmJobEnvironment):  # type: ignore[misc]
         if env.RUN not in os.environ or _env_int(env.NUM_REPLICA_GROUPS, 1) == 1:
             return list(super().hostnames)
         from slurm_ft.launch.base import Session  # lazy, because submitit imports this module on every cluster
-        from slurm_ft.paths import RunPaths
+        from slurm_ft.run_folder.paths import RunPaths
 
         return list(Session.read(RunPaths(os.environ[env.RUN])).hosts)
 

@@ -19,7 +19,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from slurm_ft.syscalls import ProcessHandle
+from slurm_ft.util.syscalls import ProcessHandle
 
 CLUSTER_TAG = "SLURM_FT_DEVCLUSTER_MARK"
 HOST = "SLURM_FT_DEVCLUSTER_HOST"

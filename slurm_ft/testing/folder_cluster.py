@@ -22,11 +22,11 @@ from typing import IO, ClassVar, Self
 
 from slurm_ft import env
 from slurm_ft.errors import LaunchError, UsageError
-from slurm_ft.syscalls import ProcessHandle, start_time
 from slurm_ft.testing import devcluster_config as config
 from slurm_ft.testing import devcluster_processes as processes
 from slurm_ft.testing.devcluster_init import ENDED
 from slurm_ft.testing.devcluster_processes import CLUSTER_TAG, HOST, WATCHER, Process
+from slurm_ft.util.syscalls import ProcessHandle, start_time
 
 ATTEMPTS = 3  # `up` retries if another process binds a port before the daemon does
 INIT = Path(__file__).with_name("devcluster_init.py")

@@ -8,7 +8,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING
 
-from slurm_ft.train.progress import report, report_phase
+from slurm_ft.train.runtime.progress import report, report_phase
 
 __all__ = [
     "GlobalBatchLoader", "LastSave", "ReplicatedOptimizer", "StepSampler", "StreamLoader", "keep", "last_save",
@@ -16,25 +16,25 @@ __all__ = [
 ]  # fmt: skip
 
 _MODULES = {
-    "GlobalBatchLoader": "replication.global_batch",
-    "LastSave": "resume",
-    "ReplicatedOptimizer": "replicated",
-    "StepSampler": "sampler",
-    "StreamLoader": "replication.stream",
-    "last_save": "resume",
-    "on_save": "save",
-    "save_requested": "save",
-    "saved": "save",
+    "GlobalBatchLoader": "data.global_batch",
+    "LastSave": "recovery.resume",
+    "ReplicatedOptimizer": "replicas.optimizer.replicated",
+    "StepSampler": "data.sampler",
+    "StreamLoader": "data.stream",
+    "last_save": "recovery.resume",
+    "on_save": "recovery.save",
+    "save_requested": "recovery.save",
+    "saved": "recovery.save",
 }
 
 if TYPE_CHECKING:
+    from slurm_ft.train.data.global_batch import GlobalBatchLoader
+    from slurm_ft.train.data.sampler import StepSampler
+    from slurm_ft.train.data.stream import StreamLoader
     from slurm_ft.train.kept import keep
-    from slurm_ft.train.replicated import ReplicatedOptimizer
-    from slurm_ft.train.replication.global_batch import GlobalBatchLoader
-    from slurm_ft.train.replication.stream import StreamLoader
-    from slurm_ft.train.resume import LastSave, last_save
-    from slurm_ft.train.sampler import StepSampler
-    from slurm_ft.train.save import on_save, save_requested, saved
+    from slurm_ft.train.recovery.resume import LastSave, last_save
+    from slurm_ft.train.recovery.save import on_save, save_requested, saved
+    from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
 else:
 
     def keep(*args, **kwargs):

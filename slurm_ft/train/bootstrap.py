@@ -162,7 +162,7 @@ def _report_crash(progress: ModuleType, error: BaseException) -> None:
     code, grace = 1, CRASH_GRACE
     if isinstance(error, SystemExit):  # Hydra, for one, turns exceptions into sys.exit(1)
         code, grace = error.code % 256 if isinstance(error.code, int) else int(error.code is not None), EXIT_GRACE
-    if attachment := sys.modules.get("slurm_ft.train.attachment"):  # an older slurm-ft has none
+    if attachment := sys.modules.get("slurm_ft.train.runtime.attachment"):
         if code:
             attachment.remove_stale_error_file()
         if not attachment.can_fail_rank():
@@ -178,9 +178,9 @@ def _report_crash(progress: ModuleType, error: BaseException) -> None:
 
 def _succeed() -> None:
     """Holds a program that has succeeded until its layout is confirmed, and reports the success."""
-    if replica_use := sys.modules.get("slurm_ft.train.replica_use"):  # an older slurm-ft has none
+    if replica_use := sys.modules.get("slurm_ft.train.runtime.replica_use"):
         replica_use.before_success()
-    for callback in getattr(sys.modules.get("slurm_ft.train.attachment"), "on_success", ()):
+    for callback in getattr(sys.modules.get("slurm_ft.train.runtime.attachment"), "on_success", ()):
         callback()
 
 
@@ -203,25 +203,24 @@ def main() -> None:
     _hide_ignored_signals()
     find_own_package()
     directory = _import_train_package()
-    can_attach = os.path.exists(os.path.join(directory, "attachment.py"))
+    is_older = not os.path.isdir(os.path.join(directory, "runtime"))
     # The hooks of an older slurm-ft would take a helper for the rank.
-    if wrapped and not (can_attach and _hooks_can_load()):
+    if wrapped and (is_older or not _hooks_can_load()):
         _run(sys.argv[1:])
         return
-    if not os.path.exists(os.path.join(directory, "hooks.py")):
+    if is_older:
         # The program's environment has an older slurm-ft, whose hooks are in its own bootstrap.
         older = _load("_slurm_ft_older_bootstrap", os.path.join(directory, "bootstrap.py"))
         older.OWN_FILES.update(OWN_FILES)
         older.main()
         return
-    progress = importlib.import_module("slurm_ft.train.progress")
+    progress = importlib.import_module("slurm_ft.train.runtime.progress")
     channel = progress.channel()
     if channel is not None:
-        if can_attach:
-            importlib.import_module("slurm_ft.train.attachment").begin(wrapped)
+        importlib.import_module("slurm_ft.train.runtime.attachment").begin(wrapped)
         importlib.import_module("slurm_ft.train.hooks").install(channel)
         with contextlib.suppress(ImportError, SyntaxError):  # the program's Python is too old
-            importlib.import_module("slurm_ft.storage").protect_output()
+            importlib.import_module("slurm_ft.util.storage").protect_output()
     sys.excepthook = _excepthook
     try:
         _run(sys.argv[1:])

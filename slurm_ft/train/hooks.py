@@ -13,19 +13,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from slurm_ft.train import (
-    adapters,
-    attachment,
-    nccl,
-    progress,
-    protection,
-    replica_use,
-    survivors,
-    utilization,
-    weights,
-)
-from slurm_ft.train.address import state_address, url_host
-from slurm_ft.train.load_tracker import LoadTracker
+from slurm_ft.train import adapters
 from slurm_ft.train.patches import exits as exit_patches
 from slurm_ft.train.patches import torch as torch_patches
 from slurm_ft.train.patches import torchft as torchft_patches
@@ -33,6 +21,10 @@ from slurm_ft.train.patches import torchtitan as titan_patches
 from slurm_ft.train.patches import wandb as wandb_patches
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying, forward_warnings
+from slurm_ft.train.replicas import nccl, survivors
+from slurm_ft.train.runtime import attachment, progress, protection, replica_use, utilization, weights
+from slurm_ft.train.runtime.address import state_address, url_host
+from slurm_ft.train.runtime.load_tracker import LoadTracker
 
 _stores: list[Any] = []
 """Keeps the replica's TCPStore alive until this process exits. Each attempt has its own port."""
@@ -159,21 +151,23 @@ def _apply_patches() -> None:
 def _substitute_torchft_classes() -> None:
     """Makes torchft export slurm-ft's subclasses, whichever of the two packages the program imports first."""
     substitute = torchft_patches.substitute_classes
-    after_import("slurm_ft.train.ft", lambda module: substitute(module.Manager, module.DistributedDataParallel))
-    after_import("slurm_ft.train.local_sgd", lambda module: substitute(module.DiLoCo, module.LocalSGD))
+    after_import(
+        "slurm_ft.train.replicas.manager", lambda module: substitute(module.Manager, module.DistributedDataParallel)
+    )
+    after_import("slurm_ft.train.replicas.local_sgd", lambda module: substitute(module.DiLoCo, module.LocalSGD))
     after_import("torchft", _import_ft)
-    after_import("slurm_ft.train.transport", _import_ft)
+    after_import("slurm_ft.train.replicas.healing.transport", _import_ft)
     after_import("torchft.local_sgd", _import_local_sgd)
 
 
 @applying("subclasses")
 def _import_ft(_: ModuleType) -> None:
     # `ft` needs the transport. If the transport is what imports torchft, its own hook calls this function again.
-    transport = sys.modules.get("slurm_ft.train.transport")
+    transport = sys.modules.get("slurm_ft.train.replicas.healing.transport")
     if transport is None or hasattr(transport, "PeerTransport"):
-        importlib.import_module("slurm_ft.train.ft")
+        importlib.import_module("slurm_ft.train.replicas.manager")
 
 
 @applying("subclasses")
 def _import_local_sgd(_: ModuleType) -> None:
-    importlib.import_module("slurm_ft.train.local_sgd")
+    importlib.import_module("slurm_ft.train.replicas.local_sgd")

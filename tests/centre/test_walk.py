@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import event_log
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.run_folder import event_log
 from slurm_ft.testing.devcluster import DevCluster
 from tests.centre.conftest import ROOT, ModuleSystem, environment_modules, lmod
 from tests.cluster.conftest import devcluster, slurm_programs, slurm_root

@@ -12,7 +12,7 @@ import slurm_ft
 from slurm_ft import ReplicaSpec, RunSpec
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import UsageError
-from slurm_ft.event_log import read
+from slurm_ft.run_folder.event_log import read
 from slurm_ft.testing.devcluster import DevCluster
 
 STEPS = str(Path(__file__).with_name("programs") / "steps.py")

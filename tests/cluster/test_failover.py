@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import lease
 from slurm_ft.agent.failover import MAX_TRIES
 from slurm_ft.agent.slurm_outage import srun_was_unanswered
-from slurm_ft.controller.session import open_run
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Budget, Policy, ReplicaSpec, RunSpec
-from slurm_ft.paths import RunPaths
+from slurm_ft.head.session import open_run
+from slurm_ft.run_folder import lease
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, Job, _job_ids, _processes_with, _queue, submit  # noqa: F401
 from tests.waiting import wait_until

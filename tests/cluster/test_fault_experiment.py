@@ -5,8 +5,8 @@ import re
 from collections import defaultdict
 
 from slurm_ft.core.events import Kind
-from slurm_ft.event_log import read_expanded
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.event_log import read_expanded
+from slurm_ft.run_folder.paths import RunPaths
 from tests.cluster.test_templates import SLURM_FT, Folder
 from tests.gpu.environment import VIOLATION, emulated_gpu
 from tests.waiting import wait_until

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from slurm_ft.controller import quorum_ids
+from slurm_ft.controller.lighthouse import quorum_ids
 from slurm_ft.core.events import Kind
 from tests.cluster.test_training import PROGRAMS, Job, submit  # noqa: F401
 

@@ -21,7 +21,7 @@ from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.keeper.memory_format import SnapshotFile
 from slurm_ft.keeper.neighbors import KeeperRegistry
 from slurm_ft.keeper.protocol import close_all
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
 from tests.cluster.test_training import PROGRAMS, Job

@@ -16,15 +16,15 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.channel import Server, make_keys
 from slurm_ft.core import events
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import UsageError
 from slurm_ft.keeper.neighbors import KeeperRegistry
 from slurm_ft.observe import report
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing import devcluster_network
 from slurm_ft.testing.devcluster import DevCluster
+from slurm_ft.wire.channel import Server, make_keys
 from tests.cluster.test_training import PROGRAMS, Job
 from tests.waiting import wait_until
 
@@ -187,8 +187,8 @@ def test_sweep_removes_only_stale_networks(cluster: DevCluster, tmp_path: Path) 
 
 AGENT = """
 import sys, zmq
-from slurm_ft.channel import Keys, agent_socket
-from slurm_ft.paths import RunPaths
+from slurm_ft.wire.channel import Keys, agent_socket
+from slurm_ft.run_folder.paths import RunPaths
 from zmq.utils.monitor import parse_monitor_message
 
 paths = RunPaths(sys.argv[1])

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.event_log import read_expanded
 from slurm_ft.observe.ledger import Ledger
+from slurm_ft.run_folder.event_log import read_expanded
 
 PROGRAMS = Path(__file__).with_name("programs")
 BIN = Path(sys.executable).parent

@@ -6,7 +6,7 @@ import subprocess
 
 from slurm_ft.core.events import Kind
 from slurm_ft.keeper.neighbors import KeeperRegistry
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from tests.cluster.test_training import PROGRAMS, submit  # noqa: F401
 from tests.local.test_keeper_on_demand import SHARDED
 

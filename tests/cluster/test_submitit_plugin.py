@@ -15,7 +15,7 @@ import pytest
 import submitit
 
 from slurm_ft.core.events import Kind
-from slurm_ft.event_log import read
+from slurm_ft.run_folder.event_log import read
 from slurm_ft.testing.devcluster import DevCluster
 from tests.waiting import wait_until
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import event_log
 from slurm_ft.cli.templates import names, text
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.run_folder import event_log
 from slurm_ft.testing.devcluster import DevCluster
 from tests.waiting import STARTUP, wait_until
 

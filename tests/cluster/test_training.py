@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import event_log
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.event_log import read_expanded
+from slurm_ft.run_folder import event_log
+from slurm_ft.run_folder.event_log import read_expanded
 from slurm_ft.testing.devcluster import DevCluster
 from tests.waiting import T, wait_until
 

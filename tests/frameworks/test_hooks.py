@@ -14,13 +14,18 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 pytest.importorskip("lightning")
 
-from slurm_ft.train import automatic, progress, protection, saver  # noqa: E402
+from slurm_ft.train import progress  # noqa: E402
 from slurm_ft.train.adapters import lightning as lightning_adapter  # noqa: E402
 from slurm_ft.train.adapters import session  # noqa: E402
 from slurm_ft.train.adapters import trainer as trainer_adapter  # noqa: E402
-from slurm_ft.train.kept import collectives  # noqa: E402
-from slurm_ft.train.kept.jit import catalog, trigger  # noqa: E402
 from slurm_ft.train.patches import registry  # noqa: E402
+from slurm_ft.train.recovery import saver  # noqa: E402
+from slurm_ft.train.recovery.jit import catalog, trigger  # noqa: E402
+from slurm_ft.train.runtime import (  # noqa: E402
+    automatic,
+    collectives,
+    protection,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # both frameworks warn about any training this small
 

@@ -14,12 +14,12 @@ from torch.utils.data import DataLoader  # noqa: E402
 
 from slurm_ft.train import progress  # noqa: E402
 from slurm_ft.train.adapters import checkpoint_files, session  # noqa: E402
-from slurm_ft.train.kept import data_position  # noqa: E402
-from slurm_ft.train.kept.jit import catalog, rank_state, shares, trigger  # noqa: E402
-from slurm_ft.train.kept.jit.store import JitStore  # noqa: E402
-from slurm_ft.train.kept.memory import InvalidState  # noqa: E402
-from slurm_ft.train.kept.parallelism import find_sources  # noqa: E402
 from slurm_ft.train.patches import registry  # noqa: E402
+from slurm_ft.train.recovery.jit import catalog, shares, trigger  # noqa: E402
+from slurm_ft.train.recovery.jit.store import JitStore  # noqa: E402
+from slurm_ft.train.recovery.memory.mapping import InvalidState  # noqa: E402
+from slurm_ft.train.state import data_position, rank_state  # noqa: E402
+from slurm_ft.train.state.parallelism import find_sources  # noqa: E402
 
 
 @pytest.fixture(autouse=True)
@@ -241,6 +241,6 @@ def test_truncated_file_makes_a_checkpoint_torn(tmp_path, name, fraction):
 
 
 def test_replicated_optimizer_gets_a_warning(capsys):
-    replicated = pytest.importorskip("slurm_ft.train.replicated")
+    replicated = pytest.importorskip("slurm_ft.train.replicas.optimizer.replicated")
     assert session.has_replicated_optimizer("Trainer", [object.__new__(replicated.ReplicatedOptimizer)])
     assert "--replicas 1" in capsys.readouterr().err

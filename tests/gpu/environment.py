@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import config
+from slurm_ft.settings import config
 from tests.native import toolchain
 
 EMULATOR = Path(__file__).with_name("emulator")

@@ -24,9 +24,10 @@ from torchft.coordination import LighthouseServer
 
 from slurm_ft.core.memory import Workload
 from slurm_ft.keeper.address import socket_path
-from slurm_ft.train import ft, keep, nccl, survivors
+from slurm_ft.train import ft, keep
 from slurm_ft.train.local_sgd import DiLoCo, LocalSGD
-from slurm_ft.train.transport import PeerTransport, TransportError
+from slurm_ft.train.replicas import nccl, survivors
+from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
 from tests.waiting import wait_until
 
 FORK = multiprocessing.get_context("fork")

@@ -9,9 +9,9 @@ import sys
 import pytest
 
 from slurm_ft.agent.planner import RankPlan
-from slurm_ft.agent.preload import modules_to_preload
 from slurm_ft.agent.ranks import Ranks
-from slurm_ft.agent.zygote_client import ZygoteSpec
+from slurm_ft.agent.zygote.client import ZygoteSpec
+from slurm_ft.agent.zygote.preload import modules_to_preload
 from tests.gpu.environment import emulated_gpu
 from tests.local.running import environment
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.event_log import read_expanded
 from slurm_ft.launch.kubernetes.affinity import prefer_node
+from slurm_ft.run_folder.event_log import read_expanded
 from slurm_ft.testing.images import CHECKOUT, IMAGE
 from slurm_ft.testing.kubecluster import KubeCluster
 from tests.waiting import wait_until

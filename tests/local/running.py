@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.controller.session import open_run
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
-from slurm_ft.event_log import read_expanded
-from slurm_ft.launch import local
-from slurm_ft.paths import RunPaths
-from slurm_ft.processes import die_with_parent
+from slurm_ft.head.session import open_run
+from slurm_ft.launch.local import launcher as local
+from slurm_ft.run_folder.event_log import read_expanded
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.processes import die_with_parent
 from tests.processes import lives
 from tests.waiting import STARTUP, T, wait_until
 
@@ -192,7 +192,7 @@ class Run:
         return int(self.until(Kind.CONTROLLER_STARTED).data["pid"])
 
     def lighthouse(self) -> int:
-        module = "slurm_ft.controller.lighthouse"
+        module = "slurm_ft.controller.lighthouse.server"
         return self.wait_until(lambda: [pid for pid, cmdline in self.ours() if module in cmdline])[0]
 
     def state(self) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from trainings.ways import start_lighthouse
 
 from slurm_ft.errors import LaunchError
 from slurm_ft.observe import report
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.testing.devcluster_config import find_programs
 from tests.waiting import wait_until
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.observe import page
+from slurm_ft.observe.render import page
 from tests.histories import long_run, write_run
 from tests.local.running import SECONDS, SLURM_FT, Run
 

@@ -10,7 +10,8 @@ import pytest
 
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
-from slurm_ft.observe import page, report
+from slurm_ft.observe import report
+from slurm_ft.observe.render import page
 from slurm_ft.train import last_save
 from tests.local.running import PYTHON
 

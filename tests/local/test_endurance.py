@@ -8,7 +8,7 @@ from pathlib import Path
 
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy
-from slurm_ft.event_log import read
+from slurm_ft.run_folder.event_log import read
 from tests.local.running import PYTHON, a_run
 
 

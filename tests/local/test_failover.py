@@ -7,10 +7,10 @@ import signal
 
 import pytest
 
-from slurm_ft import lease
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
-from slurm_ft.event_log import read
+from slurm_ft.run_folder import lease
+from slurm_ft.run_folder.event_log import read
 from tests.local.running import Run
 
 QUICK = Policy(kill_grace=0.3, stop_grace=0.5, agent_timeout=5.0, head_timeout=8.0, orphan_timeout=60.0, backoff=0.1)

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import event_log
 from slurm_ft.core.events import Kind
+from slurm_ft.run_folder import event_log
 from tests.waiting import wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))

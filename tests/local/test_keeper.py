@@ -15,7 +15,7 @@ from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.keeper.client import KeeperClient
-from slurm_ft.launch import local
+from slurm_ft.launch.local import launcher as local
 from tests.local.running import PYTHON, Run
 from tests.waiting import wait_until
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.controller.lighthouse import extension_path
+from slurm_ft.controller.lighthouse.server import extension_path
 from slurm_ft.core.events import Kind
 from slurm_ft.train import last_save
 

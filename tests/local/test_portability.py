@@ -62,7 +62,7 @@ def test_kill_and_recover_without_pidfd(run):
 
 HANDLE = """
 import signal, subprocess, sys, time
-from slurm_ft.syscalls import ProcessHandle
+from slurm_ft.util.syscalls import ProcessHandle
 
 code = "import ctypes, threading; threading.Timer(60, int).start(); ctypes.CDLL(None).pthread_exit(0)"
 child = subprocess.Popen([sys.executable, "-c", code])

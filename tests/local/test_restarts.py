@@ -9,10 +9,10 @@ from dataclasses import replace
 
 import pytest
 
-from slurm_ft.controller.lighthouse import extension_path
+from slurm_ft.controller.lighthouse.server import extension_path
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget, Policy
-from slurm_ft.launch import local
+from slurm_ft.launch.local import launcher as local
 from tests.local.running import Run
 from tests.waiting import wait_until
 

@@ -79,7 +79,7 @@ def test_a_live_run_keeps_its_spec(run):
 KUBERNETES_HEAD = """
 import sys
 from slurm_ft import ReplicaSpec, RunSpec
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit import kubernetes, placement
 
 spec = RunSpec("r", ReplicaSpec(tuple(sys.argv[2:])), cluster="local")

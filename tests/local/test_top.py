@@ -12,7 +12,7 @@ import subprocess
 import termios
 from collections.abc import Iterator
 
-from slurm_ft.observe.top import ESCAPES
+from slurm_ft.observe.render.top import ESCAPES
 from tests.local.running import SLURM_FT, Run
 from tests.waiting import wait_until
 

@@ -13,7 +13,7 @@ import pytest
 
 import slurm_ft.train
 from slurm_ft.agent.network import free_port
-from slurm_ft.controller.lighthouse import extension_path
+from slurm_ft.controller.lighthouse.server import extension_path
 from slurm_ft.core.events import Kind
 from tests.local.running import Run
 

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 import pytest
 
-from slurm_ft.launch.local import members
+from slurm_ft.launch.local.launcher import members
 from slurm_ft.mesh import Allocation, ProcessMesh
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.core.spec import Budget, Policy
-from slurm_ft.launch.local import members
+from slurm_ft.launch.local.launcher import members
 from slurm_ft.mesh import Action, Actor, MeshFailure, ProcessMesh, SupervisionError, ValueMesh, context, endpoint
 from tests.mesh.conftest import MakeMesh
 from tests.processes import parent

@@ -12,7 +12,7 @@ import pytest
 
 from slurm_ft.native import InvalidUse, Library, Memory, OutOfMemory, Unsupported, dma_buf
 from slurm_ft.native.errors import Status
-from slurm_ft.syscalls import memfd_create
+from slurm_ft.util.syscalls import memfd_create
 from tests.native import toolchain
 
 MIB = 1 << 20

@@ -4,10 +4,10 @@ import signal
 
 import pytest
 
-from slurm_ft import lease
 from slurm_ft.agent.failover import MAX_TRIES
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import EXIT_LAUNCH, EXIT_TRY_AGAIN
+from slurm_ft.run_folder import lease
 from tests.virtual.cluster import HEAD, training
 from tests.virtual.kernel import sleep
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from slurm_ft.controller.failure_detector import FailureDetector
+from slurm_ft.controller.detect.failure_detector import FailureDetector
 from slurm_ft.controller.loop import Supervisor
 from tests.simulation import Broken, Simulation
 

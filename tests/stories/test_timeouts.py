@@ -4,11 +4,11 @@ import signal
 
 import pytest
 
-from slurm_ft import control
+from slurm_ft.control import commands as control
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Budget
 from slurm_ft.errors import EXIT_LAUNCH
-from slurm_ft.files import write_json
+from slurm_ft.util.files import write_json
 from tests.virtual.cluster import running, training
 from tests.virtual.kernel import sleep
 

@@ -14,7 +14,7 @@ from unittest import mock
 from transport_workers import LONG, Transport, big_state, dying_donor, expect, make, same, simulate_gpu
 
 from slurm_ft.native import Unavailable
-from slurm_ft.train.transport import PeerGone, TransportError, fabric
+from slurm_ft.train.replicas.healing.transport import PeerGone, TransportError, fabric
 
 BACKEND = "fabric:tcp"
 
@@ -78,7 +78,9 @@ def arrives(donor: Transport, receiver: Transport) -> None:
 
 def unavailable_fabric_falls_back_to_tcp() -> None:
     """Covers an unknown provider, a provider that the donor lacks, and a missing library."""
-    at_the_donor = mock.patch("slurm_ft.train.transport.donor.Sender", side_effect=Unavailable("no such provider"))
+    at_the_donor = mock.patch(
+        "slurm_ft.train.replicas.healing.transport.donor.Sender", side_effect=Unavailable("no such provider")
+    )
     no_library = mock.patch.dict(os.environ, SLURM_FT_NATIVE_LIB="/nowhere")
     for backend, lack in (
         ("fabric:carrier-pigeon", contextlib.nullcontext()),

@@ -22,8 +22,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from slurm_ft.agent.network import free_port
-from slurm_ft.channel import make_keys
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.wire.channel import make_keys
 
 DEADLINE = 180.0
 Event = dict[str, Any]
@@ -35,7 +35,7 @@ CONTEXT.set_forkserver_preload(
         "slurm_ft.train.config_registry",
         "torchft.local_sgd",
         "torch._dynamo",
-        "slurm_ft.train.replicated",
+        "slurm_ft.train.replicas.optimizer.replicated",
     ]
 )
 

@@ -194,7 +194,7 @@ def bundled() -> None:
     """Small tensors share a bucket up to the limit, and a large one gets its own."""
     import torch
 
-    from slurm_ft.train.replication.collectives import buckets
+    from slurm_ft.train.replicas.optimizer.collectives import buckets
 
     tensors = [torch.zeros(size, dtype=dtype) for dtype in (torch.float32, torch.bfloat16) for size in (2, 3, 40, 1, 0)]
     actual = [[tensors[index].numel() for index in bucket] for bucket in buckets(tensors, limit=40)]
@@ -320,7 +320,7 @@ def overlap(kind: str) -> None:
     import torch.distributed as dist
 
     from slurm_ft.train import ReplicatedOptimizer
-    from slurm_ft.train.replication import sync_step
+    from slurm_ft.train.replicas.optimizer import sync_step
 
     sync_step.CPU_QUORUM_PATIENCE = 600
     dist.init_process_group("gloo")

@@ -18,7 +18,7 @@ def titan(faults, *arguments):
     import torch
 
     from slurm_ft.train.patches.titan import upstream
-    from slurm_ft.train.shards import local_shard
+    from slurm_ft.train.state.shards import local_shard
     from slurm_ft.train.titan import data, trainer
 
     one_pass, train, read = trainer.Trainer.forward_backward_step, trainer.Trainer.train, data.ReplicaLoader._read
@@ -91,7 +91,7 @@ def titan_donor(step, *arguments):
 def titan_joiner(replicas, *arguments):
     """Prefetches however short the steps are, and finishes its transfer only once the file `computed` exists."""
     from slurm_ft.train import ft
-    from slurm_ft.train.catch_up import joiner
+    from slurm_ft.train.replicas.healing.catch_up import joiner
 
     join, receive = ft.Manager._join, ft.PeerTransport.recv_checkpoint
 

@@ -7,7 +7,7 @@ import replicas
 
 
 def terminated_rank(checkpoint):
-    from slurm_ft.train.kept.jit import trigger
+    from slurm_ft.train.recovery.jit import trigger
 
     def write(tick, stop):
         return 1, checkpoint.write_text("state")

@@ -18,7 +18,7 @@ import replicas
 from slurm_ft import env
 from slurm_ft.keeper.address import socket_path
 from slurm_ft.keeper.client import KeeperClient
-from slurm_ft.processes import die_with_parent
+from slurm_ft.util.processes import die_with_parent
 from tests.waiting import wait_until
 
 SECONDS = 60.0

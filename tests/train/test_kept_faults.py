@@ -16,12 +16,13 @@ import torch
 from slurm_ft import env
 from slurm_ft.keeper.client import KeeperEntry
 from slurm_ft.keeper.protocol import KeeperRefused
-from slurm_ft.syscalls import memfd_create, seal_size
-from slurm_ft.train.kept import Kept, keep, live_store, selection, snapshots
-from slurm_ft.train.kept.layout import Entry
-from slurm_ft.train.kept.selection import Candidate
-from slurm_ft.train.kept.sources import Sources, counts_on_host
-from slurm_ft.train.transport import PeerTransport, TransportError
+from slurm_ft.train.kept import Kept, keep
+from slurm_ft.train.recovery.memory import live_store, selection, snapshots
+from slurm_ft.train.recovery.memory.selection import Candidate
+from slurm_ft.train.replicas.healing.transport import PeerTransport, TransportError
+from slurm_ft.train.state.layout import Entry
+from slurm_ft.train.state.sources import Sources, counts_on_host
+from slurm_ft.util.syscalls import memfd_create, seal_size
 
 keeping = sys.modules[Kept.__module__]
 

@@ -17,7 +17,7 @@ def a_lighthouse(folder: Path) -> Iterator[subprocess.Popen[str]]:
     """Starts a Lighthouse with a join timeout of 5 to 480 s, for a run that trains between sync steps."""
     address = folder / "address"
     address.write_text("")
-    argv = [PYTHON, "-m", "slurm_ft.controller.lighthouse", "--host=127.0.0.1", f"--address-file={address}",
+    argv = [PYTHON, "-m", "slurm_ft.controller.lighthouse.server", "--host=127.0.0.1", f"--address-file={address}",
             f"--events={folder / 'events.jsonl'}", "--min-replicas=1", "--join-timeout-ms=5000",
             "--most-join-timeout-ms=480000", "--quorum-tick-ms=10", "--heartbeat-timeout-ms=1000",
             "--between"]  # fmt: skip

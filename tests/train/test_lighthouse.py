@@ -13,10 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.controller import lighthouse, quorum_ids
+from slurm_ft.controller.lighthouse import quorum_ids
+from slurm_ft.controller.lighthouse import server as lighthouse
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse
-from slurm_ft.train.lighthouse import fetch_status
+from slurm_ft.train.replicas.lighthouse import fetch_status
 from tests.local.running import PYTHON, Run, a_run
 from tests.waiting import STARTUP, wait_until
 
@@ -43,7 +44,7 @@ def lighthouse_pid(run: Run) -> int:
                 command = (entry / "cmdline").read_bytes()
             except OSError:
                 continue
-            if b"slurm_ft.controller.lighthouse" in command and os.fsencode(run.paths.root) in command:
+            if b"slurm_ft.controller.lighthouse.server" in command and os.fsencode(run.paths.root) in command:
                 return int(entry.name)
     raise AssertionError("there is no Lighthouse")
 
@@ -134,7 +135,7 @@ def test_restarted_lighthouse_reuses_its_port_if_free(tmp_path: Path, taken: boo
         address.write_text("")
         if not taken:
             other.close()
-        argv = [PYTHON, "-m", "slurm_ft.controller.lighthouse", "--host=127.0.0.1", f"--port={port}",
+        argv = [PYTHON, "-m", "slurm_ft.controller.lighthouse.server", "--host=127.0.0.1", f"--port={port}",
                 f"--address-file={address}", f"--events={events}", "--min-replicas=1", "--join-timeout-ms=5000",
                 "--quorum-tick-ms=10", "--heartbeat-timeout-ms=1000"]  # fmt: skip
         with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as process:

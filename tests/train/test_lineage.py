@@ -9,8 +9,8 @@ import torchft
 from torchft._torchft import LighthouseServer
 
 from slurm_ft import env
-from slurm_ft.train import ft
-from slurm_ft.train.kept.sources import ManagerPart
+from slurm_ft.train.replicas import manager as ft
+from slurm_ft.train.state.sources import ManagerPart
 
 pytestmark = pytest.mark.filterwarnings("ignore:The 'warn' method is deprecated")  # called by torchft
 

@@ -18,9 +18,10 @@ torch = pytest.importorskip("torch")
 torchft = pytest.importorskip("torchft.local_sgd") and pytest.importorskip("torchft")
 
 
-from slurm_ft.rank_command import rank_argv  # noqa: E402
-from slurm_ft.train import ft, lighthouse, local_sgd  # noqa: E402
-from slurm_ft.train.nonfinite import GradientGuard  # noqa: E402
+from slurm_ft.node.rank_command import rank_argv  # noqa: E402
+from slurm_ft.train.replicas import lighthouse, local_sgd  # noqa: E402
+from slurm_ft.train.replicas import manager as ft  # noqa: E402
+from slurm_ft.train.replicas.nonfinite import GradientGuard  # noqa: E402
 
 SYNC = 4
 
@@ -185,7 +186,7 @@ def test_no_commit_without_a_peer_that_may_have_committed(start_run: Any, tmp_pa
     [
         "import torchft.local_sgd",
         pytest.param("import torchft", marks=pytest.mark.tier("long")),
-        "import slurm_ft.train.transport",
+        "import slurm_ft.train.replicas.healing.transport",
         pytest.param("import slurm_ft.train.local_sgd", marks=pytest.mark.tier("long")),
         "from importlib.util import find_spec; find_spec('torchft'); find_spec('torchft.local_sgd')",
     ],

@@ -10,7 +10,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from slurm_ft.errors import UsageError  # noqa: E402
-from slurm_ft.train.sampler import StepSampler  # noqa: E402
+from slurm_ft.train.data.sampler import StepSampler  # noqa: E402
 
 DATA = range(100)
 RANKS = [

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.event_log import read_expanded
+from slurm_ft.run_folder.event_log import read_expanded
 from tests.waiting import STARTUP, wait_until
 
 SLURM_FT = str(Path(sys.executable).with_name("slurm-ft"))

@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from slurm_ft.train.replication.state import TrainingState  # noqa: E402
+from slurm_ft.train.replicas.optimizer.state import TrainingState  # noqa: E402
 
 
 class Replica:

@@ -5,9 +5,9 @@ import socket
 import pytest
 import train_workers as workers
 
-from slurm_ft.train.connections import bytes_moved, open_connections
+from slurm_ft.train.runtime.connections import bytes_moved, open_connections
 
-watchdog = pytest.importorskip("slurm_ft.train.watchdog")
+watchdog = pytest.importorskip("slurm_ft.train.replicas.watchdog")
 
 
 def test_limit_is_patient_until_the_first_commit_and_forgets_compilation():

@@ -15,8 +15,8 @@ import torch
 from torchft.local_sgd import DiLoCo, LocalSGD
 
 from slurm_ft.core.divergence import Fingerprint, same_weights
-from slurm_ft.train import weights
-from slurm_ft.train.weights import WeightMonitor
+from slurm_ft.train.runtime import weights
+from slurm_ft.train.runtime.weights import WeightMonitor
 
 OPTIMIZERS = sys.modules["torch.optim.optimizer"]
 

@@ -19,8 +19,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from slurm_ft.train.connections import open_connections, shut_down
-from slurm_ft.train.progress import channel
+from slurm_ft.train.runtime.connections import open_connections, shut_down
+from slurm_ft.train.runtime.progress import channel
 from slurm_ft.train.titan import completion
 from slurm_ft.train.titan.rank_info import RankInfo
 from slurm_ft.train.titan.save_agreement import Agreement
@@ -121,7 +121,7 @@ def _real_group(manager: Any) -> Any:
 
 def _gather(count: int) -> None:
     """Waits until the Lighthouse has heartbeats from `count` replicas, so that the next quorum includes them all."""
-    from slurm_ft.train import lighthouse
+    from slurm_ft.train.replicas import lighthouse
 
     while not (view := lighthouse.fetch_status(lighthouse.configured_url())) or len(view.replicas) < count:
         pass
@@ -264,7 +264,7 @@ def ring(kind: str, victim: bool, seconds: float) -> None:
     """Runs one all-reduce with a timeout of `seconds`. The victim never joins it."""
     import torch
 
-    from slurm_ft.train import survivors
+    from slurm_ft.train.replicas import survivors
 
     manager = _manager(kind, pg_seconds=30.0)  # to make the group may take longer on a loaded machine
     manager.start_quorum()
@@ -287,7 +287,7 @@ def late_store() -> None:
     from torch.distributed import TCPStore
     from torchft import process_group
 
-    from slurm_ft.train import survivors
+    from slurm_ft.train.replicas import survivors
 
     survivors.install_store(process_group)
     with socket.socket() as probe:
@@ -308,7 +308,7 @@ def half_sent(waits: bool) -> None:
     import torchft
     from torch.distributed import BroadcastOptions, TCPStore
 
-    from slurm_ft.train.reductions import Reductions
+    from slurm_ft.train.replicas.reductions import Reductions
 
     limit = timedelta(seconds=20)
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -375,7 +375,7 @@ def donor(use_async_quorum: bool) -> None:
 
 def view() -> None:
     """The Lighthouse's page, read before and after a quorum."""
-    from slurm_ft.train import lighthouse
+    from slurm_ft.train.replicas import lighthouse
 
     manager = _manager("patched")
     url = lighthouse.configured_url()
@@ -716,7 +716,8 @@ def addresses() -> None:
     """The first node of a replica advertises MASTER_ADDR, and others the source address of their route to it."""
     import socket
 
-    from slurm_ft.train import ft, lighthouse
+    from slurm_ft.train import ft
+    from slurm_ft.train.replicas import lighthouse
 
     assert ft.own_address({"MASTER_ADDR": "node7", "RANK": "1", "LOCAL_WORLD_SIZE": "2"}) == "node7"
     away = {"RANK": "2", "LOCAL_WORLD_SIZE": "2"}
@@ -745,7 +746,7 @@ def rank_info() -> None:
 
 def starts() -> None:
     """A member of the last quorum counts as training only after a new heartbeat."""
-    from slurm_ft.train import lighthouse
+    from slurm_ft.train.replicas import lighthouse
     from slurm_ft.train.titan import trainer as titan_trainer
 
     now = 0.0

@@ -22,10 +22,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from slurm_ft.train import progress
-from slurm_ft.train.transport import Fetch, PeerGone, PeerTransport, Refused, TransportError
-from slurm_ft.train.transport import chunks as transport_chunks
-from slurm_ft.train.transport.chunks import ChunkedTensors, byte_view
-from slurm_ft.train.transport.skeleton import flatten, unflatten
+from slurm_ft.train.replicas.healing.transport import Fetch, PeerGone, PeerTransport, Refused, TransportError
+from slurm_ft.train.state import chunks as transport_chunks
+from slurm_ft.train.state.chunks import ChunkedTensors, byte_view
+from slurm_ft.train.state.skeleton import flatten, unflatten
 
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32
 LONG = timedelta(seconds=20)
@@ -365,7 +365,7 @@ def broken_connection_resumes() -> None:
 
 def slow_handshake_is_retried() -> None:
     """A busy donor may exceed the handshake timeout."""
-    from slurm_ft.train.transport import wire
+    from slurm_ft.train.replicas.healing.transport import wire
 
     donor = make()
     donor.send_checkpoint([1], 2, big_state(2), LONG)
@@ -395,7 +395,7 @@ def donor_disconnects_a_stalled_receiver() -> None:
     donor.send_checkpoint([1], 2, big_state(2), LONG)
     receiver = make()
     hanging = socket.create_connection(("127.0.0.1", donor._donor.port))
-    from slurm_ft.train.transport import wire
+    from slurm_ft.train.replicas.healing.transport import wire
 
     connection = wire.Connection(hanging, time.monotonic() + 20, 20)
     wire.client_handshake(connection, KEY)
@@ -455,10 +455,10 @@ def dtensors_arrive() -> None:
 
 
 def secret_file_is_validated(folder: str) -> None:
-    from slurm_ft.channel import make_keys
     from slurm_ft.errors import UsageError
-    from slurm_ft.paths import RunPaths
-    from slurm_ft.train.transport import transport_key
+    from slurm_ft.run_folder.paths import RunPaths
+    from slurm_ft.train.replicas.healing.transport import transport_key
+    from slurm_ft.wire.channel import make_keys
 
     with expect(UsageError, "no secret"):
         transport_key({})

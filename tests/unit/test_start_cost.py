@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-NEVER = ("torch", "jinja2", "submitit", "importlib.metadata", "urllib.request", "slurm_ft.containers.runtimes")
+NEVER = ("torch", "jinja2", "submitit", "importlib.metadata", "urllib.request", "slurm_ft.agent.containers.runtimes")
 
 
 @pytest.mark.parametrize(
@@ -13,8 +13,8 @@ NEVER = ("torch", "jinja2", "submitit", "importlib.metadata", "urllib.request", 
     [
         ("slurm_ft.agent.main", ("slurm_ft.core.state", "slurm_ft.slurm.client", "slurm_ft.train.titan")),
         ("slurm_ft.controller.main", ("slurm_ft.observe.report", "slurm_ft.launch.kubernetes")),
-        ("slurm_ft.cli.run", ("slurm_ft.submit.slurm_job", "slurm_ft.train.saver")),
-        ("slurm_ft.train", ("slurm_ft.train.saver", "click")),
+        ("slurm_ft.cli.run", ("slurm_ft.submit.slurm_job", "slurm_ft.train.recovery.saver")),
+        ("slurm_ft.train", ("slurm_ft.train.recovery.saver", "click")),
     ],
 )
 def test_optional_features_are_imported_on_use(module, unwanted):

@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from slurm_ft.controller.session import open_run
 from slurm_ft.core import commits
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.layout import Origin
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
-from slurm_ft.event_log import read
-from slurm_ft.paths import RunPaths
+from slurm_ft.head.session import open_run
+from slurm_ft.run_folder.event_log import read
+from slurm_ft.run_folder.paths import RunPaths
 from tests.virtual import invariants, programs
 from tests.virtual.edges import UNIX_TIME, virtual_edges
 from tests.virtual.kernel import Kernel, Process, this_process

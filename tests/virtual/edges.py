@@ -26,13 +26,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft import channel, gpus, lease, oom, peer_stream, processes, state_network, stdio, syscalls
 from slurm_ft.agent import leftovers, network, rank_socket, stacks, unattached
-from slurm_ft.controller import event_writer, lighthouse
-from slurm_ft.launch import process, srun
+from slurm_ft.controller import event_writer
+from slurm_ft.controller.lighthouse import server as lighthouse
+from slurm_ft.launch import process
 from slurm_ft.launch.process import WatchedProcess
+from slurm_ft.launch.slurm import srun
+from slurm_ft.node import gpus, oom
+from slurm_ft.run_folder import lease
 from slurm_ft.slurm import client
 from slurm_ft.slurm.reader import CommandReader
+from slurm_ft.util import processes, stdio, syscalls
+from slurm_ft.wire import channel, peer_stream, state_network
 from tests.virtual import stdlib
 from tests.virtual.kernel import Kernel, Process, in_simulation, sleep, this_process
 from tests.virtual.loop import Loop

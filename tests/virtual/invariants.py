@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from slurm_ft import env, lease
+from slurm_ft import env
 from slurm_ft.core.events import Kind
+from slurm_ft.run_folder import lease
 from tests.virtual.kernel import Process
 
 if TYPE_CHECKING:

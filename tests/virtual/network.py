@@ -7,9 +7,9 @@ import json
 from functools import partial
 from unittest import mock
 
-from slurm_ft.channel import TCP_TIMEOUT_MS
-from slurm_ft.files import write_atomic
-from slurm_ft.protocol import VERSION
+from slurm_ft.util.files import write_atomic
+from slurm_ft.wire.channel import TCP_TIMEOUT_MS
+from slurm_ft.wire.protocol import VERSION
 from tests.virtual.kernel import Kernel, Process, this_process
 
 TCP_TIMEOUT = TCP_TIMEOUT_MS / 1000

@@ -10,19 +10,19 @@ from pathlib import Path
 from slurm_ft import env
 from slurm_ft.agent import main as agent_main
 from slurm_ft.controller import main as controller_main
-from slurm_ft.controller.head import HeadLocation
-from slurm_ft.controller.session import supervise_run
 from slurm_ft.core.layout import Origin
-from slurm_ft.files import write_atomic
-from slurm_ft.paths import RunPaths
+from slurm_ft.head.head import HeadLocation
+from slurm_ft.head.session import supervise_run
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.takeover import take_over
+from slurm_ft.util.files import write_atomic
 from tests.virtual.kernel import Process, sleep, wait_until
 from tests.virtual.network import Network
 from tests.virtual.slurm import JOB
 
 ROLES = {
     "slurm_ft.agent.main": "agent",
-    "slurm_ft.controller.lighthouse": "lighthouse",
+    "slurm_ft.controller.lighthouse.server": "lighthouse",
     "slurm_ft.controller.main": "controller",
     "slurm_ft.submit.takeover": "head",
 }

@@ -18,12 +18,12 @@ import zmq
 
 from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.outbox import Outbox
-from slurm_ft.channel import Keys, agent_socket
 from slurm_ft.core.timeouts import until_heartbeat
-from slurm_ft.paths import RunPaths
-from slurm_ft.processes import raise_open_file_limit
-from slurm_ft.protocol import VERSION
-from slurm_ft.train.weights import SUMS
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.runtime.weights import SUMS
+from slurm_ft.util.processes import raise_open_file_limit
+from slurm_ft.wire.channel import Keys, agent_socket
+from slurm_ft.wire.protocol import VERSION
 
 STEP = 1.0
 """Seconds between two commits of a replica."""

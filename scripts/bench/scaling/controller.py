@@ -11,13 +11,13 @@ from collections.abc import Sequence
 
 from agents import RANKS  # in this directory
 
-from slurm_ft.channel import Server
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.main import prepare
 from slurm_ft.core.spec import Budget, Policy, ReplicaSpec, RunSpec
 from slurm_ft.launch.base import Ended, Request
-from slurm_ft.lease import Lease, LeaseHolder
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.lease import Lease, LeaseHolder
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.wire.channel import Server
 
 
 class Step:

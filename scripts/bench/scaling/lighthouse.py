@@ -14,11 +14,11 @@ import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from slurm_ft.controller import head
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse, Policy, ReplicaSpec, RunSpec
-from slurm_ft.paths import RunPaths
-from slurm_ft.processes import raise_open_file_limit
+from slurm_ft.head import head
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.processes import raise_open_file_limit
 
 TIMEOUT = 120.0
 HEARTBEATS_PER_SECOND = 10

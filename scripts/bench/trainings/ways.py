@@ -24,10 +24,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from slurm_ft import event_log
-from slurm_ft.controller.staging import ARCHIVE_DIRECTORY
+from slurm_ft.controller.services.staging import ARCHIVE_DIRECTORY
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Lighthouse
+from slurm_ft.run_folder import event_log
 from slurm_ft.testing import images
 from slurm_ft.testing.devcluster import DevCluster
 from trainings import log
@@ -293,8 +293,8 @@ def start_lighthouse(folder: Path) -> tuple[subprocess.Popen[Any], str]:
     RuntimeError if it does not start."""
     file, settings = folder / "lighthouse", Lighthouse()
     command = [
-        sys.executable, "-m", "slurm_ft.controller.lighthouse", "--host", "127.0.0.1", "--address-file", str(file),
-        "--events", str(folder / "events.jsonl"), "--min-replicas", "1",
+        sys.executable, "-m", "slurm_ft.controller.lighthouse.server", "--host", "127.0.0.1",
+        "--address-file", str(file), "--events", str(folder / "events.jsonl"), "--min-replicas", "1",
         "--join-timeout-ms", str(settings.join_timeout_ms),
         "--quorum-tick-ms", str(settings.quorum_tick_ms),
         "--heartbeat-timeout-ms", str(settings.heartbeat_timeout_ms),

@@ -20,7 +20,7 @@ def config() -> Any:
 
 
 def pace(clock: Clock) -> None:
-    from slurm_ft.train.shards import local
+    from slurm_ft.train.state.shards import local
     from slurm_ft.train.titan.trainer import Trainer
 
     one_pass, train_step = Trainer.forward_backward_step, Trainer.train_step

@@ -29,7 +29,7 @@ def _load(path):
 def _patch(module):
     _load("bootstrap.py").find_own_package()
     try:
-        from slurm_ft.train import launcher
+        from slurm_ft.train.runtime import launcher
     except (ImportError, SyntaxError):  # an older slurm-ft or Python; the agent warns if a launcher runs unpatched
         return
     launcher.patch(module)
@@ -49,7 +49,7 @@ def _exec_bootstrap():
     is_embedded = os.path.realpath("/proc/self/exe") != os.path.realpath(sys.executable)
     if is_embedded or sys.stderr is None or importlib.util.find_spec("_ctypes") is None:
         return
-    commands = _load("../rank_command.py")
+    commands = _load("../node/rank_command.py")
     argv = commands.attached_argv(arguments)
     if argv and os.environ["SLURM_FT_ATTACH"] == commands.rank_identity(os.environ):
         arguments[:] = argv

@@ -13,9 +13,7 @@ import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from slurm_ft import lease as leases
 from slurm_ft.errors import SlurmFTError
-from slurm_ft.files import read_json
 from slurm_ft.launch.kubernetes.affinity import exclude_nodes, prefer_node
 from slurm_ft.launch.kubernetes.api import Api, Busy
 from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
@@ -32,7 +30,9 @@ from slurm_ft.launch.kubernetes.manifests import (
     step_pod,
 )
 from slurm_ft.launch.kubernetes.status import exit_status, has_exit_code
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder import lease as leases
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json
 
 POLL_INTERVAL = 2.0
 

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 
 from slurm_ft.core.spec import RunSpec
-from slurm_ft.files import read_json
 from slurm_ft.launch.base import Allocation, Request, Session, StepRequest
 from slurm_ft.launch.keeper import KeeperRequest
 from slurm_ft.launch.kubernetes.affinity import avoid_nodes, exclude_nodes
@@ -18,6 +17,7 @@ from slurm_ft.launch.kubernetes.entry import ENTRY, SECRET_DIR
 from slurm_ft.launch.kubernetes.manifests import POD_FILE, RUN, Manifest, step_pod
 from slurm_ft.launch.kubernetes.pods import PodCache
 from slurm_ft.launch.kubernetes.step import KubernetesStep
+from slurm_ft.util.files import read_json
 
 
 def hosts(count: int) -> list[str]:

@@ -8,7 +8,6 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 
-from slurm_ft.aio import wait_for
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.base import Ended
 from slurm_ft.launch.coupling import CoupledStep
@@ -16,6 +15,7 @@ from slurm_ft.launch.kubernetes.api import Api, Busy, Refused
 from slurm_ft.launch.kubernetes.manifests import Manifest
 from slurm_ft.launch.kubernetes.pods import RETRY_DELAY, PodCache
 from slurm_ft.launch.kubernetes.status import exit_status, is_evicted, is_unschedulable, node_of, pending_reason
+from slurm_ft.util.aio import wait_for
 
 QUOTA_RETRY_DELAY = 10.0
 """Seconds before retrying a pod that the namespace's quota rejected."""

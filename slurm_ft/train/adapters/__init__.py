@@ -11,9 +11,9 @@ import importlib
 import os
 from types import ModuleType
 
-from slurm_ft.train import automatic
 from slurm_ft.train.patches.import_hooks import after_import
 from slurm_ft.train.patches.registry import applying
+from slurm_ft.train.runtime import automatic
 
 ADAPTERS = {"transformers.trainer": "trainer", "lightning.pytorch": "lightning", "pytorch_lightning": "lightning"}
 

@@ -22,9 +22,10 @@ from slurm_ft.train.adapters import checkpoint_files as files
 from slurm_ft.train.adapters import session as sessions
 from slurm_ft.train.adapters.lightning_replay import LightningReplay
 from slurm_ft.train.adapters.session import Checkpoint, Session
-from slurm_ft.train.kept import collectives, data_position
 from slurm_ft.train.patches import lightning as patches
-from slurm_ft.train.shards import State
+from slurm_ft.train.runtime import collectives
+from slurm_ft.train.state import data_position
+from slurm_ft.train.state.shards import State
 
 LOSS_NAMES = ("train_loss", "train/loss", "training_loss", "loss/train", "loss")
 """Names under which scripts log their training loss. Lightning has no name of its own for it."""

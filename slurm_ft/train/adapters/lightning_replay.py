@@ -11,11 +11,12 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from slurm_ft.train.adapters.session import CALLBACKS_DONE, STEP_DONE, UPDATED, Part, Session
-from slurm_ft.train.kept import collectives, data_position, parallelism
 from slurm_ft.train.patches import deepspeed
 from slurm_ft.train.patches import lightning as patches
-from slurm_ft.train.pending_checkpoint import describe
-from slurm_ft.train.shards import State, module_buffers
+from slurm_ft.train.recovery.pending_checkpoint import describe
+from slurm_ft.train.runtime import collectives
+from slurm_ft.train.state import data_position, parallelism
+from slurm_ft.train.state.shards import State, module_buffers
 
 CHANGES_BETWEEN_EPOCHS = (
     "StochasticWeightAveraging", "BaseFinetuning", "ModelPruning", "LearningRateFinder", "BatchSizeFinder",

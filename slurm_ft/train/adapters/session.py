@@ -23,20 +23,20 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from slurm_ft import env
-from slurm_ft.train import automatic, progress, protection
-from slurm_ft.train.kept import collectives, parallelism
-from slurm_ft.train.kept.api import MORE_CHECKPOINTS, NO_KEEPER, USE_KEEPER, Kept, watch_jit, with_keeper
-from slurm_ft.train.kept.jit.catalog import MAX_RESUMES, Catalog, JitCheckpoint, open_catalog
-from slurm_ft.train.kept.jit.rank_state import Items, RankState
-from slurm_ft.train.kept.jit.store import JitStore
-from slurm_ft.train.kept.selection import NONE, SNAPSHOT
-from slurm_ft.train.kept.snapshot_store import AgreedSchedule
-from slurm_ft.train.kept.sources import Sources
+from slurm_ft.train.kept import MORE_CHECKPOINTS, NO_KEEPER, USE_KEEPER, Kept, watch_jit, with_keeper
 from slurm_ft.train.patches.registry import PATCHES, warn
 from slurm_ft.train.patches.versions import describe_supported
-from slurm_ft.train.pending_checkpoint import absolute, describe
-from slurm_ft.train.resume import last_save
-from slurm_ft.train.saver import Saver, local_saver, replica_store
+from slurm_ft.train.recovery.jit.catalog import MAX_RESUMES, Catalog, JitCheckpoint, open_catalog
+from slurm_ft.train.recovery.jit.store import JitStore
+from slurm_ft.train.recovery.memory.selection import NONE, SNAPSHOT
+from slurm_ft.train.recovery.memory.snapshot_store import AgreedSchedule
+from slurm_ft.train.recovery.pending_checkpoint import absolute, describe
+from slurm_ft.train.recovery.resume import last_save
+from slurm_ft.train.recovery.saver import Saver, local_saver, replica_store
+from slurm_ft.train.runtime import automatic, collectives, progress, protection
+from slurm_ft.train.state import parallelism
+from slurm_ft.train.state.rank_state import Items, RankState
+from slurm_ft.train.state.sources import Sources
 
 UPDATED, CALLBACKS_DONE, STEP_DONE = range(3)
 """The stages of a training step at which its state can be taken."""
@@ -71,7 +71,7 @@ def turn_off(adapter: str, why: str, remedy: str) -> None:
 
 
 def has_replicated_optimizer(framework: str, optimizers: Iterable[Any]) -> bool:
-    kind = getattr(sys.modules.get("slurm_ft.train.replicated"), "ReplicatedOptimizer", ())
+    kind = getattr(sys.modules.get("slurm_ft.train.replicas.optimizer.replicated"), "ReplicatedOptimizer", ())
     if not any(isinstance(getattr(optimizer, "optimizer", optimizer), kind) for optimizer in optimizers):
         return False
     warn(

@@ -10,14 +10,14 @@ import torch
 from transformers import trainer_callback
 
 from slurm_ft.train.adapters.session import STEP_DONE, UPDATED, Part, Session
-from slurm_ft.train.kept import parallelism
-from slurm_ft.train.kept.data_position import DataPosition
-from slurm_ft.train.kept.sources import Sources
 from slurm_ft.train.patches import data_loader, deepspeed
 from slurm_ft.train.patches import trainer as patches
 from slurm_ft.train.patches.registry import warn
-from slurm_ft.train.pending_checkpoint import describe
-from slurm_ft.train.shards import State
+from slurm_ft.train.recovery.pending_checkpoint import describe
+from slurm_ft.train.state import parallelism
+from slurm_ft.train.state.data_position import DataPosition
+from slurm_ft.train.state.shards import State
+from slurm_ft.train.state.sources import Sources
 
 PROGRESS = (
     "epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step",

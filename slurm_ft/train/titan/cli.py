@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from slurm_ft.errors import EXIT_USAGE, SlurmFTError, UsageError
-from slurm_ft.option_types import POSITIVE_DURATION
+from slurm_ft.settings.option_types import POSITIVE_DURATION
 from slurm_ft.train.patches.datasets import reload_settings
 from slurm_ft.train.patches.torch_internals import DYNAMO_MODULE
 from slurm_ft.train.patches.versions import titan_conflict
@@ -103,7 +103,7 @@ def run(options: dict[str, Any], rest: tuple[str, ...]) -> None:
     from torch import distributed
 
     from slurm_ft.train.patches.titan import upstream
-    from slurm_ft.train.progress import report_phase
+    from slurm_ft.train.runtime.progress import report_phase
     from slurm_ft.train.titan.completion import is_finished
     from slurm_ft.train.titan.config import build
     from slurm_ft.train.titan.rank_info import RankInfo

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 
-from slurm_ft.train.session import session_id
+from slurm_ft.train.runtime.session import session_id
 from slurm_ft.train.titan.rank_info import RankInfo
 
 logger = logging.getLogger(__name__)

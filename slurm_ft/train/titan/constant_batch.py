@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
+from slurm_ft.train.data.global_batch import MAX_REJECTIONS
+from slurm_ft.train.data.micro_batches import seed_all
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.progress import report_exact_data
-from slurm_ft.train.replication import takeover
-from slurm_ft.train.replication.global_batch import MAX_REJECTIONS
-from slurm_ft.train.replication.micro_batches import seed_all
+from slurm_ft.train.replicas.optimizer import takeover
+from slurm_ft.train.runtime.progress import report_exact_data
 from slurm_ft.train.titan.data import SlotLoader
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.per_step import PerStep, Totals

@@ -19,7 +19,7 @@ from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch_internals import read_checkpoint_metadata
 from slurm_ft.train.patches.torchft_internals import fragments
 from slurm_ft.train.patches.torchtitan_bases import CheckpointManagerBase
-from slurm_ft.train.shards import State
+from slurm_ft.train.state.shards import State
 
 if TYPE_CHECKING:
     from slurm_ft.train.titan.trainer import Trainer

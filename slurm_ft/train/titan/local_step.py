@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from slurm_ft.train.buffers import StepBuffers
-from slurm_ft.train.finite import all_finite
-from slurm_ft.train.nonfinite import MAX_NONFINITE, report_nonfinite, warn_nonfinite
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.split_step import Prepare, SplitStep
-from slurm_ft.train.shards import local, parameters_of
+from slurm_ft.train.replicas.nonfinite import MAX_NONFINITE, report_nonfinite, warn_nonfinite
+from slurm_ft.train.state.buffers import StepBuffers
+from slurm_ft.train.state.finite import all_finite
+from slurm_ft.train.state.shards import local, parameters_of
 
 if TYPE_CHECKING:
     from slurm_ft.train.titan.trainer import Trainer

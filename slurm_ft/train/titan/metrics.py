@@ -14,7 +14,7 @@ from torch.utils.tensorboard import SummaryWriter
 
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torchtitan_bases import MetricsProcessorBase
-from slurm_ft.train.shards import State
+from slurm_ft.train.state.shards import State
 from slurm_ft.train.titan.rank_info import RankInfo
 
 logger = logging.getLogger(__name__)

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch.distributed.tensor import DTensor
 
-from slurm_ft.train.finite import extremes
 from slurm_ft.train.patches.torch import set_fsdp_all_reduce_hook
 from slurm_ft.train.patches.torchft_internals import ManagerView
-from slurm_ft.train.replication.collectives import buckets, flatten, unflatten
-from slurm_ft.train.replication.gradients import zero_gradient
-from slurm_ft.train.shards import local_shard, parameters_of
+from slurm_ft.train.replicas.optimizer.collectives import buckets, flatten, unflatten
+from slurm_ft.train.replicas.optimizer.gradients import zero_gradient
+from slurm_ft.train.state.finite import extremes
+from slurm_ft.train.state.shards import local_shard, parameters_of
 from slurm_ft.train.titan.local_step import LocalStep
 from slurm_ft.train.titan.sync import SyncManager
 

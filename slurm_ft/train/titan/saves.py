@@ -20,7 +20,7 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.torch_internals import map_tensors
 from slurm_ft.train.patches.torchft_internals import fragments
-from slurm_ft.train.shards import State, local_shard, parameters_of
+from slurm_ft.train.state.shards import State, local_shard, parameters_of
 from slurm_ft.train.titan.state import model_state
 
 if TYPE_CHECKING:

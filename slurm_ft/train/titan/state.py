@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
-from slurm_ft.train import shards
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.shards import State, local_shard
+from slurm_ft.train.state import shards
+from slurm_ft.train.state.shards import State, local_shard
 
 
 def model_state(parts: list[torch.nn.Module]) -> list[State]:

@@ -22,15 +22,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from torch.distributed.checkpoint import CheckpointException
 
 from slurm_ft.errors import RunFailed, UsageError
-from slurm_ft.train import lighthouse, pause, protection, survivors
-from slurm_ft.train.finite import all_finite
 from slurm_ft.train.patches.torchft_internals import fragments
-from slurm_ft.train.pending_checkpoint import describe
-from slurm_ft.train.progress import report_phase
-from slurm_ft.train.resume import last_save
-from slurm_ft.train.saver import NOT_FINITE, interval_steps, keep_saves
-from slurm_ft.train.saver import saver as request_saver
-from slurm_ft.train.shards import State, local_shard
+from slurm_ft.train.recovery.pending_checkpoint import describe
+from slurm_ft.train.recovery.resume import last_save
+from slurm_ft.train.recovery.saver import NOT_FINITE, interval_steps, keep_saves
+from slurm_ft.train.recovery.saver import saver as request_saver
+from slurm_ft.train.replicas import lighthouse, survivors
+from slurm_ft.train.runtime import pause, protection
+from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.state.finite import all_finite
+from slurm_ft.train.state.shards import State, local_shard
 from slurm_ft.train.titan import export, saves
 from slurm_ft.train.titan.completion import is_finished, mark_finished
 from slurm_ft.train.titan.dcp import Checkpointer

@@ -16,14 +16,14 @@ from torch.distributed import ReduceOp
 from torchtitan.experiments.torchft.manager import maybe_semi_sync_training
 
 from slurm_ft.errors import UsageError
-from slurm_ft.train import ft
-from slurm_ft.train.local_sgd import retry_failed_syncs
 from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
-from slurm_ft.train.progress import report
-from slurm_ft.train.saver import local_saver
-from slurm_ft.train.shards import local, module_buffers, parameters_of
+from slurm_ft.train.recovery.saver import local_saver
+from slurm_ft.train.replicas import manager as ft
+from slurm_ft.train.replicas.healing.transport.wire import transport_key
+from slurm_ft.train.replicas.local_sgd import retry_failed_syncs
+from slurm_ft.train.runtime.progress import report
+from slurm_ft.train.state.shards import local, module_buffers, parameters_of
 from slurm_ft.train.titan.save_agreement import Agreement, Proposal, agree
-from slurm_ft.train.transport.wire import transport_key
 
 if TYPE_CHECKING:
     from slurm_ft.train.titan.trainer import Trainer

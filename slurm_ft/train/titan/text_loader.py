@@ -13,9 +13,9 @@ from typing import Any, ClassVar
 import torch
 
 from slurm_ft.errors import UsageError
-from slurm_ft.text_files import read_text_file
 from slurm_ft.train.patches.titan import upstream
-from slurm_ft.train.shards import State
+from slurm_ft.train.state.shards import State
+from slurm_ft.util.text_files import read_text_file
 
 
 class TextLoader(upstream.BaseDataLoader):  # type: ignore[misc]

@@ -29,16 +29,16 @@ from torchtitan.config import Configurable
 from torchtitan.distributed import utils as dist_utils
 
 from slurm_ft.errors import UsageError
-from slurm_ft.train import lighthouse
-from slurm_ft.train.ft import TornStateError
 from slurm_ft.train.patches.datasets import patch_streaming_state
 from slurm_ft.train.patches.titan import upstream
 from slurm_ft.train.patches.titan.fields import component_class
 from slurm_ft.train.patches.torch import accept_microbatches
 from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, fragments
 from slurm_ft.train.patches.torchtitan import wrap_metrics_log
-from slurm_ft.train.progress import report, report_phase, report_retry
-from slurm_ft.train.survivors import default_timeouts
+from slurm_ft.train.replicas import lighthouse
+from slurm_ft.train.replicas.manager import TornStateError
+from slurm_ft.train.replicas.survivors import default_timeouts
+from slurm_ft.train.runtime.progress import report, report_phase, report_retry
 from slurm_ft.train.titan.completion import is_finished
 from slurm_ft.train.titan.constant_batch import ConstantBatchStep
 from slurm_ft.train.titan.data import ReplicaLoader, SlotLoader

@@ -8,7 +8,7 @@ INSTALLERS = {
     "torch": ("runtime.install", "collectives.install"),
     "torchft.process_group": ("nccl.install",),
     "slurm_ft.native.memory": ("node.order_flags",),
-    "slurm_ft.agent.preload": ("node.add_device_file",),
+    "slurm_ft.agent.zygote.preload": ("node.add_device_file",),
 }
 """The functions of `emulated_gpu` that receive each module after its import."""
 

@@ -16,8 +16,8 @@ import torchft
 import torchft.local_sgd
 
 from slurm_ft.train import report
-from slurm_ft.train.catch_up import joiner
-from slurm_ft.train.transport import Fetch, PeerTransport
+from slurm_ft.train.replicas.healing.catch_up import joiner
+from slurm_ft.train.replicas.healing.transport import Fetch, PeerTransport
 
 MODE, FOLDER = sys.argv[1], Path(os.environ["RUN_TEST"])
 REPLICA, ATTEMPT, RANK = (int(os.environ[name]) for name in ("SLURM_FT_REPLICA", "SLURM_FT_ATTEMPT", "RANK"))

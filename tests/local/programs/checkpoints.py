@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from slurm_ft.train import last_save, on_save, progress, report, saved
-from slurm_ft.train.saver import saver
+from slurm_ft.train.recovery.saver import saver
 
 MODE = sys.argv[1]
 REPLICA, RANK = os.environ["SLURM_FT_REPLICA"], os.environ["RANK"]

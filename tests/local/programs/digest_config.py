@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from slurm_ft.train import config_registry, ft
-from slurm_ft.train.catch_up import joiner
+from slurm_ft.train.replicas.healing.catch_up import joiner
 from slurm_ft.train.titan import state as titan_state
 from slurm_ft.train.titan.trainer import Trainer
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from slurm_ft.keeper import memory_format as layout
 from slurm_ft.keeper.client import KeeperClient
-from slurm_ft.train.keeper_request import request_keeper
 from slurm_ft.train.progress import report
+from slurm_ft.train.runtime.keeper_request import request_keeper
 
 path, rank = request_keeper(), int(os.environ["RANK"])
 if not path:

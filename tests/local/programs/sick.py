@@ -21,9 +21,9 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 import slurm_ft.train.ft
-import slurm_ft.train.weights
+import slurm_ft.train.runtime.weights
 
-slurm_ft.train.weights.MAX_OVERHEAD = 1.0  # sample every commit, even on a slow machine
+slurm_ft.train.runtime.weights.MAX_OVERHEAD = 1.0  # sample every commit, even on a slow machine
 CONTROL_DIR = Path(os.environ["RUN_TEST"])
 REPLICA, RANK = int(os.environ["REPLICA_GROUP_ID"]), int(os.environ["RANK"])
 

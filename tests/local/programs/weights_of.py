@@ -9,7 +9,7 @@ from pathlib import Path
 import torch  # noqa: F401 - so that ranks are forked from a process that has it
 import torchft  # noqa: F401
 
-from slurm_ft.train.shards import model_state
+from slurm_ft.train.state.shards import model_state
 
 folder = Path(os.environ["RUN_TEST"])
 sys.argv = [sys.argv[1], (folder / "steps").read_text()]

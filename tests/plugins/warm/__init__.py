@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.processes import die_with_parent
+from slurm_ft.util.processes import die_with_parent
 from tests.plugins.warm import client
 
 ENVIRON_ROOM = 100_000

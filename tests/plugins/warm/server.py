@@ -20,7 +20,7 @@ from pathlib import Path
 
 import client
 
-AGENT_DIR = Path(__file__).resolve().parents[3] / "slurm_ft" / "agent"
+ZYGOTE_DIR = Path(__file__).resolve().parents[3] / "slurm_ft" / "agent" / "zygote"
 TORCH = ["torch", "torch._dynamo"]
 SHARED_STEP = re.compile(r"\?|(torch\w+|slurm_ft\.train|datasets|transformers|trl|peft|accelerate|\w*lightning)\b")
 """The steps of a second template: other slow imports, and the conditions (`?`) that the preloader checks for them."""
@@ -40,7 +40,7 @@ def load(name, path):
     return sys.modules[name]
 
 
-preloader = load("_slurm_ft_preloader", AGENT_DIR / "preloader.py")
+preloader = load("_slurm_ft_preloader", ZYGOTE_DIR / "preloader.py")
 
 
 @dataclass
@@ -66,7 +66,7 @@ class Request:
         return (
             TORCH[-1] in steps
             and not sets_variables_first
-            and Path(self.fields["argv"][1]).resolve().parent == AGENT_DIR
+            and Path(self.fields["argv"][1]).resolve().parent == ZYGOTE_DIR
             and self.fields["surroundings"] == client.surroundings()
         )
 

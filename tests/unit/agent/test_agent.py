@@ -19,10 +19,10 @@ import pytest
 from slurm_ft.agent.agent import Agent
 from slurm_ft.agent.network import PORTS
 from slurm_ft.agent.ranks import Exit
-from slurm_ft.channel import Server, make_keys
 from slurm_ft.core.spec import HostSpec, Policy, ReplicaSpec, RunSpec
-from slurm_ft.files import write_json
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import write_json
+from slurm_ft.wire.channel import Server, make_keys
 from tests.waiting import until
 
 SLEEP = ("sh", "-c", "echo runs; exec sleep 60")

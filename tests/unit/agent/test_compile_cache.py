@@ -8,7 +8,7 @@ import pytest
 from slurm_ft.agent.compile_cache import INDUCTOR, CompileCache
 from slurm_ft.agent.planner import Planner
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from slurm_ft import env
 from slurm_ft.agent.environ import RankContext, rank_environment
-from slurm_ft.launch.srun_command import step_environment
+from slurm_ft.launch.slurm.srun_command import step_environment
 
 CONTEXT = RankContext(
     run="/runs/my run",

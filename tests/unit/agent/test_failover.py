@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import event_log
-from slurm_ft import lease as leases
 from slurm_ft.agent import failover
 from slurm_ft.agent.failover import HeadFailover
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
-from slurm_ft.lease import Claim, Lease
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder import event_log
+from slurm_ft.run_folder import lease as leases
+from slurm_ft.run_folder.lease import Claim, Lease
+from slurm_ft.run_folder.paths import RunPaths
 from tests.waiting import until
 
 STALE = 0.3

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.agent.launched import running_launchers
-from slurm_ft.rank_command import HOOK_DIR, rank_argv, with_launcher_hook, without_launcher_hook
+from slurm_ft.node.rank_command import HOOK_DIR, rank_argv, with_launcher_hook, without_launcher_hook
 
 SHOW = """-S -c 'import os; print(os.environ["PYTHONPATH"])'"""
 

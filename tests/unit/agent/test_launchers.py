@@ -9,7 +9,7 @@ import pytest
 from slurm_ft.agent.launchers import check_launcher, strip_launcher
 from slurm_ft.core.spec import ReplicaSpec
 from slurm_ft.errors import UsageError
-from slurm_ft.rank_command import SUPPORTED_LAUNCHERS, detect_launcher
+from slurm_ft.node.rank_command import SUPPORTED_LAUNCHERS, detect_launcher
 
 
 @pytest.mark.parametrize(

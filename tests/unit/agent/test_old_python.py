@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import slurm_ft
-from slurm_ft.containers.diagnosis import OLDEST_PYTHON
+from slurm_ft.agent.containers.diagnosis import OLDEST_PYTHON
 
 IMPORT_ALL = """
 import importlib, importlib.abc, importlib.machinery, pkgutil, sys, types
@@ -45,8 +45,8 @@ sys.meta_path.append(Others())
 import slurm_ft.train
 for module in pkgutil.walk_packages(slurm_ft.train.__path__, "slurm_ft.train."):
     importlib.import_module(module.name)
-import slurm_ft.agent.zygote, slurm_ft.agent.preloader, slurm_ft.containers.entrypoint
-slurm_ft.train.progress._faults()
+import slurm_ft.agent.zygote.server, slurm_ft.agent.zygote.preloader, slurm_ft.agent.containers.entrypoint
+slurm_ft.train.runtime.progress._faults()
 """
 
 

@@ -2,11 +2,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from slurm_ft import lease
 from slurm_ft.agent.planner import Planner
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
-from slurm_ft.lease import Claim
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder import lease
+from slurm_ft.run_folder.lease import Claim
+from slurm_ft.run_folder.paths import RunPaths
 
 
 def wandb_run_id(folder: Path) -> str:

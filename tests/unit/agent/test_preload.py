@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.agent.preload import (
+from slurm_ft.agent.zygote.preload import (
     BOOTSTRAP_MODULES,
     DYNAMO_MODULE,
     LOCAL_SGD_MODULE,

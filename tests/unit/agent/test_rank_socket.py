@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from slurm_ft.agent.rank_socket import RankSocket
-from slurm_ft.train import progress
+from slurm_ft.train.runtime import progress
 from tests.waiting import run, until
 
 Packets = list[tuple[int, dict[str, Any]]]

@@ -6,9 +6,9 @@ import subprocess
 import sys
 
 from slurm_ft import env
-from slurm_ft.controller.session import open_run
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
-from slurm_ft.paths import RunPaths
+from slurm_ft.head.session import open_run
+from slurm_ft.run_folder.paths import RunPaths
 
 SIGNALS_ITSELF = """
 import asyncio, os, sys

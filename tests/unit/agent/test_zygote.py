@@ -13,7 +13,7 @@ import pytest
 
 from slurm_ft.agent.planner import RankPlan
 from slurm_ft.agent.ranks import Exit, Ranks
-from slurm_ft.agent.zygote_client import ZygoteSpec
+from slurm_ft.agent.zygote.client import ZygoteSpec
 from tests.processes import lives
 from tests.waiting import until
 
@@ -48,7 +48,7 @@ class Host:
     def zygote(self) -> int:
         """Returns the zygote's PID."""
         children = Path(f"/proc/{os.getpid()}/task/{os.getpid()}/children").read_text().split()
-        return next(int(pid) for pid in children if b"zygote.py" in Path(f"/proc/{pid}/cmdline").read_bytes())
+        return next(int(pid) for pid in children if b"zygote/server.py" in Path(f"/proc/{pid}/cmdline").read_bytes())
 
 
 def run_scenario(
@@ -114,7 +114,7 @@ def test_a_traceback_shows_only_the_programs_own_frames(tmp_path: Path) -> None:
 
     log = run_scenario(tmp_path, "def f():\n    raise KeyError('lr')\nf()\n", scenario).log()
     assert log.startswith("Traceback (most recent call last):\n  File ")
-    assert "program.py" in log and "zygote.py" not in log and "bootstrap.py" not in log
+    assert "program.py" in log and "zygote/server.py" not in log and "bootstrap.py" not in log
 
 
 def test_ranks_and_attempts_have_different_random_numbers(tmp_path: Path) -> None:

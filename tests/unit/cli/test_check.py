@@ -5,8 +5,8 @@ import json
 from click.testing import CliRunner
 
 from slurm_ft.cli.check import check_command
-from slurm_ft.gpus import Gpu
 from slurm_ft.native.report import Platform, Report, faults
+from slurm_ft.node.gpus import Gpu
 
 WELL = Report("host", (Platform("host"), Platform("cuda", "not built"), Platform("rocm", "not built")))
 

@@ -10,12 +10,13 @@ import pytest
 from click.testing import CliRunner, Result
 
 import slurm_ft
-from slurm_ft import control, lease
 from slurm_ft.cli import COMMANDS, cli
+from slurm_ft.control import commands as control
 from slurm_ft.core.events import Event
-from slurm_ft.files import write_json
 from slurm_ft.observe import status
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder import lease
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import write_json
 from tests.histories import T0, failed_run, healed_run, write_run
 
 OWN = [name for name in COMMANDS if name not in ("submit", "run")]

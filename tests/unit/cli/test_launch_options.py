@@ -10,7 +10,7 @@ from slurm_ft.cli.launch_options import apply_launch_options
 from slurm_ft.cli.run import _ranks_per_node, run_command
 from slurm_ft.cli.spec_options import make_spec
 from slurm_ft.errors import UsageError
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 
 @pytest.fixture

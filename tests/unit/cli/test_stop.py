@@ -3,8 +3,8 @@
 import pytest
 from click.testing import CliRunner
 
-from slurm_ft import control
 from slurm_ft.cli import cli
+from slurm_ft.control import commands as control
 from slurm_ft.observe import liveness
 from slurm_ft.slurm.client import JobView, SlurmClient, Unreachable
 from slurm_ft.slurm.states import parse_states

@@ -10,10 +10,10 @@ from slurm_ft.cli.spec_options import make_spec
 from slurm_ft.core.events import Kind
 from slurm_ft.core.hangs import HangDetector
 from slurm_ft.core.spec import Policy
+from slurm_ft.core.timeout_settings import SETTINGS
 from slurm_ft.core.timeouts import rank_timeouts
 from slurm_ft.errors import UsageError
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.timeout_settings import SETTINGS
 from tests.histories import T0, History
 
 

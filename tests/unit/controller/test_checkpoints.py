@@ -6,9 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from slurm_ft import config
-from slurm_ft.controller.checkpoints import Collector, Schedule
-from slurm_ft.controller.retention import Catalog, delete, expired
+from slurm_ft.controller.checkpoints.collector import Collector, Schedule
+from slurm_ft.controller.checkpoints.retention import Catalog, delete, expired
 from slurm_ft.core.checkpoints import MAX_OPEN, SHARED, Checkpoint, Index
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.interval import parse_interval
@@ -16,10 +15,11 @@ from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.transitions import observe
 from slurm_ft.errors import SpecError
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings import config
 from slurm_ft.submitit_plugin.parameters import build_spec
-from slurm_ft.train import progress
-from slurm_ft.train.saver import Saver
+from slurm_ft.train.recovery.saver import Saver
+from slurm_ft.train.runtime import progress
 from tests.unit.train.test_saver import Store
 
 
@@ -144,7 +144,7 @@ def test_polling_ranks_agree_on_steps_and_on_divergence(monkeypatch):
     """Only rank 0 reports steps, and only rank 1 sees the NaN."""
     store, saves = Store(), {0: [], 1: []}
     savers = [Saver(rank, 2, lambda: store) for rank in saves]
-    monkeypatch.setattr("slurm_ft.train.weights.optimizers", ())
+    monkeypatch.setattr("slurm_ft.train.runtime.weights.optimizers", ())
     for step in range(103, 135):
         for rank, saver in enumerate(savers):
             saver.every_steps = 10

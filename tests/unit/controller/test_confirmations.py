@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from slurm_ft.controller.agents import Peer, Peers
-from slurm_ft.controller.confirmations import Confirmations, outdated
+from slurm_ft.controller.lighthouse.confirmations import Confirmations, outdated
 
 
 def confirmed(nodes, replies, renewed_at, lost=0, round=10.0):

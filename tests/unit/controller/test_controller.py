@@ -20,9 +20,9 @@ from slurm_ft.controller.history import History
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
-from slurm_ft.event_log import read_expanded
-from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.paths import RunPaths
+from slurm_ft.launch.local.launcher import LocalLauncher
+from slurm_ft.run_folder.event_log import read_expanded
+from slurm_ft.run_folder.paths import RunPaths
 
 
 class FakeServer:

@@ -11,7 +11,7 @@ import pytest
 
 from slurm_ft.controller.event_writer import STALLED_AFTER, EventWriter
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.event_log import EventLog, read
+from slurm_ft.run_folder.event_log import EventLog, read
 from tests.waiting import wait_until
 
 WRITE = os.write
@@ -48,7 +48,7 @@ class Disk:
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
     disk = Disk()
-    monkeypatch.setattr("slurm_ft.event_log.os.write", disk.write)
+    monkeypatch.setattr("slurm_ft.run_folder.event_log.os.write", disk.write)
     yield disk
     disk.gate.set()
 

@@ -8,17 +8,17 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.controller.spares import SpareWatch
+from slurm_ft.controller.services.spares import SpareWatch
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import HostSpec, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RunState
 from slurm_ft.core.transitions import observe
 from slurm_ft.launch.base import Allocation, Launcher
 from slurm_ft.launch.health_check import check_argv, check_environment, check_host, failure_reason
-from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.launch.srun import SrunLauncher
-from slurm_ft.launch.srun_command import step_argv
-from slurm_ft.paths import RunPaths
+from slurm_ft.launch.local.launcher import LocalLauncher
+from slurm_ft.launch.slurm.srun import SrunLauncher
+from slurm_ft.launch.slurm.srun_command import step_argv
+from slurm_ft.run_folder.paths import RunPaths
 from tests.processes import lives
 from tests.waiting import wait_until
 
@@ -117,7 +117,7 @@ def test_unreachable_slurm_does_not_make_a_spare_unhealthy(tmp_path: Path, monke
     async def run_check(*_: object) -> str:
         return message
 
-    monkeypatch.setattr("slurm_ft.controller.spares.check_host", run_check)
+    monkeypatch.setattr("slurm_ft.controller.services.spares.check_host", run_check)
     for message, unhealthy in ((f"srun: error: {lost}", {}), (lost, {"s1": lost})):  # noqa: B007 - `fault` reads it
         assert watch.check("s1") == unhealthy
 

@@ -16,10 +16,10 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import State
 from slurm_ft.core.transitions import fold
-from slurm_ft.event_log import EventLog, Follower, fold_cached
-from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.lease import Claim, Lease, LeaseHolder, read, take
-from slurm_ft.paths import RunPaths
+from slurm_ft.launch.local.launcher import LocalLauncher
+from slurm_ft.run_folder.event_log import EventLog, Follower, fold_cached
+from slurm_ft.run_folder.lease import Claim, Lease, LeaseHolder, read, take
+from slurm_ft.run_folder.paths import RunPaths
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from slurm_ft.controller import host_probe
-from slurm_ft.controller.host_probe import HostProber
+from slurm_ft.controller.detect import host_probe
+from slurm_ft.controller.detect.host_probe import HostProber
 
 
 def test_node_is_unreachable_only_if_it_responded_before(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,12 +6,13 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from slurm_ft.controller import requeue, steps
+from slurm_ft.controller import steps
 from slurm_ft.controller.agents import Peer, Peers
-from slurm_ft.controller.jit import JitTracker
+from slurm_ft.controller.checkpoints.jit import JitTracker
 from slurm_ft.core.events import Kind
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_PERMANENT
+from slurm_ft.head import requeue
 from slurm_ft.launch.base import Ended
 from slurm_ft.launch.group import StepGroup
 from slurm_ft.observe import explain, report, results, status

@@ -11,7 +11,7 @@ from slurm_ft import env
 from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.agent.planner import Planner
-from slurm_ft.agent.preload import modules_to_preload
+from slurm_ft.agent.zygote.preload import modules_to_preload
 from slurm_ft.controller.agents import Peer
 from slurm_ft.controller.controller import Controller
 from slurm_ft.core.events import Event, Kind
@@ -19,12 +19,12 @@ from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Failure, Replica
 from slurm_ft.errors import SpecError
 from slurm_ft.launch.keeper import KeeperRequest, keeper_argv
-from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.launch.srun import Allocation
+from slurm_ft.launch.local.launcher import LocalLauncher
+from slurm_ft.launch.slurm.srun import Allocation
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.report import incident_json, incident_lines
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from tests.histories import History
 
 PLACEMENT = ("/run", 1, 2, 1, 3, 0, 0, 1, 1, "host", 1, "sock", "http://l", "/e")

@@ -17,7 +17,7 @@ from slurm_ft.launch.base import StandbyRequest
 from slurm_ft.launch.kubernetes.manifests import EPOCH, HOST, STEP
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.report import incident_lines
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 PATHS = RunPaths("/runs/a")
 EVICTED = {"conditions": [{"type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI"}]}

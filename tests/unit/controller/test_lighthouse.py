@@ -7,11 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.controller import lighthouse, quorum_ids
-from slurm_ft.controller.join_timeout import (
-    JoinTimeout,
-    trains_between,
-)
+from slurm_ft.controller.lighthouse import quorum_ids
+from slurm_ft.controller.lighthouse import server as lighthouse
+from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout, trains_between
 from slurm_ft.core.events import Event, Kind
 
 

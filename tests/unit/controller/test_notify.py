@@ -13,18 +13,18 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.controller import job_comment, notify
 from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.history import History
-from slurm_ft.controller.job_comment import JobComment, summary
+from slurm_ft.controller.services import job_comment, notify
+from slurm_ft.controller.services.job_comment import JobComment, summary
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.progress import RunProgress
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import RunState, State
 from slurm_ft.core.transitions import fold
 from slurm_ft.launch.base import Allocation
-from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.paths import RunPaths
+from slurm_ft.launch.local.launcher import LocalLauncher
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import SlurmClient
 from tests.processes import lives
 from tests.waiting import run, until

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from slurm_ft.controller.checkpoints.save_deadline import SaveDeadline
 from slurm_ft.controller.exits import SIGNALS
 from slurm_ft.controller.loop import Supervisor
-from slurm_ft.controller.save_deadline import SaveDeadline
 from slurm_ft.controller.save_requests import save_request
 from slurm_ft.controller.stopping import Stopper
 from slurm_ft.core.checkpoints import Index

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slurm_ft.controller import spares
-from slurm_ft.controller.spares import probe_argv
+from slurm_ft.controller.services import spares
+from slurm_ft.controller.services.spares import probe_argv
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.state import LostHost
 from slurm_ft.core.transitions import fold

@@ -6,14 +6,14 @@ import pytest
 
 from slurm_ft.controller.history import History
 from slurm_ft.controller.resume import Resume
-from slurm_ft.controller.session import open_run
 from slurm_ft.controller.spec_changes import changes, program_of
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
-from slurm_ft.files import write_json
+from slurm_ft.head.session import open_run
 from slurm_ft.launch.base import Session
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.batch_step import folder_in_job
+from slurm_ft.util.files import write_json
 
 
 def spec(command):

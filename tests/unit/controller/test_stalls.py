@@ -12,10 +12,10 @@ from slurm_ft.controller.controller import Controller
 from slurm_ft.controller.history import History as ControllerHistory
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
-from slurm_ft.launch.local import LocalLauncher
+from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.observe import goodput, metrics, status
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from tests.histories import History
 
 

@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.controller import standbys, steps
-from slurm_ft.controller.standbys import Standbys
+from slurm_ft.controller import steps
+from slurm_ft.controller.services import standbys
+from slurm_ft.controller.services.standbys import Standbys
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.launch.base import Ended, Request
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from tests.waiting import until
 
 

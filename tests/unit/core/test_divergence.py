@@ -18,13 +18,13 @@ from slurm_ft.core.divergence import WAIT, Comparison, Fingerprint, compare
 from slurm_ft.core.events import Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.core.state import Divergence, RankId, Replica, RunState, State
-from slurm_ft.event_log import read
-from slurm_ft.launch.local import LocalLauncher
+from slurm_ft.launch.local.launcher import LocalLauncher
 from slurm_ft.observe import report, runs, status
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.paths import RunPaths
-from slurm_ft.train.weights import MAX_OVERHEAD, SamplingSchedule, sampling_interval
+from slurm_ft.run_folder.event_log import read
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.runtime.weights import MAX_OVERHEAD, SamplingSchedule, sampling_interval
 from tests.histories import History, write_run
 
 A, B, C = (Fingerprint(100, True, 10.0, (x, -x)) for x in (1.0, 1.5, -4.0))

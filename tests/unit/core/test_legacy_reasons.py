@@ -2,9 +2,9 @@
 
 import pytest
 
-from slurm_ft.controller import requeue
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.transitions import fold
+from slurm_ft.head import requeue
 from slurm_ft.observe.ledger import Ledger
 from tests.world import World
 

@@ -14,8 +14,8 @@ from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.core.state import Replica, RunState, State
 from slurm_ft.core.transitions import fold, observe
-from slurm_ft.launch.local import LocalLauncher
-from slurm_ft.paths import RunPaths
+from slurm_ft.launch.local.launcher import LocalLauncher
+from slurm_ft.run_folder.paths import RunPaths
 from tests.world import World
 
 REPLICAS = 3

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import core, timeout_settings
+from slurm_ft import core
 
 PURE_MODULES = (
     "__future__", "collections", "dataclasses", "datetime", "difflib", "enum", "functools", "heapq", "itertools",
     "json", "math", "re", "statistics", "typing", "slurm_ft.core", "slurm_ft.env", "slurm_ft.errors",
-    "slurm_ft.timeout_settings", "slurm_ft.units",
+    "slurm_ft.util.units",
 )  # fmt: skip
-FILES = [*sorted(Path(core.__file__).parent.rglob("*.py")), Path(timeout_settings.__file__)]
+FILES = sorted(Path(core.__file__).parent.rglob("*.py"))
 IMPURE_BUILTINS = {"open", "print", "input", "__import__"}
 IMPURE_METHODS = {"now", "utcnow", "today", "open", "read_text", "read_bytes", "write_text", "write_bytes", "stat"}
 
@@ -39,7 +39,8 @@ def test_core_module_is_pure(file):
 
 
 @pytest.mark.parametrize(
-    "source", ["def f(): import time", "import resource", "from slurm_ft import paths", "open('x')", "datetime.now()"]
+    "source",
+    ["def f(): import time", "import resource", "from slurm_ft.run_folder import paths", "open('x')", "datetime.now()"],
 )
 def test_impure_code_is_detected(source):
     assert impurities(source)

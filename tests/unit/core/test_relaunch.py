@@ -1,12 +1,12 @@
 """A relaunch follows from the event log alone, so that any controller can finish it."""
 
-from slurm_ft.controller.requeue import ending
 from slurm_ft.core.decide import EndRun, EndStep, decide
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.reasons import Reason
 from slurm_ft.core.spec import Policy
 from slurm_ft.core.state import State
 from slurm_ft.core.transitions import fold
+from slurm_ft.head.requeue import ending
 from slurm_ft.observe.event_text import EventFormatter
 
 POLICY = Policy(min_replicas=2)

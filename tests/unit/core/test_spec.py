@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slurm_ft.controller.session import open_run
 from slurm_ft.core.spec import CLUSTERS, Budget, Lighthouse, Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import SpecError
-from slurm_ft.paths import RunPaths
+from slurm_ft.head.session import open_run
+from slurm_ft.run_folder.paths import RunPaths
 
 COMMAND = ("python", "train.py")
 GOOD = RunSpec("titan", ReplicaSpec(COMMAND, hosts=2, ranks_per_host=4), replicas=3, spares=1)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from slurm_ft.core import timeouts
 from slurm_ft.core.spec import Lighthouse, Policy
-from slurm_ft.train import survivors
+from slurm_ft.train.replicas import survivors
 
 IN_A_JOB = Policy()
 NAMES = ["heartbeat", "join", "connect", "collective", "manager", "hang", "quorum", "orphan"]

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from slurm_ft import gpus
+from slurm_ft.node import gpus
 
 
 @pytest.fixture(autouse=True)

@@ -3,10 +3,10 @@
 import pytest
 from click.testing import CliRunner
 
-from slurm_ft import gpus
 from slurm_ft.cli import cli
 from slurm_ft.core.memory import Workload
 from slurm_ft.health.node import NodeRequirements, workload_faults
+from slurm_ft.node import gpus
 from tests.unit.health.helpers import write_files
 
 

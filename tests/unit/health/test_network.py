@@ -7,9 +7,7 @@ import pytest
 
 from slurm_ft.health.checks import select_checks
 from slurm_ft.health.network import has_rdma, interface_faults, match_names, plugin_faults, port_faults
-from slurm_ft.health.node import (
-    NodeRequirements,
-)
+from slurm_ft.health.node import NodeRequirements
 from slurm_ft.health.runner import run_checks
 from tests.unit.health.helpers import write_files
 

@@ -16,7 +16,7 @@ from slurm_ft.errors import SpecError
 from slurm_ft.keeper import copies as copying
 from slurm_ft.keeper import sending
 from slurm_ft.keeper.copies import Replicator, latest_common_snapshots
-from slurm_ft.keeper.memory_format import (  # fmt: skip
+from slurm_ft.keeper.memory_format import (
     COMMIT_AT,
     COPIES,
     COPY_DONE,
@@ -38,7 +38,7 @@ from slurm_ft.keeper.memory_format import (  # fmt: skip
 )
 from slurm_ft.keeper.neighbors import KeeperAddress, KeeperRegistry, candidates, host_groups, rank_neighbors, switch_of
 from slurm_ft.keeper.store import MemoryStore
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 KEY = bytes(32)
 NAME = "0-0.snapshot"

@@ -23,7 +23,7 @@ from slurm_ft.keeper.client import KeeperClient, KeeperEntry
 from slurm_ft.keeper.protocol import PACKET_BYTES, KeeperRefused, close_all, receive
 from slurm_ft.keeper.server import handle_request
 from slurm_ft.keeper.store import MemoryStore
-from slurm_ft.processes import die_with_parent
+from slurm_ft.util.processes import die_with_parent
 from tests.waiting import wait_until
 
 MIB = 1 << 20

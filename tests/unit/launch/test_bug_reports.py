@@ -20,10 +20,10 @@ from slurm_ft.core.spec import Budget, Policy
 from slurm_ft.core.state import State
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.base import StepRequest
-from slurm_ft.launch.srun import Allocation
-from slurm_ft.launch.srun_command import step_argv, step_environment
-from slurm_ft.paths import RunPaths
-from slurm_ft.postmortem import tail
+from slurm_ft.launch.slurm.srun import Allocation
+from slurm_ft.launch.slurm.srun_command import step_argv, step_environment
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.run_folder.postmortem import tail
 from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.states import Phase, parse_state
 from slurm_ft.slurm.units import NoTime, read_time

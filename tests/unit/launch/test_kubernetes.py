@@ -46,8 +46,8 @@ from slurm_ft.launch.kubernetes.manifests import (
 from slurm_ft.launch.kubernetes.pods import PodCache
 from slurm_ft.launch.kubernetes.status import describe_refusal, exit_status, pending_reason
 from slurm_ft.launch.kubernetes.step import KubernetesStep, step_result
-from slurm_ft.lease import Claim
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.lease import Claim
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.kubernetes_job import follow, prepare, read_template, submit
 from tests.kubernetes_api import PODS, KubernetesApi
 from tests.waiting import run, until

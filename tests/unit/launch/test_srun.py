@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft.launch import srun
 from slurm_ft.launch.base import Allocation, Ended, StepRequest
 from slurm_ft.launch.process import WatchedProcess, detach_srun
-from slurm_ft.launch.srun import SrunStep, StepListing
-from slurm_ft.launch.srun_command import head_argv
-from slurm_ft.paths import RunPaths
+from slurm_ft.launch.slurm import srun
+from slurm_ft.launch.slurm.srun import SrunStep, StepListing
+from slurm_ft.launch.slurm.srun_command import head_argv
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import Done, StepView, Unknown, Unreachable
 from tests.waiting import until, wait_until
 

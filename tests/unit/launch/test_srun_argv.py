@@ -9,9 +9,9 @@ import pytest
 from slurm_ft.errors import EXIT_LAUNCH
 from slurm_ft.launch.base import StepRequest
 from slurm_ft.launch.process import describe_exit
-from slurm_ft.launch.srun import Allocation
-from slurm_ft.launch.srun_command import allocation_from, step_argv, step_environment
-from slurm_ft.paths import RunPaths
+from slurm_ft.launch.slurm.srun import Allocation
+from slurm_ft.launch.slurm.srun_command import allocation_from, step_argv, step_environment
+from slurm_ft.run_folder.paths import RunPaths
 
 REQUEST = StepRequest(RunPaths("/runs/my run (v2)"), 3, 2, ("node01", "node02", "node04"))
 ALLOCATION = Allocation("4711", cpus_per_host=72, gpus_per_host=8)

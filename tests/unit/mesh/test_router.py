@@ -19,7 +19,7 @@ from slurm_ft.mesh.extent import Extent
 from slurm_ft.mesh.router import ActorRecord, CallRouter
 from slurm_ft.mesh.state import TERMINAL_STATES, MeshProcess, MeshState, ProcessState
 from slurm_ft.mesh.supervisor import Supervisor
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 HOSTS, PER_HOST = 2, 2
 SIZE = HOSTS * PER_HOST

@@ -15,7 +15,7 @@ from slurm_ft.errors import LaunchError
 from slurm_ft.launch.base import Ended, Request
 from slurm_ft.monarch import slots as monarch_slots
 from slurm_ft.monarch.slots import Slot, Slots
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from tests.waiting import wait_until
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from slurm_ft.errors import UsageError
-from slurm_ft.observe import dashboard as dashboard_module
-from slurm_ft.observe.dashboard import TAIL, Dashboard, PageCache, tail
+from slurm_ft.observe.render import dashboard as dashboard_module
+from slurm_ft.observe.render.dashboard import TAIL, Dashboard, PageCache, tail
 from tests.histories import healed_run, write_run
 
 EVENTS = healed_run()

@@ -12,8 +12,8 @@ import pytest
 from slurm_ft.core.commits import Commits, to_record
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import UsageError
-from slurm_ft.observe import figures
-from slurm_ft.observe.figure_data import MAX_POINTS, Run, losses, participants, recovery, thin
+from slurm_ft.observe.render import figures
+from slurm_ft.observe.render.figure_data import MAX_POINTS, Run, losses, participants, recovery, thin
 from tests.histories import History, failed_run, healed_run, write_run
 
 MAGIC = {"png": b"\x89PNG", "svg": b"<?xml", "pdf": b"%PDF"}

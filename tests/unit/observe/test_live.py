@@ -5,18 +5,18 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import event_log
 from slurm_ft.api import Run
 from slurm_ft.cli import submit, submit_follow
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import EXIT_LAUNCH, SlurmFTError
-from slurm_ft.event_log import log_size
-from slurm_ft.files import write_json
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.live import choose, follow
 from slurm_ft.observe.status import ReplicaRow, Snapshot, with_measured
 from slurm_ft.observe.text import width
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder import event_log
+from slurm_ft.run_folder.event_log import log_size
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import write_json
 from tests.histories import T0, History, failed_run, healed_run, write_run
 
 

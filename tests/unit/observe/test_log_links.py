@@ -3,7 +3,7 @@
 import io
 
 from slurm_ft.observe.logs import LogTarget, follow
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 
 def test_renumbered_log_is_printed_once(tmp_path):

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from slurm_ft.errors import RunFolderError, UsageError
 from slurm_ft.observe import logs
 from slurm_ft.observe.logs import Log, LogReader, LogTarget
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 
 
 def write(paths: RunPaths, replica: int, attempt: int, rank: int, content: bytes) -> Path:

@@ -24,11 +24,11 @@ from slurm_ft.cli import cli
 from slurm_ft.cli.metrics import parse_listen_address
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.errors import UsageError
-from slurm_ft.event_log import EventLog
-from slurm_ft.files import write_json
 from slurm_ft.observe import metrics
 from slurm_ft.observe.metrics import METRICS, RunMetrics
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.event_log import EventLog
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import write_json
 from tests.histories import T0, History, failed_run, healed_run, write_run
 from tests.waiting import wait_until
 

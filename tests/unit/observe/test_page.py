@@ -13,11 +13,11 @@ from click.testing import CliRunner, Result
 
 from slurm_ft.cli import cli
 from slurm_ft.core.events import Event, Kind
-from slurm_ft.observe import page
 from slurm_ft.observe.ledger import Ledger, read
-from slurm_ft.observe.page_charts import Axis, participants, participants_chart
-from slurm_ft.observe.page_summary import Answer
-from slurm_ft.paths import RunPaths
+from slurm_ft.observe.render import page
+from slurm_ft.observe.render.page_charts import Axis, participants, participants_chart
+from slurm_ft.observe.render.page_summary import Answer
+from slurm_ft.run_folder.paths import RunPaths
 from tests.histories import T0, History, failed_run, healed_run, long_run, write_run
 
 HOSTILE = "\x1b[31m<script>alert('\"')</script></pre><img src=x onerror=alert(1)>"
@@ -218,7 +218,7 @@ def test_plot_draws_all_given_runs(
         FIGURES={"loss": "the loss over time", "recovery": "one recovery"},
         draw=lambda paths, file, name: drawn.append(([run.root for run in paths], file, name)),
     )
-    monkeypatch.setitem(sys.modules, "slurm_ft.observe.figures", figures)
+    monkeypatch.setitem(sys.modules, "slurm_ft.observe.render.figures", figures)
     names, file = [str(paths.root) for paths in two], tmp_path / "x.svg"
     assert call(*names, "--plot", str(file)).exit_code == 0
     assert call(names[0], "--plot", str(file), "--figure", "recovery").exit_code == 0

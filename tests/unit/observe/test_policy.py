@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
+from slurm_ft.core.timeout_settings import SETTINGS, Feature
 from slurm_ft.observe import policy
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.timeout_settings import SETTINGS, Feature
 from tests.histories import History, healed_run
 
 LOCAL = RunSpec("train", ReplicaSpec(("python", "train.py")), cluster="local")

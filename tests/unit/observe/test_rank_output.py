@@ -6,8 +6,8 @@ import pytest
 
 from slurm_ft.observe.logs import LogTarget
 from slurm_ft.observe.rank_output import BAR_INTERVAL, MAX_LINE_BYTES, Position, RankOutput, end_of_output
-from slurm_ft.paths import RunPaths
-from slurm_ft.processes import open_log
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.processes import open_log
 
 FIRST = LogTarget.parse("0/0")
 

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from slurm_ft import lease
 from slurm_ft.core.events import Kind
 from slurm_ft.errors import RunFolderError
-from slurm_ft.files import write_json
 from slurm_ft.observe import listing, liveness, runs
 from slurm_ft.observe.status import Snapshot
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder import lease
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import write_json
 from tests.histories import T0, failed_run, healed_run, write_run
 
 

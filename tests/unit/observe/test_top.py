@@ -17,10 +17,10 @@ from textual.pilot import Pilot
 
 from slurm_ft.cli import top as command
 from slurm_ft.core.events import Event, Kind
+from slurm_ft.observe.render.top import Top, plain, sparkline, stats_line
+from slurm_ft.observe.render.top_data import Trend, Watch, rate
 from slurm_ft.observe.stacks import last_stacks
-from slurm_ft.observe.top import Top, plain, sparkline, stats_line
-from slurm_ft.observe.top_data import Trend, Watch, rate
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import JobView
 from slurm_ft.slurm.states import parse_state
 from tests.histories import T0, History, failed_run, healed_run, write_run
@@ -141,7 +141,7 @@ def test_remaining_time_comes_from_slurm(tmp_path: Path, monkeypatch: pytest.Mon
             queries.append(job)
             return JobView(job, parse_state("RUNNING"), "None", 2, "node[1-2]", 9000, 7200, 0, True, None)
 
-    monkeypatch.setattr("slurm_ft.observe.top_data.SlurmClient", Client)
+    monkeypatch.setattr("slurm_ft.observe.render.top_data.SlurmClient", Client)
     paths = write_run(tmp_path / "run", History(2).events)
     times = iter((30.0, 45.0))
     watching = Watch(paths, now=lambda: T0 + next(times))

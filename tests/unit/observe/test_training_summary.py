@@ -3,9 +3,10 @@
 import pytest
 
 from slurm_ft.core.events import Kind
-from slurm_ft.observe import page, report, training
+from slurm_ft.observe import report, training
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.ledger import Ledger
+from slurm_ft.observe.render import page
 from slurm_ft.observe.status import from_ledger
 from tests.histories import T0, History, write_run
 

@@ -8,7 +8,7 @@ from slurm_ft.agent.aggregator import ReportAggregator
 from slurm_ft.core.events import Kind
 from slurm_ft.observe import report
 from slurm_ft.observe.ledger import Ledger
-from slurm_ft.protocol import payload
+from slurm_ft.wire.protocol import payload
 from tests.histories import History
 
 

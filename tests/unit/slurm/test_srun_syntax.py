@@ -3,7 +3,7 @@
 import pytest
 
 from slurm_ft.launch.base import Allocation
-from slurm_ft.launch.srun_command import helper_argv
+from slurm_ft.launch.slurm.srun_command import helper_argv
 
 
 @pytest.mark.parametrize(

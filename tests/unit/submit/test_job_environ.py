@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from slurm_ft import env
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.cli.env import env_command
-from slurm_ft.launch.srun_command import step_environment
+from slurm_ft.launch.slurm.srun_command import step_environment
 from slurm_ft.submit.job_environ import submission_environment, variables_to_drop
 
 JOB = {"SLURM_JOB_ID": "7", "SLURM_MEM_PER_CPU": "4000", "SLURM_ARRAY_JOB_ID": "6", "SLURM_EXPORT_ENV": "NONE",

@@ -5,9 +5,9 @@ import threading
 
 import pytest
 
-from slurm_ft.files import read_json, write_json
-from slurm_ft.processes import open_log
 from slurm_ft.submit import job_log
+from slurm_ft.util.files import read_json, write_json
+from slurm_ft.util.processes import open_log
 from tests.histories import write_run
 from tests.waiting import wait_until
 

@@ -7,9 +7,9 @@ import pytest
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.layout import Origin
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
-from slurm_ft.files import write_json
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.layout import Layout, LayoutRequest, resolve_layout, with_recorded_layout
+from slurm_ft.util.files import write_json
 
 ONE = Layout(1, 4, Origin.DEFAULT)
 TORCHFT = Layout(4, 1, Origin.TORCHFT)

@@ -10,12 +10,12 @@ import pytest
 from slurm_ft.agent import network
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, TryAgain, UsageError
-from slurm_ft.files import write_json
 from slurm_ft.launch.base import Session
-from slurm_ft.launch.srun_command import allocation_from
-from slurm_ft.paths import RunPaths
+from slurm_ft.launch.slurm.srun_command import allocation_from
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submit.batch_step import folder_in_job
 from slurm_ft.submit.placement import allocation_placement, head_address, local_placement
+from slurm_ft.util.files import write_json
 
 JOB = {"SLURM_JOB_ID": "4711", "SLURM_JOB_NODELIST": "node[1-3]", "SLURMD_NODENAME": "node1"}
 

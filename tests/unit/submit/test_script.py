@@ -13,12 +13,12 @@ from click.testing import CliRunner, Result
 
 from slurm_ft import __version__, env
 from slurm_ft.cli import cli, templates
-from slurm_ft.config import KEYS
 from slurm_ft.errors import TryAgain, UsageError
-from slurm_ft.submit import script
-from slurm_ft.submit.job_script import job_script_args
-from slurm_ft.submit.script_checks import limit_and_warning
+from slurm_ft.settings.config import KEYS
 from slurm_ft.submit.script_submission import _submittable_path, missing_options, required_options
+from slurm_ft.submit.scripts import script
+from slurm_ft.submit.scripts.job_script import job_script_args
+from slurm_ft.submit.scripts.script_checks import limit_and_warning
 
 ROOT = Path(__file__).resolve().parents[3]
 GOLDEN = ROOT / "tests" / "golden"
@@ -164,7 +164,7 @@ def test_unreachable_slurm_differs_from_a_missing_script(
     program.write_text(f"#!/bin/sh\necho {shlex.quote(stderr)} >&2\nexit 1\n")
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
-    monkeypatch.setattr("slurm_ft.submit.job_script.RETRY_DELAYS", (0.0, 0.0))
+    monkeypatch.setattr("slurm_ft.submit.scripts.job_script.RETRY_DELAYS", (0.0, 0.0))
     environ = {"SLURM_JOB_ID": "7", "PATH": os.environ["PATH"]}
     if answered:
         assert job_script_args(environ) == ()

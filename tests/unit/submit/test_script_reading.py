@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import Result
 
-from slurm_ft.submit import sbatch_lines, script
+from slurm_ft.submit.scripts import sbatch_lines, script
 from tests.unit.submit.test_script import call
 
 RUN = "exec slurm-ft run -- python train.py\n"

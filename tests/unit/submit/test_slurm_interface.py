@@ -13,32 +13,35 @@ from typing import Any
 
 import pytest
 
-from slurm_ft import config, control, env
+from slurm_ft import env
 from slurm_ft.cli.secrets import secret_spans
-from slurm_ft.control import Deadline
-from slurm_ft.controller.head import HeadLocation
-from slurm_ft.controller.spares import probe_argv
+from slurm_ft.control import commands as control
+from slurm_ft.control.commands import Deadline
+from slurm_ft.controller.services.spares import probe_argv
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError, TryAgain, UsageError
-from slurm_ft.files import write_json
-from slurm_ft.gpu_visibility import shared_vni
+from slurm_ft.head.head import HeadLocation
 from slurm_ft.health.slingshot import compare_vnis
 from slurm_ft.launch.base import Allocation
 from slurm_ft.launch.keeper import KeeperRequest, keeper_argv
-from slurm_ft.launch.srun_command import head_argv, srun_argv, step_environment
+from slurm_ft.launch.slurm.srun_command import head_argv, srun_argv, step_environment
+from slurm_ft.node.gpu_visibility import shared_vni
 from slurm_ft.observe import runs
 from slurm_ft.observe.jobs import job_of
 from slurm_ft.observe.status import ReplicaRow, Snapshot
 from slurm_ft.observe.step_creation import with_srun_reasons
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings import config
 from slurm_ft.slurm import job_signals
 from slurm_ft.slurm.client import SlurmClient, StepView, SubmittedJob
 from slurm_ft.slurm.rows import SEPARATOR
-from slurm_ft.submit import batch_step, sbatch_lines, slurm_job
+from slurm_ft.submit import batch_step, slurm_job
 from slurm_ft.submit.placement import check_gpus
 from slurm_ft.submit.sbatch import rejection_error, rejection_reason, submitted_job
+from slurm_ft.submit.scripts import sbatch_lines
 from slurm_ft.submit.time_limit import lead_seconds, time_limit_alarm
-from slurm_ft.text_files import read_text_file
+from slurm_ft.util.files import write_json
+from slurm_ft.util.text_files import read_text_file
 from tests.histories import failed_run, write_run
 from tests.unit.submit.test_script import call
 

@@ -10,20 +10,20 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from slurm_ft import config
 from slurm_ft.api import Cluster
 from slurm_ft.cli import cli
 from slurm_ft.cli import submit as command
 from slurm_ft.core.spec import ReplicaSpec, RunSpec
 from slurm_ft.errors import LaunchError, RunFolderError
-from slurm_ft.files import read_json
 from slurm_ft.observe.jobs import JobWatch
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings import config
 from slurm_ft.slurm.client import SlurmClient, SubmittedJob, Unreachable
 from slurm_ft.submit import slurm_job
 from slurm_ft.submit.chain import submit_chain
 from slurm_ft.submit.job_main import SuperviseRun
 from slurm_ft.submit.slurm_job import JobRequest, submit
+from slurm_ft.util.files import read_json
 
 
 @pytest.fixture(autouse=True)

@@ -6,24 +6,24 @@ from pathlib import Path
 
 import pytest
 
-from slurm_ft import lease
-from slurm_ft.controller.requeue import RequeuePlan
 from slurm_ft.core.events import Event, Kind
 from slurm_ft.core.spec import Policy, ReplicaSpec, RunSpec
 from slurm_ft.errors import TryAgain
-from slurm_ft.files import write_json
+from slurm_ft.head.requeue import RequeuePlan
 from slurm_ft.launch.base import Session
 from slurm_ft.observe import report
 from slurm_ft.observe.event_text import EventFormatter
 from slurm_ft.observe.incidents import HEAD
 from slurm_ft.observe.ledger import Ledger
 from slurm_ft.observe.status import from_ledger
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder import lease
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachable
 from slurm_ft.slurm.states import parse_state
 from slurm_ft.slurm.units import NoTime
 from slurm_ft.submit import takeover
 from slurm_ft.submit.time_limit import seconds_until_warning, warning_seconds
+from slurm_ft.util.files import write_json
 
 
 def view(left: int | NoTime) -> JobView:

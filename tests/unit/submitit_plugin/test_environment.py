@@ -9,7 +9,7 @@ import pytest
 
 from slurm_ft.agent.environ import RankContext, rank_environment
 from slurm_ft.launch.base import Session
-from slurm_ft.paths import RunPaths
+from slurm_ft.run_folder.paths import RunPaths
 from slurm_ft.submitit_plugin.environment import SlurmFTJobEnvironment
 
 

@@ -17,9 +17,9 @@ import torch
 
 import slurm_ft.train
 from slurm_ft.agent.network import free_port
-from slurm_ft.postmortem import read_error
-from slurm_ft.processes import die_with_parent
-from slurm_ft.rank_command import rank_argv
+from slurm_ft.node.rank_command import rank_argv
+from slurm_ft.run_folder.postmortem import read_error
+from slurm_ft.util.processes import die_with_parent
 
 OURS = ("SLURM_FT", "TORCHELASTIC", "PYTHON")
 CLEAN = {name: value for name, value in os.environ.items() if not name.startswith(OURS)}
@@ -378,7 +378,7 @@ def test_a_python_without_slurm_ft_is_observed_and_can_import_ours(folder: Path)
 def test_training_api_needs_only_torch_and_torchft(folder: Path) -> None:
     code = (
         "import sys; sys.modules.update(dict.fromkeys(['click', 'cloudpickle', 'jinja2', 'submitit', 'zmq']))\n"
-        "from slurm_ft.train import ft, kept, local_sgd, transport; print(ft.__file__)"
+        "from slurm_ft.train import ft, kept, local_sgd; print(ft.__file__)"
     )
     packages = os.path.dirname(os.path.dirname(torch.__file__))  # without what `site` adds: no slurm_ft
     _, out = observed(folder, code, "-S", "-W", "ignore", "x.py", PYTHONPATH=packages)
@@ -395,7 +395,7 @@ def test_installed_slurm_ft_takes_precedence(folder: Path) -> None:
 
 def test_hooks_work_in_an_old_python(folder: Path) -> None:
     write(folder / "old" / "sitecustomize.py", "import dataclasses; del dataclasses.dataclass")
-    code = "import sys; assert 'slurm_ft.train.saver' not in sys.modules\n" + textwrap.dedent(TORCHFT)
+    code = "import sys; assert 'slurm_ft.train.recovery.saver' not in sys.modules\n" + textwrap.dedent(TORCHFT)
     packets, out = observed(folder, code, PYTHONPATH=f"{folder}/old")
     assert len(packets) == 5, out
 

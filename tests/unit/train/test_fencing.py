@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.train import fencing
+from slurm_ft.train.replicas import fencing
 
 
 class ManagerClient:

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.train.load_tracker import LoadTracker
 from slurm_ft.train.patches.torch import on_load
+from slurm_ft.train.runtime.load_tracker import LoadTracker
 
 
 def test_reports_the_newest_loaded_file(tmp_path):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from slurm_ft.train import progress, protection
+from slurm_ft.train.runtime import progress, protection
 
 
 @pytest.fixture

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.train import last_save, progress
-from slurm_ft.train.pending_checkpoint import MAX_ERROR_LENGTH
-from slurm_ft.train.saver import STEPS_AHEAD, Saver
+from slurm_ft.train import last_save
+from slurm_ft.train.recovery.pending_checkpoint import MAX_ERROR_LENGTH
+from slurm_ft.train.recovery.saver import STEPS_AHEAD, Saver
+from slurm_ft.train.runtime import progress
 
 
 class Store:

@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from slurm_ft.train import survivors
-from slurm_ft.train.connections import shut_down
 from slurm_ft.train.patches import registry
+from slurm_ft.train.replicas import survivors
+from slurm_ft.train.runtime.connections import shut_down
 from tests.waiting import wait_until
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from slurm_ft.train.replication.takeover import ABLE, LAST_RESORT, UNABLE, Member, assign
+from slurm_ft.train.replicas.optimizer.takeover import ABLE, LAST_RESORT, UNABLE, Member, assign
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,192 @@
+"""Builds the command that starts a container with Apptainer, Podman, Pyxis or Slurm's OCI support.
+
+The container runs the zygote, which forks the ranks, so restarts reuse the container. The image does not need slurm-ft:
+the package directory is mounted read-only at its host path, without the rest of the host's Python.
+
+The container shares the host's network and /dev/shm. It may have its own PID namespace.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from slurm_ft.agent.containers import oci_bundle
+from slurm_ft.agent.containers.binds import DEVICES, Bind, check_sources, collect_binds
+from slurm_ft.agent.containers.environ import HOST_ONLY
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import UsageError
+from slurm_ft.launch.base import Session
+from slurm_ft.launch.slurm.srun_command import INDEPENDENT_TASKS, srun_argv, step_environment
+from slurm_ft.node.rank_command import (
+    BOOTSTRAP,
+    IMAGE_PYTHON,
+    ZYGOTE,
+    expand_titan,
+    is_python,
+    program_index,
+    rank_argv,
+    split_program_flag,
+)
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.settings import config
+
+PROGRAMS = {"apptainer": ("apptainer", "singularity"), "podman": ("podman",), "pyxis": ("srun",), "oci": ("srun",)}
+"""The executables of each runtime, in order of preference."""
+REMOTE = "docker://"
+"""Prefix of images that are pulled from a registry if the node does not have them."""
+
+FABRIC = "/dev/infiniband"
+GPU_FLAGS = {"rocm": ("--rocm",), "cuda": ("--nv",)}
+"""Apptainer's flags for each GPU platform."""
+
+
+@dataclass(frozen=True)
+class Container:
+    """How to run a command in a container: prepend `prefix` and start it with `environment`. A nonempty `error`
+    explains why the container cannot be started."""
+
+    prefix: tuple[str, ...] = ()
+    environment: Mapping[str, str] | None = None
+    error: str = ""
+    leaves_cgroup: bool = False
+    """Whether the runtime may start the container outside the job step's cgroups."""
+
+
+def choose_runtime(image: str, requested: str, find: Callable[[str], str | None] = shutil.which) -> tuple[str, str]:
+    """Returns the runtime for an image and the path of its executable.
+
+    Uses `requested` if set, then the runtime that the image format implies, then the first one installed. Raises
+    UsageError if the executable is missing.
+    """
+    if not requested and oci_bundle.is_bundle(Path(image)):
+        requested = "oci"
+    elif not requested and image.endswith(".sqsh"):
+        requested = "pyxis"
+    for runtime in (requested,) if requested else ("apptainer", "podman"):
+        if path := next(filter(None, map(find, PROGRAMS[runtime])), None):
+            return runtime, path
+    missing = PROGRAMS[requested][0] if requested else "apptainer or podman"
+    raise UsageError(
+        f"cannot find {missing} on this node to run `{image}`",
+        "load the runtime's module, or choose another with --container-runtime",
+    )
+
+
+def apptainer_prefix(program: str, image: str, binds: Sequence[Bind], platform: str) -> tuple[str, ...]:
+    """Returns the `apptainer exec` prefix. It uses `--cleanenv`, because the agent sends a filtered environment."""
+    args = (arg for bind in binds for arg in ("--bind", str(bind)))
+    return (program, "exec", "--cleanenv", *GPU_FLAGS.get(platform, ()), *args, image)
+
+
+def podman_prefix(
+    image: str, binds: Sequence[Bind], platform: str, name: str, exists: Callable[[str], bool]
+) -> tuple[str, ...]:
+    """Returns the `podman run` prefix.
+
+    The agent moves the container into the job step's cgroups (cgroups.py), so systemd must not manage it. It runs as
+    the container's root, which maps to the user and so can write to the run folder. It replaces a container of the same
+    name left by a power loss or a killed job step.
+    """
+    devices = [*DEVICES.get(platform, ()), *([FABRIC] if exists(FABRIC) else [])]
+    pull = "missing" if image.startswith(REMOTE) else "never"
+    return (
+        "podman", "--cgroup-manager=cgroupfs", "run", "--rm", "--replace", f"--name={name}", f"--pull={pull}",
+        "--cgroups=no-conmon", "--cgroupns=host", "--network=host", "--ipc=host",
+        "--user=0:0", "--entrypoint=", "--log-driver=none", "--sig-proxy=false", "--security-opt=label=disable",
+        "--security-opt=seccomp=unconfined", "--cap-add=SYS_PTRACE",
+        *(["--group-add=keep-groups"] if platform == "rocm" else []),
+        *(f"--device={device}" for device in devices),
+        *(f"--volume={bind}" for bind in binds),
+        image,
+    )  # fmt: skip
+
+
+def pyxis_options(image: str, binds: Sequence[Bind]) -> tuple[str, ...]:
+    """Returns srun's options for Pyxis. Enroot writes image names as `REGISTRY#IMAGE`, without `docker://`.
+
+    Pyxis looks in a registry for any name that does not start with `.` or `/`, so files get an absolute path.
+    """
+    is_file = not image.startswith(REMOTE) and (image.endswith(".sqsh") or os.path.isfile(image))
+    name = str(Path(image).absolute()) if is_file else image.removeprefix(REMOTE)
+    registry, slash, rest = name.partition("/")
+    if image.startswith(REMOTE) and slash and ("." in registry or ":" in registry or registry == "localhost"):
+        name = f"{registry}#{rest}"
+    mounts = ",".join(map(str, binds))
+    return (f"--container-image={name}", f"--container-mounts={mounts}", "--no-container-entrypoint")
+
+
+def prepare_container(
+    spec: RunSpec,
+    paths: RunPaths,
+    host: str,
+    name: str,
+    platform: str,
+    environ: Mapping[str, str] = os.environ,
+    find: Callable[[str], str | None] = shutil.which,
+) -> Container:
+    """Returns how to start the run's container on this node. `name` must be unique on the node."""
+    image, cwd = spec.replica.image, Path.cwd()
+    scratch = config.expand_path(spec.host.scratch, environ)
+    try:
+        runtime, program = choose_runtime(image, spec.host.container_runtime, find)
+        binds = collect_binds(spec, paths.root, cwd, scratch)
+        if problem := check_sources(binds):
+            raise UsageError(problem)
+        if runtime == "apptainer":
+            return Container(apptainer_prefix(program, image, binds, platform))
+        if runtime == "podman":
+            return Container(podman_prefix(image, binds, platform, name, os.path.exists), leaves_cgroup=True)
+        if runtime == "pyxis":
+            return _job_step_container(spec, paths, host, program, name, pyxis_options(image, binds), environ)
+        bundle = paths.containers / name
+        image_environ = oci_bundle.create(Path(image).absolute(), bundle, binds, platform)
+        return _job_step_container(spec, paths, host, program, name, (f"--container={bundle}",), environ, image_environ)
+    except (UsageError, OSError) as error:
+        return Container(error=getattr(error, "message", str(error)))
+
+
+def _job_step_container(
+    spec: RunSpec,
+    paths: RunPaths,
+    host: str,
+    srun: str,
+    name: str,
+    options: Sequence[str],
+    environ: Mapping[str, str],
+    image_environ: Mapping[str, str] | None = None,
+) -> Container:
+    """Returns a container that runs as a separate job step, which is the only way Slurm starts containers.
+
+    With an OCI bundle, srun's environment replaces the image's, so srun is given `image_environ`. Raises UsageError
+    outside Slurm.
+    """
+    if spec.cluster != "slurm":
+        raise UsageError("the pyxis and oci container runtimes need a Slurm job")
+    allocation = replace(Session.read(paths).allocation, options=tuple(spec.host.srun_args))
+    cpus, options = allocation.cpus_per_host, (*options, *spec.host.container_args)
+    argv = srun_argv(
+        allocation, name, [host], (), *allocation.gpus, "--unbuffered", *INDEPENDENT_TASKS, *options, cpus=cpus
+    )
+    environment = step_environment(environ, str(paths.root))
+    if image_environ is None:
+        environment = {n: value for n, value in environment.items() if n == "PATH" or not HOST_ONLY.fullmatch(n)}
+    else:
+        environment = {n: value for n, value in environment.items() if n.startswith("SLURM_")} | dict(image_environ)
+    return Container((srun, *argv[1:]), environment)
+
+
+def container_argv(command: Sequence[str], modules: Sequence[str]) -> tuple[str, list[str | None]]:
+    """Returns the image's interpreter and the zygote's argv, in which None stands for the socket descriptor.
+
+    Without modules to preload, the zygote execs the command for each rank.
+    """
+    argv = split_program_flag(expand_titan(command, IMAGE_PYTHON))
+    python = argv[0] if is_python(argv[0]) else IMAGE_PYTHON
+    if modules:
+        index = program_index(argv)
+        return python, [*argv[:index], ZYGOTE, None, BOOTSTRAP, "preload", *argv[index:]]
+    return python, [python, "-I", "-S", ZYGOTE, None, BOOTSTRAP, "", *rank_argv(argv, IMAGE_PYTHON)]

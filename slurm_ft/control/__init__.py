@@ -1,0 +1,1 @@
+"""Controls a run from another process: save, stop, replace nodes and inject faults."""

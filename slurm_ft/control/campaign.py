@@ -1,0 +1,79 @@
+"""Runs a fault injection campaign: a schedule of faults, each aimed at a replica that is training at the time."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from slurm_ft.control.commands import POLL_SECONDS, RESPONSE_TIMEOUT, Deadline, Now, Wait, inject, injection_request
+from slurm_ft.core.state import State
+from slurm_ft.errors import RunFailed
+from slurm_ft.faults.kinds import Target, parse_fault
+from slurm_ft.faults.planning import PlannedFault, choose_target
+from slurm_ft.observe.watch import RunWatch
+from slurm_ft.run_folder.paths import RunPaths
+
+
+@dataclass(frozen=True)
+class InjectionResult:
+    """The target of a planned fault. `error` says why the fault was not injected, and is empty on success."""
+
+    fault: PlannedFault
+    replica: int | None = None
+    rank: int = 0
+    error: str = ""
+
+
+Injector = Callable[[PlannedFault, int | None, int], str]
+"""Injects a fault into a replica (None: the whole run) and rank. Returns an error message, or "" on success."""
+
+
+def request_injector(
+    paths: RunPaths, watch: RunWatch, wait: Wait = time.sleep, clock: Now = time.monotonic
+) -> Injector:
+    """Returns an injector that sends requests to the run's controller, as `slurm-ft inject` does."""
+
+    def send(fault: PlannedFault, replica: int | None, rank: int) -> str:
+        request = injection_request(replica, rank, fault.kind)
+        try:
+            inject(paths, request, watch, Deadline(RESPONSE_TIMEOUT, wait, clock))
+        except RunFailed as error:
+            return error.message
+        return ""
+
+    return send
+
+
+def run_campaign(
+    schedule: Iterable[PlannedFault],
+    watch: RunWatch,
+    ranks: int,
+    hosts: int,
+    injector: Injector,
+    on_result: Callable[[InjectionResult], None],
+    wait: Wait = time.sleep,
+    clock: Now = time.monotonic,
+) -> None:
+    """Injects the scheduled faults until none is left or the run ends. `ranks` and `hosts` are counts per replica."""
+    start = clock()
+    for fault in schedule:
+        while True:
+            watch.poll()
+            if watch.ended is not None:
+                return
+            if (remaining := fault.at - (clock() - start)) <= 0:
+                break
+            wait(min(POLL_SECONDS, remaining))
+        ranks = max([ranks, *(replica.ranks for replica in watch.ledger.state.replicas)])  # a launcher may add ranks
+        target = choose_target(fault, healthy_replicas(watch), ranks, hosts)
+        if target is None:
+            on_result(InjectionResult(fault, error="the last healthy replica is spared"))
+            continue
+        replica = None if parse_fault(fault.kind)[0].target is Target.RUN else target[0]
+        on_result(InjectionResult(fault, replica, target[1], injector(fault, replica, target[1])))
+
+
+def healthy_replicas(watch: RunWatch) -> list[int]:
+    """Returns the replicas that are currently training."""
+    return [replica.id for replica in watch.ledger.state.replicas if replica.state is State.TRAINING]

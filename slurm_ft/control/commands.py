@@ -1,0 +1,329 @@
+"""Controls a run from another process: inject a fault, save a checkpoint, stop or cancel.
+
+Requests are files in the run folder. The controller deletes an injection request and responds with an `injected` event
+that has the request's ID. Save and stop requests are empty files. Canceling uses scancel, or SIGTERM for a local run.
+
+`wait` and `clock` are parameters so that tests do not depend on real time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shlex
+import signal
+import socket
+import time
+import uuid
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.errors import RunFailed, RunFolderError, TryAgain, UsageError
+from slurm_ft.head import requeue
+from slurm_ft.observe import liveness, runs
+from slurm_ft.observe.jobs import job_of
+from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.watch import RunWatch
+from slurm_ft.run_folder.event_log import Follower
+from slurm_ft.run_folder.lease import held_by_process
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.client import JobView, SlurmClient, Unknown, Unreachable, cluster_of
+from slurm_ft.util.files import read_json, write_json
+from slurm_ft.util.syscalls import ProcessHandle
+
+POLL_SECONDS = 0.1
+RESPONSE_TIMEOUT = 20.0
+"""Seconds to wait for the response to a request. The controller polls for requests several times per second."""
+SETTLE_TIMEOUT = 45.0
+"""Seconds to wait for the old head to exit or the next job to write its state. The lease of a dead head expires in
+40 s."""
+CANCEL_SETTLE_TIMEOUT = 5.0
+"""The shorter wait for `cancel`: canceling a job that is about to exit is harmless."""
+
+Wait = Callable[[float], None]
+Now = Callable[[], float]
+
+
+class Deadline:
+    """The time limit of a polling loop."""
+
+    def __init__(self, seconds: float, wait: Wait = time.sleep, clock: Now = time.monotonic) -> None:
+        self._wait, self._clock = wait, clock
+        self._until = clock() + seconds
+
+    def expired_or_wait(self) -> bool:
+        """Returns True if the deadline has passed. Otherwise sleeps for one poll interval and returns False."""
+        if self._clock() >= self._until:
+            return True
+        self._wait(POLL_SECONDS)
+        return False
+
+
+def injection_request(replica: int | None, rank: int, kind: str, seconds: float | None = None) -> dict[str, Any]:
+    """Builds a request to inject a fault into a replica, or into the whole run if `replica` is None."""
+    request = {"id": uuid.uuid4().hex, "type": "inject", "replica": replica, "rank": rank, "kind": kind}
+    return request if seconds is None else {**request, "seconds": seconds}
+
+
+def request_path(paths: RunPaths, request: Mapping[str, Any]) -> Path:
+    return paths.control / f"{request['id']}.json"
+
+
+def await_run(run: str | None, folder: str, deadline: Deadline) -> RunPaths:
+    """Waits for a matching run that has not ended, and returns its paths.
+
+    At the deadline, returns a matching run that has ended, or raises RunFolderError if there is none.
+    """
+    while True:
+        try:
+            paths = runs.find(run, folder)
+            if runs.read(paths, time.time()).snapshot.ended is None or deadline.expired_or_wait():
+                return paths
+        except RunFolderError:
+            if deadline.expired_or_wait():
+                raise
+
+
+def await_step(watch: RunWatch, replica: int | None, step: int | None, deadline: Deadline) -> None:
+    """Waits until the run has started and `replica`, if given, has reached training step `step`.
+
+    Without `step`, waits for the replica's ranks to start, but returns at the deadline anyway: the controller then
+    explains why it rejects the request.
+
+    Raises:
+        RunFailed: The run ended, or the deadline passed first.
+        UsageError: The replica does not exist.
+    """
+    while True:
+        watch.poll()
+        if watch.ended is not None:
+            raise RunFailed(
+                f"the run has ended with exit code {watch.ended}", "faults can only be injected while a run is running"
+            )
+        if watch.started:
+            count = len(watch.ledger.state.replicas)
+            if replica is not None and replica >= count:
+                raise UsageError(f"the run has no replica {replica}", f"the replicas are 0 to {count - 1}")
+            if replica is None or (watch.is_running(replica) if step is None else watch.step_of(replica) >= step):
+                return
+        if deadline.expired_or_wait():
+            if watch.started and step is None:
+                return
+            raise RunFailed(_not_reached(watch, replica, step), "wait longer with --wait, or see `slurm-ft status`")
+
+
+def _not_reached(watch: RunWatch, replica: int | None, step: int | None) -> str:
+    if replica is None or not watch.started:
+        return "the run has not started yet"
+    reached = watch.step_of(replica)
+    where = "it has not reported a step yet" if reached < 0 else f"it is at step {reached}"
+    return f"replica {replica} did not reach training step {step} in time; {where}"
+
+
+def inject(paths: RunPaths, request: Mapping[str, Any], watch: RunWatch, deadline: Deadline) -> None:
+    """Sends an injection request and waits for the response.
+
+    Raises RunFailed if the request is rejected or times out. An unanswered request is deleted, so that the fault is not
+    injected later.
+    """
+    path = request_path(paths, request)
+    try:
+        write_json(path, request)
+    except OSError as error:
+        raise write_error(path.parent, error) from None
+    done = False
+    while not done:
+        for event in watch.poll():
+            if event.kind is Kind.INJECTED and event.data.get("id") == request["id"]:
+                if event.data.get("error"):
+                    raise RunFailed(str(event.data["error"]), "`slurm-ft status` shows which replicas are running")
+                return
+        done = watch.ended is not None or deadline.expired_or_wait()
+    with contextlib.suppress(OSError):
+        path.unlink()
+    if watch.ended is not None:
+        raise RunFailed(f"the run ended with exit code {watch.ended} before it responded", "inject the fault earlier")
+    raise RunFailed("the controller did not respond", "check `slurm-ft status` and controller.log")
+
+
+def write_error(path: Path, error: OSError) -> RunFolderError:
+    """Converts a failed write to the run folder into an error with a hint."""
+    hints = {
+        errno.ENOSPC: "the file system is full: free some space",
+        errno.EDQUOT: "your disk quota is exceeded: free some space",
+        errno.EROFS: "the file system is mounted read-only on this node: try another node",
+    }
+    return RunFolderError(
+        f"cannot write `{path}`: {error.strerror}", hints.get(error.errno or 0, "check that you own this run")
+    )
+
+
+def stop(paths: RunPaths) -> None:
+    """Requests a graceful stop. Creates the run folder if the job has not done so yet."""
+    _touch(paths.stop)
+
+
+def request_save(paths: RunPaths) -> None:
+    _touch(paths.save)
+
+
+def _touch(path: Path) -> None:
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    except OSError as error:
+        raise write_error(path, error) from None
+
+
+def await_save(follower: Follower, gone: Callable[[], bool], wait: Wait = time.sleep) -> Event | None:
+    """Returns the next SAVE_ENDED event, or None if the run ends first."""
+    while True:
+        last = gone()
+        for event in follower.poll():
+            if event.kind in (Kind.SAVE_ENDED, Kind.RUN_ENDED):
+                return event if event.kind is Kind.SAVE_ENDED else None
+        if last:
+            return None
+        wait(POLL_SECONDS)
+
+
+def await_end(paths: RunPaths, gone: Callable[[], bool], wait: Wait = time.sleep) -> int | None:
+    """Waits for the run to end. Returns its exit code, or None if it died without recording one."""
+    watch = RunWatch(paths)
+    while True:
+        last = gone()
+        watch.poll()
+        if watch.ended is not None or last:
+            return watch.ended
+        wait(POLL_SECONDS)
+
+
+def clear_stop(paths: RunPaths) -> None:
+    """Deletes a stop request for a job that never started, so that it does not stop a new submission."""
+    with contextlib.suppress(OSError):
+        paths.stop.unlink()
+
+
+def await_settled(paths: RunPaths, deadline: Deadline) -> Snapshot:
+    """Waits until it is clear whether the run has ended or is between two jobs, and returns its status.
+
+    An exit code is final only once the lease is released. Until then, the head may requeue the job, or the next job may
+    be starting. At the deadline, the run counts as running in the lease holder's job.
+    """
+    while True:
+        snapshot = runs.read(paths, time.time()).snapshot
+        if snapshot.ended is None or not liveness.is_held(paths, time.time()):
+            return snapshot
+        if deadline.expired_or_wait():
+            holder = liveness.holder(paths)
+            job = holder.job_id if holder is not None else ""
+            return replace(snapshot, ended=None, job_id=job or snapshot.job_id)
+
+
+@dataclass(frozen=True)
+class Cancellation:
+    """The action that cancels a run: scancel `jobs` in order, or send SIGTERM to the local process `pid`."""
+
+    jobs: tuple[str, ...] = ()
+    pid: int | None = None
+
+    @property
+    def argv(self) -> list[str]:
+        return ["scancel", *self.jobs] if self.pid is None else ["kill", "-TERM", str(self.pid)]
+
+    def __str__(self) -> str:
+        return shlex.join(self.argv)
+
+
+def pending_job(paths: RunPaths, snapshot: Snapshot, cluster: str = "") -> str:
+    """Returns the queued job that will resume a run whose last job has ended, or "" if there is none.
+
+    Queries Slurm if the run folder names no such job, because Slurm also requeues jobs itself, as after a preemption.
+    """
+    if snapshot.ended is None or snapshot.cluster != "slurm":
+        return ""
+    job = requeue.next_job(paths, snapshot.job_id, snapshot.ended)
+    return job or ("" if snapshot.ended in requeue.FINISHED else _if_pending(job_of(paths, snapshot), cluster))
+
+
+def _if_pending(job: str, cluster: str) -> str:
+    """Returns `job` if Slurm lists it as pending, otherwise ""."""
+    response = SlurmClient(cluster=cluster or cluster_of(os.environ)).job(job) if job else None
+    return job if isinstance(response, JobView) and response.state.state.pending else ""
+
+
+def plan_cancel(paths: RunPaths, snapshot: Snapshot) -> Cancellation:
+    """Determines how to cancel a run.
+
+    Raises:
+        RunFailed: The run has no known job or head process.
+        UsageError: The run is on Kubernetes, or is a local run on another machine.
+    """
+    if snapshot.cluster == "kubernetes":
+        hint = f"`kubectl delete job {snapshot.job_id or paths.root.name}` cancels it; `slurm-ft stop` is graceful"
+        raise UsageError("this run is a Job on Kubernetes", hint)
+    holder = liveness.holder(paths)
+    if snapshot.cluster != "local":
+        job = job_of(paths, snapshot)
+        if not job:
+            raise RunFailed("the job of this run is not known", "find it with `squeue --me`, then `scancel` it")
+        # Cancel a chain from its end: each job starts as soon as its predecessor ends, for any reason.
+        return Cancellation(jobs=(*reversed(requeue.links_after(paths, job)), _scancel_id(paths, job)))
+    if not liveness.is_held(paths, time.time()):
+        raise RunFailed("the run has no live head process: there is nothing to cancel", "see `slurm-ft status`")
+    if holder is None:
+        raise RunFailed("the run's lease file does not name a process", f"see {paths.lease}")
+    if not is_head(holder.pid, paths):
+        here = socket.gethostname()
+        raise UsageError(
+            f"process {holder.pid} is not the head of this run on {here}",
+            f"the run was started on {holder.host}: cancel it there, or use `slurm-ft stop`",
+        )
+    return Cancellation(pid=holder.pid)
+
+
+def _scancel_id(paths: RunPaths, job: str) -> str:
+    """Returns the ID to pass to scancel. Array tasks need the form `100_1`: the plain job ID may mean the whole
+    array."""
+    with contextlib.suppress(RunFolderError):
+        session = read_json(paths.session)
+        if session.get("job_id") == job and session.get("task"):
+            return str(session["task"])
+    return job
+
+
+def is_head(pid: int, paths: RunPaths, proc: Path = Path("/proc")) -> bool:
+    """Returns whether `pid` is the run's head. Checks its command line and the lease, because PIDs are reused."""
+    claim = liveness.holder(paths)
+    try:
+        argv = (proc / str(pid) / "cmdline").read_bytes().split(b"\0")
+    except OSError:
+        return False
+    is_slurm_ft = any(b"slurm_ft" in arg or b"slurm-ft" in arg for arg in argv)
+    return is_slurm_ft and claim is not None and claim.pid == pid and held_by_process(paths.lease, claim, proc)
+
+
+def cancel(paths: RunPaths, plan: Cancellation, cluster: str = "") -> str:
+    """Executes `plan` and returns a message for the user. Raises TryAgain if Slurm does not respond."""
+    if plan.pid is None:
+        message = "; ".join(_scancel(job, cluster) for job in plan.jobs)
+        requeue.remove_jobs(paths, plan.jobs)
+        return message
+    # The handle is opened first, so that the PID cannot be reused after the check.
+    with contextlib.suppress(ProcessLookupError), ProcessHandle(plan.pid) as head:
+        if is_head(plan.pid, paths) and head.send_signal(signal.SIGTERM):
+            return f"sent SIGTERM to the head, process {plan.pid}"
+    return "the run's head process has already exited"
+
+
+def _scancel(job_id: str, cluster: str) -> str:
+    response = SlurmClient(cluster=cluster or cluster_of(os.environ)).cancel(job_id)
+    if isinstance(response, Unreachable):
+        raise TryAgain(f"cannot cancel job {job_id}: {response.reason}", "try again, or run `scancel` yourself")
+    if isinstance(response, Unknown):
+        return f"Slurm no longer lists job {job_id}"
+    return f"job {job_id} is cancelled"

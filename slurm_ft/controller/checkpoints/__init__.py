@@ -1,0 +1,1 @@
+"""Requests, collects and deletes checkpoints."""

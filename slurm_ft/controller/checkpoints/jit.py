@@ -1,0 +1,91 @@
+"""Combines the nodes' reports of a just-in-time (JIT) checkpoint into one start and one end event, and keeps the
+survivors of a failed agent alive until they have written it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core.events import Kind
+from slurm_ft.core.state import RANKS_RUN, Replica, State
+from slurm_ft.core.transitions import NODE_FAILURE
+from slurm_ft.launch.base import Ended
+from slurm_ft.wire.protocol import JitReport
+
+POLL_INTERVAL = 0.02
+JOIN_TIMEOUT = 10.0
+"""Seconds after a node's failed write in which other armed nodes may still complete the checkpoint."""
+
+
+class JitTracker:
+    """A checkpoint is complete as soon as one node says so, and has failed once no node can complete it."""
+
+    def __init__(self, supervisor: Supervisor, peers: Peers, training: TrainingTracker) -> None:
+        self._supervisor, self._peers, self._training = supervisor, peers, training
+        self._errors: dict[int, str] = {}  # by replica
+        self._reported_at: dict[int, float] = {}
+
+    def on_report(self, peer: Peer, report: JitReport) -> None:
+        replica, result = self._replica(peer.replica), report["result"]
+        if report["attempt"] != replica.attempt:
+            return
+        peer.jit, self._reported_at[replica.id] = report["state"], time.monotonic()
+        if (report["attempt"], report["round"]) > (replica.jit.attempt, replica.jit.round):
+            self._errors.pop(replica.id, None)
+            self._supervisor.record(Kind.JIT_STARTED, replica.id, attempt=report["attempt"], round=report["round"])
+            if report["stopping"] and replica.state in RANKS_RUN:  # one agent got SIGTERM: the others take their shares
+                self._peers.send_to_replica(replica, {"type": "jit"})
+            replica = self._replica(replica.id)
+        if result is None:
+            return
+        if result["error"] or result["step"] is None:
+            self._errors[replica.id] = self._errors.get(replica.id) or result["error"]
+            self.check(replica.id)
+        elif not replica.jit.complete or result["step"] > (replica.jit.step or 0):
+            self._end(replica, complete=True, step=result["step"], bytes=result["bytes"], seconds=result["seconds"])
+
+    def check(self, number: int) -> None:
+        """Records the failure of the replica's checkpoint if nobody is writing it any more."""
+        replica = self._replica(number)
+        if not replica.jit.writing or not self._peers.missing.isdisjoint(replica.hosts):
+            return
+        states = self._peers.jit_states(replica) if replica.jit.attempt == replica.attempt else set()
+        recent = time.monotonic() - self._reported_at.setdefault(number, time.monotonic()) < JOIN_TIMEOUT
+        # A new controller has yet to receive the results that the agents resend.
+        unreported = number not in self._errors and self._peers.has_step(number, replica.step)
+        if "writing" not in states and not (recent and (states or unreported)):
+            self._end(
+                replica, complete=False, error=self._errors.pop(number, "the nodes that were writing it are lost")
+            )
+
+    def check_all(self) -> None:
+        for replica in self._supervisor.state.replicas:
+            if replica.jit.writing:
+                self.check(replica.id)
+
+    async def protect_survivors(self, number: int, index: int, ended: Ended) -> None:
+        """Handles the exit of one of a replica's agents. Returns when the others may be killed."""
+        replica = self._replica(number)
+        if not any(peer.jit for _, peer in self._peers.of(number) if peer.index != index):
+            return
+        for name, peer in self._peers.of(number):
+            if peer.index == index:
+                self._peers.drop(name)
+        if replica.state in RANKS_RUN | {State.BROKEN, State.CLEARING}:
+            self._training.sample(number, last=True)
+            agent = {"step": replica.step, "index": index, "host": replica.hosts[index], "what": ended.what}
+            exited = not NODE_FAILURE.search(ended.what)
+            eviction = {"evicted": True, "node": ended.node} if ended.evicted else {}
+            self._supervisor.record(Kind.AGENT_LOST, number, **agent, **eviction, exited=exited)
+        while self._peers.jit_states(replica):
+            await asyncio.sleep(POLL_INTERVAL)
+
+    def _replica(self, number: int) -> Replica:
+        return self._supervisor.state.replicas[number]
+
+    def _end(self, replica: Replica, **result: object) -> None:
+        write = {"attempt": replica.jit.attempt, "round": replica.jit.round}
+        self._supervisor.record(Kind.JIT_ENDED, replica.id, **write, **result)

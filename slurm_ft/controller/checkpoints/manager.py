@@ -1,0 +1,48 @@
+"""Connects the collection, scheduling and retention of checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.checkpoints.collector import Collector, Schedule
+from slurm_ft.controller.checkpoints.retention import Catalog
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.core.checkpoints import Index
+from slurm_ft.core.events import Event
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.run_folder.event_log import Clock
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.wire import protocol
+
+
+class CheckpointManager:
+    def __init__(self, paths: RunPaths, spec: RunSpec, supervisor: Supervisor, peers: Peers, clock: Clock) -> None:
+        self._keep_saves, self._state, self._clock = spec.policy.keep_saves, supervisor.get_state, clock
+        self._collector = Collector(self._state, supervisor.record)
+        self.catalog = Catalog(paths, self._state, self._retention_count, supervisor.note)
+        self._schedule = Schedule(spec, self.catalog.index, peers.send_to_replica, supervisor.note)
+
+    @property
+    def program_defaults(self) -> Mapping[str, Any]:
+        """The program's own values for `every` and `keep`; empty until a rank accepts checkpoint requests."""
+        return self._collector.defaults
+
+    def observe(self, event: Event) -> None:
+        if event.kind in Index.KINDS:
+            self.catalog.observe(event)
+            self._collector.observe(event)
+            self._schedule.observe(event)
+
+    def on_heartbeat(self, peer: Peer, message: protocol.Heartbeat) -> None:
+        self._collector.heartbeat(peer.replica, peer.index, message)
+
+    def on_report(self, peer: Peer, report: protocol.CheckpointReport, torchft: bool) -> None:
+        self._collector.report(peer.replica, peer.index, report, torchft, self._clock())
+
+    def request_if_due(self) -> None:
+        self._schedule.tick(self._state(), self._collector.defaults, self._clock())
+
+    def _retention_count(self) -> int:
+        return self._keep_saves if self._keep_saves >= 0 else int(self._collector.defaults.get("keep", 0))

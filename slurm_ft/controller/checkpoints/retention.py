@@ -1,0 +1,220 @@
+"""Keeps `saved.json` up to date, and deletes old checkpoints if the user has asked for that."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import os
+import re
+import shutil
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from slurm_ft.core.checkpoints import SHARED, Checkpoint, Index, owner_of
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.state import RunState, State
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import write_json
+from slurm_ft.util.io_thread import IOThread
+
+CLOCK_SLACK = 1.0
+"""Seconds by which a file's timestamp may lie outside the write of its checkpoint. Lustre has whole seconds."""
+DCP_CLOCK_SLACK = 60.0
+"""CLOCK_SLACK for DCP files. They are recognized by name, so timestamps only detect that another run reused the
+path."""
+RETRY_INTERVAL = 1.0
+CLOSE_TIMEOUT = 5.0
+
+log = logging.getLogger("slurm_ft.controller")
+
+
+class Catalog:
+    """The run's checkpoints. `keep` returns how many to keep per owner (a replica, or the whole run), or 0 for all."""
+
+    def __init__(
+        self, paths: RunPaths, state: Callable[[], RunState], keep: Callable[[], int], note: Callable[[str], None]
+    ) -> None:
+        self._paths, self._state, self._keep, self._note = paths, state, keep, note
+        self.index = Index()
+        self._partial: dict[tuple[str, ...], Event] = {}  # writes of ReplicatedOptimizer that have not completed
+        # Deleting a large checkpoint takes long, and must not delay saved.json.
+        self._writer, self._deleter = IOThread("saved.json"), IOThread("retention")
+        self._stale, self._published = asyncio.Event(), asyncio.Event()
+        self._listed: dict[int, list[Checkpoint]] = {}  # the index as of the last write of saved.json
+        self._refused: set[Checkpoint] = set()
+        self._used = False
+
+    def observe(self, event: Event, publish: bool = True) -> None:
+        files = tuple(event.data.get("files", ()))
+        if event.kind is Kind.CHECKPOINT_STARTED and files:
+            self._partial[files] = event
+        elif event.data.get("complete"):
+            self._partial.pop(files, None)
+        if self.index.observe(event) and publish:
+            self._used = True
+            self._stale.set()
+
+    @property
+    def is_published(self) -> bool:
+        """Whether `saved.json` lists the newest checkpoint of each owner."""
+        newest = {owner: self.index.newest(owner) for owner in self.index.owners}
+        return all(item is None or item in self._listed.get(owner, ()) for owner, item in newest.items())
+
+    async def publish(self) -> None:
+        while True:
+            await self._stale.wait()
+            if not await self._write():
+                await asyncio.sleep(RETRY_INTERVAL)
+
+    async def prune(self) -> None:
+        while True:
+            await self._published.wait()
+            self._published.clear()
+            await self._delete_old()
+
+    async def close(self) -> None:
+        """Finishes pending writes and deletions after `publish` and `prune` were cancelled."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_TIMEOUT):
+                if self._used and await self._write():
+                    await self._delete_old()
+                    if self._stale.is_set():
+                        await self._write()
+
+    async def _write(self) -> bool:
+        self._stale.clear()
+        listed = {owner: list(checkpoints.values()) for owner, checkpoints in self.index.owners.items()}
+        try:
+            await self._writer.do(partial(write_json, self._paths.saved, self.index.to_json(), sync=True))
+        except OSError as error:
+            log.error("saved.json was not written: %s", error)
+            self._stale.set()
+            return False
+        self._listed = listed
+        self._published.set()
+        return True
+
+    async def _delete_old(self) -> None:
+        if not (keep := self._keep()):
+            return
+        state, listed = self._state(), self._listed
+        active = state.writes.active(state.running)
+        loading = {r.id: r.since for r in state.replicas if r.state is State.RUNNING}
+        old = await self._deleter.do(partial(expired, listed, keep, loading))
+        abandoned = await self._deleter.do(partial(_without_metadata, list(self._abandoned(active))))
+        retained = [c for checkpoints in self.index.owners.values() for c in checkpoints.values() if c not in old]
+        needed = [
+            path for c in [*retained, *map(Checkpoint.of, active)] for path in (*c.files, c.path, c.model) if path
+        ]
+        candidates = [c for c in old if c not in self._refused] + abandoned
+        refused = await self._deleter.do(partial(delete, candidates, needed, self._paths.root))
+        for checkpoint in (c for c in candidates if c in old):
+            if checkpoint not in refused:
+                self.index.discard(old[checkpoint], checkpoint)
+                self._stale.set()
+                continue
+            message = f"--keep-saves does not delete {checkpoint.path}: {refused[checkpoint]}"
+            log.warning("%s", message)
+            if not self._refused and self._state().ended is None:
+                self._note(message)
+            self._refused.add(checkpoint)
+
+    def _abandoned(self, active: Collection[Event]) -> Iterator[Checkpoint]:
+        """Yields the partial checkpoints of failed writers, once a later checkpoint is complete."""
+        busy = {tuple(event.data.get("files", ())) for event in active}
+        for files, event in list(self._partial.items()):
+            newest = self.index.newest(owner_of(event))
+            if files not in busy and newest and newest.since > event.t and not event.data.get("final"):
+                del self._partial[files]
+                yield replace(Checkpoint.of(event), t=newest.since, dcp=True)
+
+
+def _without_metadata(checkpoints: Sequence[Checkpoint]) -> list[Checkpoint]:
+    """Drops directories with DCP metadata: a failed write may have targeted an existing, complete checkpoint."""
+    return [c for c in checkpoints if not any(os.path.lexists(f"{directory}/.metadata") for directory in c.files)]
+
+
+def expired(
+    owners: Mapping[int, Sequence[Checkpoint]], keep: int, loading: Mapping[int, float]
+) -> dict[Checkpoint, int]:
+    """Returns the checkpoints older than the newest `keep` that exist, with their owners.
+
+    One expires only if a newer path differs from it in numbers alone: `step-20` supersedes `step-10`, but not `best`.
+    `loading` has the start times of replicas that do not train yet. They may be reading what was newest then.
+    """
+    result = {}
+    for owner, checkpoints in owners.items():
+        starts = [t for replica, t in loading.items() if owner in (SHARED, replica)]
+        steps, series, replaced = set[int](), set[str](), math.inf
+        for checkpoint in reversed(checkpoints):
+            in_use = any(checkpoint.t <= t < replaced for t in starts)
+            replaced = checkpoint.t
+            name = re.sub(r"[0-9]+", "0", checkpoint.path)
+            superseded = name in series
+            series.add(name)
+            if checkpoint.final or not checkpoint.files or checkpoint.step in steps:
+                continue
+            if len(steps) < keep:
+                if all(map(os.path.exists, checkpoint.files)):
+                    steps.add(checkpoint.step)
+            elif superseded and not in_use:
+                result[checkpoint] = owner
+    return result
+
+
+def delete(checkpoints: Sequence[Checkpoint], needed: Collection[str], run: Path) -> dict[Checkpoint, str]:
+    """Deletes the checkpoints that do not overlap a `needed` path. Returns the others, each with the reason."""
+    if not checkpoints:
+        return {}
+    retained = {Path(os.path.realpath(path)) for path in needed}
+    roots = {Path(os.path.realpath(path)) for path in (run, os.path.expanduser("~"))}
+    protected = {parent for path in retained | roots for parent in (path, *path.parents)}
+    refused = {}
+    for checkpoint in checkpoints:
+        try:
+            paths = [Path(path) for path in checkpoint.files if os.path.lexists(path)]
+            if why := next(filter(None, (_objection(path, checkpoint, retained, protected) for path in paths)), ""):
+                refused[checkpoint] = why
+                continue
+            for path in paths:
+                _remove(path, checkpoint.dcp)
+        except OSError as error:
+            refused[checkpoint] = str(error)
+    return refused
+
+
+def _objection(path: Path, checkpoint: Checkpoint, retained: set[Path], protected: set[Path]) -> str:
+    """Returns why `path` must not be deleted, or ''."""
+    if path.is_symlink():
+        return "it is a symbolic link"
+    # DCP files are recognized by name, so a DCP checkpoint may be inside the directory of another one.
+    if path.resolve() in protected or (not checkpoint.dcp and not retained.isdisjoint(path.resolve().parents)):
+        return "it overlaps the run folder or a checkpoint that is kept"
+    if checkpoint.dcp:
+        files, earliest, latest = _dcp_files(path), -math.inf, checkpoint.t + DCP_CLOCK_SLACK
+    else:
+        files = [file for file in (path, *path.rglob("*")) if file.is_symlink() or not file.is_dir()]
+        earliest, latest = checkpoint.since - CLOCK_SLACK, checkpoint.t + CLOCK_SLACK
+    foreign = next((file for file in files if not earliest <= file.lstat().st_ctime <= latest), None)
+    return f"{foreign} was not written with this checkpoint" if foreign else ""
+
+
+def _dcp_files(directory: Path) -> list[Path]:
+    """Returns a DCP checkpoint's files, metadata first, so that a half-deleted directory does not look complete."""
+    return [file for pattern in (".metadata", ".metadata.tmp", "__*.distcp") for file in directory.glob(pattern)]
+
+
+def _remove(path: Path, dcp: bool) -> None:
+    if dcp:
+        for file in _dcp_files(path):
+            file.unlink()
+        if not any(path.iterdir()):
+            path.rmdir()
+    elif path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink()

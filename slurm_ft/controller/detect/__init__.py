@@ -1,0 +1,1 @@
+"""Detects the failures that no agent reports."""

@@ -1,0 +1,118 @@
+"""Detects failures that no agent reports: hangs, missing ranks, exited job steps, stragglers and diverged weights."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from typing import Any
+
+from slurm_ft.controller.agents import Peer, Peers
+from slurm_ft.controller.detect.alerts import Alerts
+from slurm_ft.controller.detect.missing_ranks import MissingRanks
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.controller.training import TrainingTracker
+from slurm_ft.core import nonfinite
+from slurm_ft.core.divergence import DivergenceDetector
+from slurm_ft.core.events import Kind
+from slurm_ft.core.failed_votes import FailedVotes
+from slurm_ft.core.hangs import HangDetector
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.state import Replica, State
+from slurm_ft.core.stragglers import StragglerDetector
+from slurm_ft.launch.base import Ended
+from slurm_ft.run_folder.event_log import Clock
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.wire import protocol
+
+
+class FailureDetector:
+    """Feeds the individual detectors and records their findings. Arguments named `now` are from time.monotonic()."""
+
+    def __init__(
+        self,
+        paths: RunPaths,
+        spec: RunSpec,
+        supervisor: Supervisor,
+        peers: Peers,
+        training: TrainingTracker,
+        hangs: HangDetector,
+        clock: Clock,
+    ) -> None:
+        self._paths, self._supervisor, self._peers = paths, supervisor, peers
+        self._training, self._hangs, self._clock = training, hangs, clock
+        state, record, interval = supervisor.get_state, supervisor.record, peers.heartbeat_interval
+        self.divergence = DivergenceDetector(paths.rank_log, spec, interval, state, record)
+        self.missing_ranks = MissingRanks(spec.policy.agent_timeout + interval - 1.0)
+        self._stragglers = StragglerDetector(spec.policy.slow_after, state, record)
+        self.votes = FailedVotes()
+        self._alerts = Alerts(spec.policy.hang_after, partial(record, Kind.NOTE))
+
+    def on_ranks_started(self, replica: Replica) -> None:
+        self._hangs.started(replica.id)
+        self._stragglers.started(replica)
+
+    def on_adopted(self, replica: Replica) -> None:
+        if replica.state is State.TRAINING and self._training.progress.of(replica.id).reports:
+            self._hangs.adopted(replica.id, time.monotonic())
+
+    def on_reconnected(self, peer: Peer) -> None:
+        self._supervisor.record(Kind.AGENT_RECONNECTED, peer.replica, step=peer.step, host=peer.host)
+        self._hangs.reset_timers(time.monotonic())
+
+    def on_heartbeat(self, peer: Peer, message: protocol.Heartbeat, now: float) -> None:
+        self._hangs.waits(peer.replica, peer.index, message.get("waits", 0))
+        self._stragglers.add(peer.replica, peer.index, peer.host, message.get("pace", {}), self._clock())
+        replica = self._supervisor.state.replicas[peer.replica]
+        if message.get("attempt") == replica.attempt and replica.state is State.TRAINING:
+            self._hangs.restore_step_time(replica.id, message.get("report_seconds", 0.0))
+            if self._training.progress.optimizer_stepped(replica.id, peer.index, message.get("optimizer_steps", 0)):
+                self._hangs.optimizer_stepped(replica.id, now)
+
+    def on_weights(self, replica: int, report: protocol.Weights, now: float) -> None:
+        if report["attempt"] == self._supervisor.state.replicas[replica].attempt:
+            self.divergence.add(replica, report, now)
+
+    def on_step_exit(self, replica: int, step: int, ended: Ended) -> None:
+        self._peers.drop_step(replica, step)
+        self._training.sample(replica, last=True)
+        details = {"unanswered": ended.unanswered, "evicted": ended.evicted, "node": ended.node}
+        extra = {name: value for name, value in details.items() if value}
+        self._supervisor.record(Kind.STEP_EXITED, replica, step=step, code=ended.code, what=ended.what, **extra)
+
+    def reset_timers(self, now: float) -> None:
+        """Restarts all timeouts after the controller itself was paused and could not receive messages."""
+        self._peers.mark_all_seen(now)
+        self._hangs.reset_timers(now)
+        self._alerts.reset(now)
+        self.missing_ranks.reset_timers()
+
+    def check(self, now: float) -> None:
+        self._check_hangs(now)
+        self._check_missing_ranks(now)
+        self.divergence.check(now)
+        self._stragglers.check(self._clock())
+        for kind, replica, data in nonfinite.check(self._supervisor.state, self._clock()):
+            self._supervisor.record(kind, replica, **data)
+        self._alerts.check(self._supervisor.state, self._training.progress, now)
+        if note := self.votes.check(self._supervisor.state, bool(self._training.progress.failed_votes), self._clock()):
+            self._supervisor.note(**note)
+
+    def _check_hangs(self, now: float) -> None:
+        progress = self._training.progress
+        for replica_id, seconds, message in self._hangs.find(self._supervisor.state, progress, now, self._clock()):
+            replica, step = self._supervisor.state.replicas[replica_id], progress.of(replica_id).step
+            if replica.unreachable:
+                continue
+            path = str(self._paths.rank_log(replica_id, replica.attempt, 0))
+            extra = {} if step is None else {"train_step": step}
+            self._record_failure(replica, 0, message, hung=True, age=seconds, log=path, **extra)
+
+    def _check_missing_ranks(self, now: float) -> None:
+        for replica, rank in self.missing_ranks.find(self._supervisor.state.replicas, self._peers.positions, now):
+            host = replica.hosts[rank // replica.ranks_per_host]
+            self._record_failure(replica, rank, f"rank {rank} has no process on {host}, and no exit was reported")
+
+    def _record_failure(self, replica: Replica, rank: int, message: str, **extra: Any) -> None:
+        self._training.sample(replica.id, last=True)
+        origin = {"attempt": replica.attempt, "rank": rank, "host": replica.hosts[rank // replica.ranks_per_host]}
+        self._supervisor.record(Kind.RANK_FAILED, replica.id, **origin, what=message, **extra)

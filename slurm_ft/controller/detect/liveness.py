@@ -1,0 +1,70 @@
+"""Detects lost agents and unreachable nodes from missing heartbeats."""
+
+from __future__ import annotations
+
+import time
+
+from slurm_ft.controller.agents import PROBE_AFTER, UNREACHABLE_TIMEOUT, Peer, Peers
+from slurm_ft.controller.detect.host_probe import HostProber
+from slurm_ft.controller.loop import Supervisor
+from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.state import RANKS_RUN, Replica, with_node_names
+
+RESPONSIVE_WINDOW = 4.0
+"""An agent counts as responsive for this many seconds after a heartbeat."""
+RECONNECT_TIMEOUT = 5.0
+"""Seconds for an agent to reconnect after a failover or a partition. Agents redial after 3 s without a reply."""
+
+
+class LivenessMonitor:
+    """Times out agents. With `can_probe`, an unreachable node is detected sooner than `agent_timeout`."""
+
+    def __init__(
+        self, spec: RunSpec, supervisor: Supervisor, peers: Peers, prober: HostProber, can_probe: bool
+    ) -> None:
+        self._spec, self._supervisor, self._peers = spec, supervisor, peers
+        self.prober, self._can_probe = prober, can_probe
+        self.head_host = ""
+        self._isolated_at = float("-inf")  # when most agents were last silent
+
+    def is_connected(self) -> bool:
+        """Returns whether at least half of the agents are responsive. If not, this node may be partitioned."""
+        if self._spec.cluster == "local":
+            return True
+        return self._peers.half_are_responsive(time.monotonic(), RESPONSIVE_WINDOW, self.head_host)
+
+    def check(self, now: float) -> None:
+        policy = self._spec.policy
+        # If this node is the partitioned one, the agents need time to elect a new head.
+        timeout = policy.agent_timeout + (0.0 if self.is_connected() else 2 * policy.head_timeout)
+        if self._can_probe and not self._peers.half_are_responsive(now, PROBE_AFTER, self.head_host):
+            self._isolated_at = now
+        # When this node's network returns, the agents reconnect one by one.
+        isolated = now - self._isolated_at < RECONNECT_TIMEOUT
+        reconnecting = isolated and self._isolated_at < now
+        for name, peer, silence in self._peers.silent(now, PROBE_AFTER):
+            replica = self._supervisor.state.replicas[peer.replica]
+            address = replica.addresses.get(peer.index, "")
+            unreachable = self.prober.is_unreachable(address) or peer.host in replica.unreachable
+            if silence > (UNREACHABLE_TIMEOUT if unreachable and not isolated else timeout) and not reconnecting:
+                self._peers.drop(name)
+                self._record_loss(replica, peer, silence, unreachable)
+            elif self._can_probe:
+                self.prober.probe(address)
+
+    def lost_agents(self, replica_id: int) -> list[bool]:
+        """Returns for each lost agent of the replica whether its node is unreachable."""
+        replica = self._supervisor.state.replicas[replica_id]
+        hosts = ((replica.hosts[i], self.prober.is_unreachable(address)) for i, address in replica.addresses.items())
+        return [unreachable for host, unreachable in hosts if unreachable or host in replica.suspects]
+
+    def _record_loss(self, replica: Replica, peer: Peer, silence: float, unreachable: bool) -> None:
+        """Ranks on an unreachable node may be healthy, but an agent that is silent on a reachable node has failed."""
+        kind = Kind.AGENT_UNREACHABLE if unreachable and replica.state in RANKS_RUN else Kind.AGENT_LOST
+        problem = f"{peer.host} has been unreachable" if unreachable else f"no heartbeat from the agent on {peer.host}"
+        problem = with_node_names(problem, self._supervisor.state.nodes)
+        agent = {"step": peer.step, "index": peer.index, "host": peer.host}
+        if kind is Kind.AGENT_UNREACHABLE and self._peers.jit_states(replica):
+            agent["survivors_armed"] = True
+        self._supervisor.record(kind, peer.replica, **agent, what=f"{problem} for {silence:.0f} s", age=silence)

@@ -1,0 +1,1 @@
+"""Runs torchft's Lighthouse, and keeps its quorums safe across restarts and partitions."""

@@ -1,0 +1,145 @@
+"""Adapts the Lighthouse's join timeout to the time between sync steps."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from statistics import median_low
+
+from slurm_ft.core.commits import Commits, from_event, from_record
+from slurm_ft.core.events import Event, Kind, occurred_at
+from slurm_ft.node.rank_command import expand_titan
+from slurm_ft.run_folder.event_log import Follower
+
+INTERVAL_FACTOR = 3.0
+"""The timeout in sync intervals. A restarted replica may request its quorum a whole interval early."""
+SLOWDOWN_FACTOR = 10.0
+"""The factor by which sudden load on a node may stretch a sync interval."""
+DEFAULT_TIMEOUT = 60.0
+"""torchft's default join timeout in seconds."""
+LEVELS = (20.0, DEFAULT_TIMEOUT, 240.0)
+"""The timeouts between the minimum and the maximum. Each change restarts the Lighthouse, so they are far apart."""
+MAX_SAMPLES, MIN_SAMPLES = 32, 5
+"""How many sync intervals are kept, and how many make an estimate reliable. The first may include compilation."""
+SLOW_START = 10.0
+"""Without a reliable estimate, an interval of this many seconds raises the timeout to its maximum."""
+RAISE_FACTOR, LOWER_FACTOR = 2.0, 4.0
+"""The factors by which a timeout must be too short, or a provisional one too long, to restart the Lighthouse."""
+
+
+def trains_between(command: Sequence[str]) -> bool:
+    """Returns whether the command is the built-in torchtitan trainer with several training steps per sync step."""
+    command = expand_titan(command, "python")
+    return "slurm_ft.train.titan" in command and not any("per-step" in argument for argument in command)
+
+
+@dataclass
+class JoinTimeout:
+    """Estimates how long a quorum should wait for a live replica that has not joined yet.
+
+    A replica that is left out loses its work since the last sync step, so the timeout must exceed the skew between
+    replicas. A hung replica costs its peers the timeout once.
+
+    The timeout is INTERVAL_FACTOR sync intervals, rounded up to `minimum`, one of LEVELS or `maximum`. If the run
+    trains `between` sync steps (LocalSGD, DiLoCo), more work is at stake. The timeout then also covers SLOWDOWN_FACTOR
+    intervals, up to DEFAULT_TIMEOUT, and starts at DEFAULT_TIMEOUT. Only very long intervals take it above `maximum`;
+    ranks raise their quorum timeout for those too.
+    """
+
+    minimum: float
+    maximum: float
+    between: bool = False
+    lowered: bool = False
+    """`min_replicas` no longer applies: the survivors of a stopping run need a smaller quorum to reach their
+    checkpoint, or the run was relaunched as one replica."""
+    _intervals: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_SAMPLES))
+    _newest: Commits | None = None
+    """The run's newest commit."""
+    _joined_at: dict[int, float] = field(default_factory=dict)
+    """When each replica first created its Manager in this job."""
+    _training_since: dict[int, float] = field(default_factory=dict)
+    _longest: float = 0.0
+    """The longest time that a replica has trained since its last sync step."""
+    _first: float = 0.0
+    """The time until this job's first commit. A restarted Lighthouse must still see why it was restarted."""
+    _now: float = 0.0
+
+    def read(self, log: Follower) -> None:
+        for event in log.stream():
+            self.observe(event)
+        self._now = time.time()
+
+    def observe(self, event: Event) -> None:
+        self._now = event.t
+        if event.kind in (Kind.QUORUM_LOWERED, Kind.RUN_STARTED, Kind.RUN_ENDED):
+            became_one = bool(event.data.get("relaunched")) and len(event.data["replicas"]) == 1
+            self.lowered = event.kind is Kind.QUORUM_LOWERED or became_one
+        if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
+            self._newest, self._joined_at, self._training_since, self._first = None, {}, {}, 0.0
+        if event.kind is Kind.COMMITS:
+            for replicas, commits in from_record(event):
+                self._on_votes(replicas, commits)
+        if event.replica is None:
+            return
+        if event.kind is Kind.RANKS_STARTED:
+            self._training_since.pop(event.replica, None)
+        elif event.kind is Kind.MEMBER:
+            self._joined_at.setdefault(event.replica, event.t)
+        elif event.kind is Kind.COMMIT:
+            self._on_votes([event.replica], from_event(event))
+        elif event.kind is Kind.PROGRESS and event.replica in self._training_since:
+            self._longest = max(self._longest, occurred_at(event) - self._training_since[event.replica])
+
+    def _on_votes(self, replicas: Sequence[int], commits: Commits) -> None:
+        """Samples each sync step once, however many replicas report it, so that one stall cannot move the median."""
+        self._training_since.update(dict.fromkeys(replicas, commits.ended))
+        self._longest, before = 0.0, self._newest
+        if not commits.committed or (before and commits.last <= before.last and commits.quorum_id == before.quorum_id):
+            return
+        self._newest = commits
+        if not before and len(self._joined_at) > 1:
+            self._first = commits.began - max(self._joined_at.values())
+        if before and commits.first == before.last + 1:
+            self._intervals.append(max(0.0, commits.began - before.ended))
+        self._intervals.extend([commits.step_seconds] * min(len(commits) - 1, MIN_SAMPLES))
+        self.between = self.between or (len(self._intervals) >= MIN_SAMPLES and commits.lost > 1)
+
+    @property
+    def _interval(self) -> float:
+        if len(self._intervals) >= MIN_SAMPLES:
+            return max(median_low(self._intervals), self._longest if self.between else 0.0)
+        if len(self._joined_at) < 2:
+            return max(self._intervals, default=0.0)
+        began = self._newest.ended if self._newest else max(self._joined_at.values())
+        return max([*self._intervals, self._first, self._now - began])
+
+    @property
+    def provisional(self) -> bool:
+        """Whether the timeout is at its maximum because the run is slow, and it is not yet known how slow."""
+        slow = RAISE_FACTOR * DEFAULT_TIMEOUT / INTERVAL_FACTOR if self.between else SLOW_START
+        return len(self._intervals) < MIN_SAMPLES and self._interval > slow
+
+    @property
+    def _required(self) -> float:
+        if self.provisional:
+            return max(self.maximum, INTERVAL_FACTOR * self._interval)
+        floor = min(DEFAULT_TIMEOUT, self.maximum) if self.between else 0.0
+        if len(self._intervals) < MIN_SAMPLES:
+            return floor
+        return max(INTERVAL_FACTOR * self._interval, min(floor, SLOWDOWN_FACTOR * median_low(self._intervals)))
+
+    @property
+    def seconds(self) -> float:
+        """The join timeout for a Lighthouse that starts now."""
+        levels = (self.minimum, *(level for level in LEVELS if self.minimum < level < self.maximum), self.maximum)
+        return next((level for level in levels if level >= self._required), self._required)
+
+    def is_too_short(self, seconds: float) -> bool:
+        """Returns whether a timeout of `seconds` is short enough to justify restarting the Lighthouse."""
+        return self._required > RAISE_FACTOR * seconds
+
+    def is_too_long(self, seconds: float) -> bool:
+        """Returns whether a provisional timeout of `seconds` has turned out to be far longer than required."""
+        return len(self._intervals) >= MIN_SAMPLES and seconds > LOWER_FACTOR * self.seconds

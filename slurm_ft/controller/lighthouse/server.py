@@ -1,0 +1,152 @@
+"""Runs torchft's Lighthouse as a process: `python -m slurm_ft.controller.lighthouse.server --host HOST ...`.
+
+It loads torchft's extension module by path. Importing the `torchft` package would import torch, which costs seconds and
+hundreds of megabytes.
+"""
+
+from __future__ import annotations
+
+if __name__ == "__main__":
+    from slurm_ft.util import garbage
+
+    garbage.collect_rarely()
+
+import argparse
+import contextlib
+import importlib.util
+import os
+import signal
+import threading
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from slurm_ft import env
+from slurm_ft.controller.lighthouse.join_timeout import JoinTimeout
+from slurm_ft.controller.lighthouse.quorum_ids import MARGIN, advance, highest_seen
+from slurm_ft.node.rank_command import is_python
+from slurm_ft.run_folder.event_log import Follower, log_size
+from slurm_ft.util.files import write_atomic
+from slurm_ft.util.processes import raise_open_file_limit
+from slurm_ft.util.stdio import ignore_stdio_errors
+
+EXTENSION = "_torchft"
+POLL_INTERVAL = 0.5
+"""Seconds between checks of the run's step time."""
+LOG_TAIL_BYTES = 8 << 20
+"""Bytes at the end of the event log from which a new Lighthouse estimates the step time."""
+
+
+def extension_path() -> Path | None:
+    """Returns the path of torchft's extension module without importing it, or None if torchft is not installed."""
+    spec = importlib.util.find_spec("torchft")
+    for directory in (spec.submodule_search_locations or []) if spec else []:
+        for path in sorted(Path(directory).glob(f"{EXTENSION}.*.so")):
+            return path
+    return None
+
+
+def missing_warning(command: Sequence[str], replicas: int, environ: Mapping[str, str]) -> str:
+    """Returns a warning if several Python replicas would run without any Lighthouse, or ''."""
+    if replicas < 2 or not is_python(command[0]) or env.LIGHTHOUSE in environ or extension_path() is not None:
+        return ""
+    return (
+        "there is no Lighthouse, because torchft is not installed beside slurm-ft: each replica trains on its own "
+        "(pip install --no-deps torchft==0.2.0 there; the Lighthouse needs no torch)"
+    )
+
+
+def _load(path: Path) -> ModuleType:
+    spec = importlib.util.spec_from_file_location(EXTENSION, path)
+    assert spec is not None and spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def _exit_when_outdated(log: Follower, estimate: JoinTimeout, join_timeout: float, address_file: Path) -> None:
+    """Terminates this process when the join timeout no longer fits the run, or the minimum quorum changes.
+
+    A running server cannot be reconfigured, so the head starts a new one. Clearing the address file first makes new
+    connections wait for it.
+    """
+    lowered, provisional = estimate.lowered, estimate.provisional
+    while True:
+        threading.Event().wait(POLL_INTERVAL)
+        with contextlib.suppress(OSError):  # the run folder is unavailable
+            estimate.read(log)
+            too_long = provisional and estimate.is_too_long(join_timeout)
+            if too_long or estimate.is_too_short(join_timeout) or estimate.lowered != lowered:
+                write_atomic(address_file, "", 0o600)
+                break
+    if estimate.lowered == lowered:
+        why = f"its join timeout of {join_timeout:.0f} s is too {'long' if too_long else 'short'}"
+        print(f"slurm-ft: restarting the Lighthouse: {why}", flush=True)
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _serve(torchft: ModuleType, options: argparse.Namespace, port: int, join_timeout: float) -> Any:
+    return torchft.LighthouseServer(
+        bind=f"{options.host}:{port}",
+        min_replicas=options.min_replicas,
+        join_timeout_ms=round(1000 * join_timeout),
+        quorum_tick_ms=options.quorum_tick_ms,
+        heartbeat_timeout_ms=options.heartbeat_timeout_ms,
+    )
+
+
+def main() -> None:
+    ignore_stdio_errors()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--host", required=True, help="the address to listen on, which agents connect to")
+    parser.add_argument("--port", type=int, default=0, help="the preferred port; a random one is used if it is taken")
+    parser.add_argument("--address-file", type=Path, required=True)
+    parser.add_argument("--events", type=Path, required=True, help="the run's event log, for quorum IDs and step times")
+    for name in ("min-replicas", "join-timeout-ms", "quorum-tick-ms", "heartbeat-timeout-ms"):
+        parser.add_argument(f"--{name}", type=int, required=True)
+    parser.add_argument("--most-join-timeout-ms", type=int, default=0, help="join timeout during a slow start")
+    parser.add_argument("--between", action="store_true", help="each sync step covers several training steps")
+    options = parser.parse_args()
+    path = extension_path()
+    if path is None:
+        parser.error("torchft is not installed; install slurm-ft[torchft]")
+    # Block the signals before the server starts its threads, so that only sigwait receives them.
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGINT})
+    raise_open_file_limit(MAX_REPLICAS)
+    # At its default level, the server logs every request and every member of every quorum. It also falls back to that
+    # level for a value that it does not know, such as a filter that is meant for another program.
+    if os.environ.get("RUST_LOG", "").lower() not in ("error", "info", "debug", "trace"):
+        os.environ["RUST_LOG"] = "warn"
+    torchft = _load(path)
+    minimum, maximum = options.join_timeout_ms / 1000, options.most_join_timeout_ms / 1000
+    estimate = JoinTimeout(minimum, max(minimum, maximum), options.between)
+    log = Follower(options.events, max(0, log_size(options.events) - LOG_TAIL_BYTES))
+    estimate.read(log)
+    join_timeout = estimate.seconds
+    if estimate.lowered:
+        options.min_replicas = 1
+    try:
+        server = _serve(torchft, options, options.port, join_timeout)
+    except RuntimeError:
+        if not options.port:
+            raise
+        server = _serve(torchft, options, 0, join_timeout)  # another process has taken the port
+    address = f"http://{options.host}:{server.address().rpartition(':')[2]}"
+    seen = highest_seen(options.events)
+    if seen or options.port:  # a restart
+        reached = advance(torchft, address, seen + MARGIN, options.min_replicas, options.heartbeat_timeout_ms / 1000)
+        print(f"slurm-ft: the Lighthouse continues from quorum ID {reached}; the last one was {seen}", flush=True)
+    write_atomic(options.address_file, f"{address}\n", 0o600)
+    args = log, estimate, join_timeout, options.address_file
+    threading.Thread(target=_exit_when_outdated, args=args, daemon=True).start()
+    signal.sigwait({signal.SIGTERM, signal.SIGINT})
+    server.shutdown()
+
+
+MAX_REPLICAS = 8192
+"""The number of connections that the open file limit must allow."""
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,90 @@
+"""Shows the status of the run in the Slurm job's comment, for squeue and sacct."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable
+
+from slurm_ft.controller.services.notify import FINAL_TIMEOUT
+from slurm_ft.core.progress import RunProgress
+from slurm_ft.core.state import RunState
+from slurm_ft.errors import UsageError
+from slurm_ft.launch.base import Allocation
+from slurm_ft.slurm.client import SlurmClient, Unreachable
+from slurm_ft.util.aio import wait_for
+from slurm_ft.util.io_thread import IOThread
+
+PREFIX = "slurm-ft: "
+"""Identifies a comment that slurm-ft wrote."""
+POLL_INTERVAL = 1.0
+UPDATE_INTERVAL = 60.0
+REFRESH_INTERVAL = 3600.0
+SLURM_TIMEOUT = 5.0
+
+
+def summary(state: RunState, training: RunProgress) -> str:
+    """Returns a one-line status. It contains no text from the user or the program."""
+    status = "stopping" if state.stop else "running"
+    status = status if state.ended is None else f"exit code {state.ended}"
+    restarts = sum(len(replica.restarts) for replica in state.replicas)
+    steps = [progress.step or len(progress.committed) for progress in training.replicas.values()]
+    return f"{PREFIX}{status}, {restarts} restart{'' if restarts == 1 else 's'}, step {max(steps, default=0)}"
+
+
+class JobComment:
+    """Keeps the summary in the job's comment, unless the user has set a comment.
+
+    `ends` is the Unix time of the job's time limit, if Slurm reports one.
+    """
+
+    def __init__(self, allocation: Allocation | None, client: SlurmClient | None = None) -> None:
+        self._job = "" if allocation is None else allocation.slurm_id
+        self._client = client or SlurmClient(timeout=SLURM_TIMEOUT)
+        self._allowed = True
+        self._thread: IOThread | None = None
+        self.ends: float | None = None
+
+    async def run(self, state: Callable[[], RunState], text: Callable[[], str]) -> None:
+        """Updates the comment after an incident, at most once a minute.
+
+        Also queries Slurm at startup, to replace an earlier session's comment, and hourly, because the time limit may
+        be extended.
+        """
+        if not self._job:
+            return
+        self._thread = IOThread("comment")
+        reported, updated_at = _incidents(state()), -math.inf
+        while True:
+            now, new = time.monotonic(), _incidents(state())
+            if now - updated_at >= (UPDATE_INTERVAL if new != reported else REFRESH_INTERVAL):
+                await self._thread.do(lambda new=new != reported: self._update(text(), new))  # type: ignore[misc]
+                reported, updated_at = new, now
+            await asyncio.sleep(POLL_INTERVAL)
+
+    async def end(self, text: str) -> None:
+        """Writes the final comment, which stays in Slurm's accounting."""
+        if self._thread is not None:
+            with contextlib.suppress(TimeoutError):
+                await wait_for(self._thread.do(lambda: self._update(text, True)), FINAL_TIMEOUT)
+
+    def _update(self, text: str, new: bool) -> None:
+        """Refreshes `ends`. Writes `text` over an earlier summary or, if there is a `new` incident, into an empty
+        comment."""
+        try:
+            response = self._client.note(self._job)
+            if isinstance(response, Unreachable):
+                return
+            self.ends = time.time() + response.time_left if isinstance(response.time_left, int) else None
+            ours = response.comment.startswith(PREFIX)
+            if self._allowed and (ours or (new and not response.comment)):
+                self._client.comment(self._job, text)
+        except UsageError:  # the site forbids updating the comment
+            self._allowed = False
+
+
+def _incidents(state: RunState) -> tuple[str, int]:
+    """Returns a value that changes with each restart, and when the run begins to stop."""
+    return state.stop, sum(len(replica.restarts) for replica in state.replicas)

@@ -1,0 +1,124 @@
+"""Starts, restarts and stops the keepers of a run."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from slurm_ft.controller.loop import Record
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.state import RunState
+from slurm_ft.errors import LaunchError
+from slurm_ft.launch.base import Launcher, StepHandle
+from slurm_ft.launch.keeper import KeeperRequest, adopt_keeper, launch_local_keepers, launch_service_step
+from slurm_ft.run_folder.paths import RunPaths
+
+MAX_STARTS = 4
+RESTART_DELAY = 1.0
+TERMINATE_TIMEOUT = 5.0
+"""Seconds between SIGTERM and SIGKILL."""
+
+
+class Keepers:
+    """Runs the keepers, with at most MAX_STARTS launches. A keeper's failure is recorded, and never stops the
+    training."""
+
+    def __init__(self, paths: RunPaths, spec: RunSpec, launcher: Launcher, record: Record) -> None:
+        self._paths, self._spec, self._record = paths, spec, record
+        self._enabled = spec.replica.keeper != "off"
+        self.copies = spec.replica.copies if self._enabled else min(spec.replica.on_demand_copies, spec.hosts)
+        self._launcher, self._allocation = launcher, launcher.allocation
+        self._running: dict[int, Mapping[str, Any]] = {}
+        self._handles: list[StepHandle] = []
+        self._watching: set[asyncio.Task[None]] = set()
+        self._starts = 0
+        self._ending = False
+
+    def replay(self, events: Iterable[Event]) -> None:
+        """Restores the list of keepers that an earlier controller of this session launched."""
+        for event in events:
+            if event.kind is Kind.KEEPER:
+                self._starts = max(self._starts, int(event.data.get("start", 0)))
+                if event.data["what"] == "started":
+                    self._running[event.data["pid"]] = event.data
+                else:
+                    self._running.pop(event.data.get("pid", 0), None)
+
+    def start(self, hosts: Iterable[str]) -> None:
+        """Adopts the running keepers or, if there are none, launches one on each node."""
+        self._enabled |= self._starts > 0  # a rank has asked an earlier controller
+        if not self._enabled:
+            return
+        for pid, data in self._running.items():
+            request = self._request(data["hosts"], int(data["start"]))
+            self._watch(adopt_keeper(request, self._allocation, pid), data["hosts"])
+        if not self._running:
+            self._launch(list(hosts))
+
+    def start_on_demand(self, state: RunState) -> None:
+        """Starts the keepers for a rank that has asked for them. Skips lost nodes, which would fail the job step."""
+        if self._enabled or self._ending or not self.copies:
+            return
+        self._enabled = True
+        hosts = [host for r in state.replicas for host in r.hosts if host not in (*r.suspects, *r.unreachable)]
+        self._launch([host for host in (*hosts, *state.spares) if host not in state.removed])
+
+    def _request(self, hosts: list[str], start: int) -> KeeperRequest:
+        return KeeperRequest.of(self._paths, hosts, start, self._spec.policy.orphan_timeout, self.copies)
+
+    def _launch(self, hosts: list[str]) -> None:
+        if not self._starts:  # the memory of an earlier job's keepers no longer exists
+            for directory in (self._paths.keepers, self._paths.copies):
+                shutil.rmtree(directory, ignore_errors=True)
+        self._starts += 1
+        for group in self._launcher.keeper_steps(hosts):
+            request, allocation = self._request(group, self._starts), self._allocation
+            try:
+                handles = launch_service_step(request, allocation) if allocation else launch_local_keepers(request)
+            except LaunchError as error:
+                self._record(Kind.KEEPER, what="failed", hosts=group, why=error.message)
+                continue
+            for handle in handles:
+                self._record(Kind.KEEPER, what="started", hosts=group, pid=handle.pid, start=self._starts)
+                self._watch(handle, group)
+
+    def _watch(self, handle: StepHandle, hosts: list[str]) -> None:
+        self._handles.append(handle)
+        task = asyncio.ensure_future(self._restart_on_exit(handle, hosts))
+        self._watching.add(task)
+        task.add_done_callback(self._watching.discard)
+
+    async def _restart_on_exit(self, handle: StepHandle, hosts: list[str]) -> None:
+        ended = await handle.wait()
+        self._handles.remove(handle)
+        if self._ending:
+            return
+        self._record(Kind.KEEPER, what="ended", hosts=hosts, pid=handle.pid, why=ended.what)
+        if self._starts < MAX_STARTS:
+            await asyncio.sleep(RESTART_DELAY)
+            if not self._ending:
+                self._launch(hosts)
+
+    def detach(self) -> None:
+        """Leaves the keepers running for another controller."""
+        self._ending = True
+        for task in list(self._watching):
+            task.cancel()
+        for handle in self._handles:
+            handle.detach()
+
+    async def end(self) -> None:
+        """Terminates all keepers, and waits a limited time for them to exit."""
+        self._ending = True
+        for stop in ("terminate", "kill"):
+            for handle in list(self._handles):
+                with contextlib.suppress(Exception):
+                    await getattr(handle, stop)()
+            if self._watching:
+                await asyncio.wait(self._watching, timeout=TERMINATE_TIMEOUT)
+        for task in list(self._watching):
+            task.cancel()

@@ -1,0 +1,156 @@
+"""Maintains the pool of spare nodes: checks idle spares, and probes lost nodes until they return.
+
+All results go into the event log, so they survive a restart of the controller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Callable, Mapping
+
+from slurm_ft import env
+from slurm_ft.controller.loop import Record
+from slurm_ft.core.events import Kind
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.core.state import RANKS_RUN, Replica, RunState, State
+from slurm_ft.launch.base import Allocation, Launcher
+from slurm_ft.launch.health_check import check_host
+from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, step_environment
+from slurm_ft.run_folder.event_log import Clock
+from slurm_ft.slurm.client import JobView, SlurmClient
+from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
+from slurm_ft.slurm.hostlist import expand
+
+CHECK_SECONDS = 50.0
+"""Timeout of one health check. Slurm kills its job step after a minute."""
+POLL_INTERVAL = 0.5
+FIRST_PROBE_DELAY = 10.0
+"""Seconds from the loss of a node to the first probe. Each failed probe doubles the delay, up to MAX_BACKOFF."""
+MAX_BACKOFF = 300.0
+URGENT_MAX_BACKOFF = 20.0
+"""Replaces MAX_BACKOFF while a replica is waiting for a node."""
+MAX_CONCURRENT_PROBES = 16
+IMMEDIATE = "--immediate=10"
+"""Makes srun give up if the job step cannot start within 10 s."""
+PROBE_SECONDS = 30.0
+"""Timeout of one probe."""
+
+
+class SpareWatch:
+    """Runs the health check on idle spare nodes. One that fails is not used for recovery until it passes again."""
+
+    def __init__(self, spec: RunSpec, launcher: Launcher, state: Callable[[], RunState], record: Record) -> None:
+        self._spec, self._launcher, self._state, self._record = spec.host, launcher, state, record
+        self._keeper = spec.replica.keeper  # keepers run on spare nodes too
+
+    async def run(self) -> None:
+        """Checks the spare nodes periodically until cancelled."""
+        if not self._spec.health_check or not self._spec.spare_check:
+            return
+        while True:
+            for host in self._state().spares:
+                await self.check(host)
+            await asyncio.sleep(self._spec.spare_check)
+
+    async def check(self, host: str) -> None:
+        """Checks one spare node, and records any change in its health."""
+        command = self._launcher.health_check_command(host, self._spec.health_check)
+        if command is None:
+            return
+        argv, environ = command
+        error = await check_host(argv, {**environ, env.KEEPER_MODE: self._keeper}, CHECK_SECONDS)
+        state = self._state()
+        if host not in state.spares:  # a replica took it during the check
+            return
+        if error.startswith("srun: ") and SLURMCTLD_UNREACHABLE.search(error):
+            return  # slurmctld is unreachable, which is not the node's fault
+        if error and state.unhealthy.get(host) != error:
+            self._record(Kind.HOST_UNFIT, host=host, what=error)
+        elif not error and host in state.unhealthy:
+            self._record(Kind.HOST_FIT, host=host)
+
+
+class ReturnWatch:
+    """Probes unreachable nodes, and makes each one that responds a spare node.
+
+    A node that Slurm has removed from the job never returns to it.
+    """
+
+    def __init__(
+        self, allocation: Allocation | None, clock: Clock, state: Callable[[], RunState], record: Record
+    ) -> None:
+        self._allocation, self._clock, self._state, self._record = allocation, clock, state, record
+        self._probes: dict[str, tuple[int, float]] = {}
+
+    async def run(self) -> None:
+        """Probes the lost nodes until cancelled."""
+        await asyncio.gather(self._probe(), self._find_removed())
+
+    async def _probe(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            state = self._state()
+            lost = {host: loss.t for host, loss in state.lost.items() if loss.away and host not in state.removed}
+            awaited = lost and any(r.state is State.PARKED for r in state.replicas)
+            hosts = due(lost, self._probes, self._clock(), URGENT_MAX_BACKOFF if awaited else MAX_BACKOFF)
+            hosts.sort(key=lambda host: self._probes.get(host, (0, 0.0))[1])
+            await asyncio.gather(*map(self._probe_host, hosts[:MAX_CONCURRENT_PROBES]))
+
+    async def _find_removed(self) -> None:
+        """While a replica lacks a node, asks Slurm which nodes the job still has. The others will not return."""
+        pause = FIRST_PROBE_DELAY / 2
+        while self._allocation is not None:
+            await asyncio.sleep(pause)
+            if not any(_lacks_host(r, self._state()) for r in self._state().replicas):
+                pause = FIRST_PROBE_DELAY / 2
+                continue
+            pause = min(1.5 * pause, 3 * URGENT_MAX_BACKOFF)
+            job = await asyncio.to_thread(SlurmClient(timeout=PROBE_SECONDS).job, self._allocation.slurm_id)
+            if isinstance(job, JobView) and job.nodelist and not (state := self._state()).stop:
+                known = {*state.spares, *state.lost, *(host for r in state.replicas for host in r.hosts)}
+                for host in sorted(known - state.removed - set(expand(job.nodelist))):
+                    self._record(Kind.HOST_REMOVED, host=host)
+
+    async def _probe_host(self, host: str) -> None:
+        argv, environ = probe_argv(self._allocation, host), step_environment(os.environ, "")
+        if await check_host(argv, environ, PROBE_SECONDS):
+            self._probes[host] = (self._probes.get(host, (0, 0.0))[0] + 1, self._clock())
+        else:
+            self._probes.pop(host, None)
+            self._record(Kind.HOST_RETURNED, host=host)
+
+
+def _lacks_host(r: Replica, state: RunState) -> bool:
+    if r.state is State.PARKED:
+        return not state.removed.issuperset(r.suspects)
+    launch_failed = r.state in (State.PENDING, State.LAUNCHING) and r.failure and r.failure.launch
+    return bool(launch_failed or (r.state in RANKS_RUN and r.unreachable))
+
+
+def due(
+    lost: Mapping[str, float], probes: Mapping[str, tuple[int, float]], now: float, max_backoff: float = MAX_BACKOFF
+) -> list[str]:
+    """Returns the nodes to probe now.
+
+    `lost` has the time of each node's loss. `probes` has the number of its failed probes and the time of the last.
+    """
+    return [host for host, since in lost.items() if now >= _next_probe_time(since, probes.get(host), max_backoff)]
+
+
+def _next_probe_time(since: float, probes: tuple[int, float] | None, max_backoff: float = MAX_BACKOFF) -> float:
+    if probes is None or probes[1] < since:  # or the probes belong to an earlier loss
+        return since + FIRST_PROBE_DELAY
+    failures, last = probes
+    return last + min(FIRST_PROBE_DELAY * 2.0 ** min(failures, 30), max_backoff)
+
+
+def probe_argv(allocation: Allocation | None, host: str) -> list[str]:
+    """Returns a command that succeeds if the node's slurmd responds and the node can import slurm-ft."""
+    argv = [sys.executable, "-c", "import slurm_ft.agent.main"]
+    return (
+        argv
+        if allocation is None
+        else helper_argv(allocation, f"sft-probe-{host}", [host], argv, *PROBE_OPTIONS, IMMEDIATE)
+    )

@@ -1,0 +1,313 @@
+"""The head process, which keeps the Lighthouse and the controller running.
+
+Both children get SIGTERM if the head dies, so the run still stops cleanly. If the whole node fails, an agent starts a
+new head on its own node (agent/failover.py, submit/takeover.py). A head that was only suspended or partitioned then
+finds itself deposed, and terminates its children without touching the job steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from urllib.parse import urlsplit
+
+from slurm_ft.controller.exits import EXIT_CRASHED, EXIT_DEPOSED, SIGNALS
+from slurm_ft.controller.lighthouse import server as lighthouse
+from slurm_ft.controller.lighthouse.join_timeout import trains_between
+from slurm_ft.core import timeouts
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import LaunchError, RunFailed, TryAgain
+from slurm_ft.head.children import Child, ControllerChild
+from slurm_ft.run_folder import lease as leases
+from slurm_ft.run_folder.lease import RENEW, Deposed, Lease
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.aio import wait_for
+from slurm_ft.util.files import read_number, write_atomic
+from slurm_ft.util.io_thread import IOThread
+from slurm_ft.util.storage import retry
+
+LIGHTHOUSE_BACKOFF = 30.0
+"""Seconds before a crash-looping Lighthouse is restarted."""
+DEPOSED_GRACE = 5.0
+"""Seconds that a deposed head waits for its controller to exit before killing it."""
+CONTROLLER_START_TIMEOUT = 30.0
+"""Seconds for which the head renews the lease on behalf of a controller that is starting."""
+SLURM_RETRY_INTERVAL = 30.0
+"""Seconds between attempts to get the job's remaining time from Slurm."""
+ALARM_POLL_INTERVAL = 5.0
+WARNING_TOLERANCE = 90.0
+"""Seconds by which Slurm's time limit warning may be early: up to 60, plus its 30 s polling interval."""
+WarnIn = Callable[[], float | None]
+"""Returns the seconds until the time limit warning is due, or None for never. Raises TryAgain if Slurm is
+unreachable."""
+
+
+@dataclass(frozen=True)
+class HeadLocation:
+    """The job and its nodes, and the name and address of the node that the head runs on."""
+
+    job_id: str
+    hosts: tuple[str, ...]
+    host: str
+    address: str
+
+
+class Head:
+    """Runs and restarts the Lighthouse and the controller.
+
+    `warning_signal` is the signal that Slurm sends before the time limit. It may not reach this process, so the head
+    also sets its own timer from `warn_in`. After that warning, the run can save for `save_within` plus `slack` seconds.
+    """
+
+    def __init__(
+        self,
+        paths: RunPaths,
+        spec: RunSpec,
+        location: HeadLocation,
+        lease: Lease,
+        warn_in: WarnIn,
+        warning_signal: int = 0,
+        slack: float = 0.0,
+    ) -> None:
+        self._policy, self._save_window = spec.policy, spec.policy.save_within + slack
+        self._paths, self._lease, self._warn_in, self._warning_signal = paths, lease, warn_in, warning_signal
+        self._warned_at = float("inf")
+        self._controller = ControllerChild(
+            lambda pipe: _controller_argv(paths, location, lease.epoch, pipe), paths.controller_log
+        )
+        self._handed_over = False
+        """Whether the controller has taken over renewing the lease."""
+        self._lighthouse = Child(lambda: _lighthouse_argv(paths, spec, location, self._last_port), paths.head_log)
+        self._with_lighthouse = lighthouse.extension_path() is not None
+        self._lighthouse_address = ""
+        self._last_port = 0
+        self._files = IOThread("time limit")
+        self._tasks: list[asyncio.Task[None]] = []
+        self._stop_signal = 0
+
+    async def run(self) -> int:
+        """Returns the run's exit code when it ends. Raises Deposed if another head takes over."""
+        loop = asyncio.get_running_loop()
+        for signum in SIGNALS:
+            loop.add_signal_handler(signum, self._on_signal, signum)
+        if self._warning_signal and self._warning_signal not in SIGNALS:
+            loop.add_signal_handler(self._warning_signal, self._forward, signal.SIGUSR2)
+        try:
+            self._tasks += [asyncio.ensure_future(coroutine) for coroutine in (self._watch_lease(), self._set_alarm())]
+            if self._with_lighthouse:
+                retry(self._start_lighthouse)
+                await self._require_address()
+                self._tasks.append(asyncio.ensure_future(self._supervise_lighthouse()))
+            else:
+                self._paths.lighthouse.unlink(missing_ok=True)
+            return await self._supervise_controller()
+        finally:
+            for task in self._tasks:
+                task.cancel()
+            self._lighthouse.signal(signal.SIGTERM)
+            if self._lighthouse.watched is not None:
+                await self._lighthouse.wait()
+
+    async def _set_alarm(self) -> None:
+        """Warns the controller before the time limit. Queries Slurm again first, as the limit may have been
+        extended."""
+        started = time.monotonic()
+        await self._publish_deadline("")  # that of an earlier job
+        while True:
+            try:
+                seconds = await asyncio.to_thread(self._warn_in)
+            except TryAgain:
+                await asyncio.sleep(SLURM_RETRY_INTERVAL)
+                continue
+            if seconds is None:
+                return
+            self._warned_at = time.monotonic() + seconds
+            await self._publish_deadline(str(time.time() + seconds + self._save_window))
+            if await self._until_warning(started) <= 1.0:
+                break
+            while (left := await self._until_warning(started)) > 0:
+                await asyncio.sleep(min(left, ALARM_POLL_INTERVAL))
+        if not self._stop_signal:
+            self._forward(signal.SIGUSR2)
+
+    async def _until_warning(self, started: float) -> float:
+        """Returns the seconds until the warning. Slow steps and checkpoints advance it (save_deadline.py), but at least
+        half of the time since `started` remains for training."""
+        needed = 0.0
+        if self._policy.extends_saves:
+            needed = await self._access(partial(read_number, self._paths.save_seconds)) or 0.0
+        advance = min(max(0.0, needed - self._save_window), (self._warned_at - started) / 2)
+        return self._warned_at - advance - time.monotonic()
+
+    async def _publish_deadline(self, text: str) -> None:
+        await self._access(partial(write_atomic, self._paths.save_deadline, text))
+
+    async def _access(self, operation: Callable[[], float | None]) -> float | None:
+        """Exchanges a number with the controller. A stalled run folder must not hold up the warning."""
+        with contextlib.suppress(OSError):  # including TimeoutError
+            if self._files.busy_for < ALARM_POLL_INTERVAL:
+                return await wait_for(self._files.do(operation), ALARM_POLL_INTERVAL)
+        return None
+
+    def _on_signal(self, signum: int) -> None:
+        """Forwards a signal. If the warning signal also means "stop", it counts as a warning only near the time
+        limit."""
+        near = time.monotonic() > self._warned_at - WARNING_TOLERANCE
+        self._forward(signal.SIGUSR2 if signum == self._warning_signal and near else signum)
+
+    def _forward(self, signum: int) -> None:
+        self._stop_signal = signum
+        self._controller.signal(signum)
+
+    def _check_lease(self) -> None:
+        """Raises Deposed if another head has taken over."""
+        with contextlib.suppress(OSError):
+            if self._lease.deposed_by():
+                raise Deposed
+
+    def _start_lighthouse(self) -> None:
+        """Clears the address file, then starts the Lighthouse. The old address may belong to another process or a
+        deposed head."""
+        self._check_lease()
+        self._last_port = urlsplit(self._lighthouse_address).port or 0
+        self._lighthouse_address = ""
+        write_atomic(self._paths.lighthouse, "", 0o600)
+        self._lighthouse.start()
+
+    async def _watch_lease(self) -> None:
+        """Polls the lease until this head is deposed, then terminates the children."""
+        deposed = False
+        while not deposed:
+            with contextlib.suppress(OSError):
+                deposed = await asyncio.to_thread(self._poll_lease)
+            await asyncio.sleep(DEPOSED_GRACE if deposed else RENEW)
+        self._lighthouse.signal(signal.SIGTERM)
+        self._controller.signal(signal.SIGKILL)
+
+    def _poll_lease(self) -> bool:
+        """Returns True if deposed. Otherwise renews the lease until the controller does, and restores the Lighthouse
+        address if a deposed head has overwritten it."""
+        if self._lease.deposed_by():
+            return True
+        self._handed_over = self._handed_over or self._controller_renews()
+        if not self._handed_over and not self._controller_is_late():
+            self._lease.renew()
+        address, file = self._lighthouse_address, self._paths.lighthouse
+        if address and (not file.exists() or file.read_text() not in ("", address)):
+            write_atomic(file, address, 0o600)
+        return False
+
+    def _controller_renews(self) -> bool:
+        """Returns whether the controller has renewed the lease. Raises OSError."""
+        return leases.read(self._lease.folder, self._lease.epoch).beat > self._lease.claim.beat
+
+    def _controller_is_late(self) -> bool:
+        """Returns whether the controller has exceeded its startup timeout, so that another node should take over."""
+        child = self._controller
+        return child.watched is not None and time.monotonic() - child.started > CONTROLLER_START_TIMEOUT
+
+    async def _require_address(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._policy.launch_timeout):
+                await self._wait_for_address()
+        if not self._lighthouse_address:
+            raise LaunchError("torchft's Lighthouse did not start", f"see {self._paths.head_log}")
+
+    async def _wait_for_address(self) -> None:
+        """Waits until the Lighthouse has published its address, which can change with each start, or has exited."""
+        while not self._lighthouse.ended and not self._lighthouse_address:
+            with contextlib.suppress(OSError):
+                self._lighthouse_address = self._paths.lighthouse.read_text()
+            await asyncio.sleep(0.02)
+
+    async def _supervise_lighthouse(self) -> None:
+        """Restarts the Lighthouse whenever it exits, with a backoff if it keeps failing during startup."""
+        while True:
+            await self._lighthouse.wait()
+            served = self._lighthouse_address != ""
+            if not served and not self._lighthouse.may_restart():
+                print_status("the Lighthouse is in a crash loop")
+                await asyncio.sleep(LIGHTHOUSE_BACKOFF)
+            try:
+                self._start_lighthouse()
+            except Deposed:
+                return
+            except OSError as error:  # the run folder is unavailable
+                print_status(f"the Lighthouse cannot be started yet: {error}")
+                await asyncio.sleep(RENEW)
+                continue
+            await self._wait_for_address()
+
+    async def _supervise_controller(self) -> int:
+        """Restarts the controller until the run ends, and returns the run's exit code.
+
+        A controller that exits with an error before the run has started ends it, because no training is at stake yet.
+        Later, every exit before the end of the run counts as a crash.
+        """
+        begun = self._lease.claim.silence > 0  # this is a failover
+        while True:
+            await self._start_controller(begun)
+            if self._stop_signal:  # received before this controller started
+                self._controller.signal(self._stop_signal)
+            code = await self._controller.wait()
+            ended = self._controller.run_ended()
+            if ended is not None:
+                return ended
+            if code == EXIT_DEPOSED:
+                raise Deposed
+            begun = begun or code < 0 or code == EXIT_CRASHED or await asyncio.to_thread(self._controller_held_lease)
+            if not begun:
+                return code
+            self._handed_over = True  # stop renewing, so that the run fails over if no controller starts here
+            if not self._controller.may_restart():
+                raise RunFailed("the controller is in a crash loop", f"see {self._paths.controller_log}")
+            await asyncio.sleep(self._controller.backoff)
+
+    async def _start_controller(self, is_restart: bool) -> None:
+        """Starts the controller. A restart is retried for as long as the run folder is unavailable."""
+        while True:
+            try:
+                self._check_lease()
+                self._controller.start()
+                return
+            except OSError as error:
+                if not is_restart or self._stop_signal not in (0, signal.SIGUSR2):
+                    raise LaunchError(f"the controller could not be started: {error}", "see `slurm-ft check`") from None
+                print_status(f"the controller cannot be started yet: {error}")
+            await asyncio.sleep(RENEW)
+
+    def _controller_held_lease(self) -> bool:
+        """Returns whether the exited controller ever renewed the lease. Assumes so if the lease is unreadable."""
+        try:
+            return self._handed_over or self._controller_renews()
+        except OSError:
+            return True
+
+
+def print_status(message: str) -> None:
+    print(f"slurm-ft: {message}", file=sys.stderr, flush=True)
+
+
+def _controller_argv(paths: RunPaths, location: HeadLocation, epoch: int, result_fd: int) -> list[str]:
+    run = [f"--run-dir={paths.root}", f"--epoch={epoch}", f"--last-word={result_fd}"]
+    node = [f"--host={location.host}", f"--address={location.address}"]
+    return [sys.executable, "-m", "slurm_ft.controller.main", *run, *node]
+
+
+def _lighthouse_argv(paths: RunPaths, spec: RunSpec, location: HeadLocation, last_port: int) -> list[str]:
+    options = spec.policy.lighthouse
+    max_timeout_ms = round(1000 * timeouts.MAX_JOIN_FRACTION * timeouts.torchft_defaults(spec.policy)["quorum_timeout"])
+    address = f"[{location.address}]" if ":" in location.address else location.address
+    return [
+        sys.executable, "-m", "slurm_ft.controller.lighthouse.server", f"--host={address}", f"--port={last_port}",
+        f"--address-file={paths.lighthouse}", f"--events={paths.events}", f"--min-replicas={spec.policy.min_replicas}",
+        f"--join-timeout-ms={options.join_timeout_ms}", f"--most-join-timeout-ms={max_timeout_ms}",
+        f"--quorum-tick-ms={options.quorum_tick_ms}", f"--heartbeat-timeout-ms={options.heartbeat_timeout_ms}",
+        *(["--between"] if trains_between(spec.replica.command) else []),
+    ]  # fmt: skip

@@ -1,0 +1,371 @@
+"""Decides what happens after a session: requeue the job, continue in the next job of a chain, or end.
+
+A run that exits with code 75, for a time limit or a preemption, resumes automatically. It uses the next job (link) of
+its chain, or else requeues the job if Slurm allows that and the run is making progress. A run that has finished, has
+failed permanently or was stopped by the user cancels the rest of its chain. SIGTERM may come from scancel or from a
+preemption, so only the job state CANCELLED counts as the user's doing.
+
+`submit --chain` lists the chain's job IDs in `chain.json`, as `links`. For commands that follow the run, `again.json`
+records that it continues in `job_id` after the job `after`, with a description in `how`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from slurm_ft import env
+from slurm_ft.core.commits import from_record
+from slurm_ft.core.events import Event, Kind, get_reason
+from slurm_ft.core.reasons import Reason
+from slurm_ft.core.state import ASSUME_PROGRESS_AFTER
+from slurm_ft.errors import EXIT_DONE, EXIT_PERMANENT, EXIT_TRY_AGAIN, EXIT_USAGE, RunFolderError, UsageError
+from slurm_ft.head import exclusion
+from slurm_ft.run_folder.event_log import Follower, read
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.client import Done, JobView, SlurmClient, Unknown, Unreachable
+from slurm_ft.util.files import read_json, write_json
+from slurm_ft.util.storage import retry
+
+if TYPE_CHECKING:
+    from slurm_ft.launch.base import Session
+
+
+REQUEUE_TRIES, REQUEUE_PAUSE = 5, 4.0
+"""Attempts to requeue or cancel while Slurm is unreachable, and the seconds between them."""
+FINISHED = frozenset({EXIT_DONE, EXIT_PERMANENT})
+"""Exit codes after which a later job of the chain, or a requeued job, must not restart the run."""
+PROGRESS_EVENTS = frozenset({Kind.MEMBER, Kind.QUORUM, Kind.PROGRESS})
+"""Events that show that the program reports its progress."""
+SAVE_EVENTS = frozenset({Kind.SAVE_ENDED, Kind.JIT_ENDED})
+MIN_RESUME_FRACTION = 0.5
+"""A session that starts below this fraction of the highest training step so far has not loaded a checkpoint. A program
+that saves every n training steps always resumes from at least half."""
+MAX_IDLE_SESSIONS = 2
+"""The job is not requeued after this many consecutive sessions without progress."""
+
+
+@dataclass(frozen=True)
+class RequeuePlan:
+    """The jobs to `cancel`, whether to `requeue` this job, and the `next` job in which the run continues."""
+
+    message: str = ""
+    cancel: tuple[str, ...] = ()
+    requeue: bool = False
+    next: str = ""
+
+
+@dataclass(frozen=True)
+class SessionEnding:
+    """How a session ended. `idle` counts the consecutive sessions without progress, up to and including this one."""
+
+    code: int
+    reason: Reason = Reason.OTHER
+    idle: int = 0
+
+    @property
+    def stopped(self) -> bool:
+        """Whether the session ended because the user requested a stop."""
+        return self.code > 128 and self.reason is Reason.USER_STOP
+
+
+@dataclass
+class _Session:
+    """The progress of one session.
+
+    `moved` means that a replica reported progress, or ran for long in a program that reports none. `steps` has the
+    first and the highest training step.
+    """
+
+    moved: bool = False
+    saved: bool = False
+    steps: tuple[int, int] | None = None
+
+    def observe(self, event: Event, ran_long: bool) -> None:
+        self.moved = self.moved or ran_long or event.kind is Kind.PROGRESSED
+        self.saved = self.saved or (event.kind in SAVE_EVENTS and event.data.get("complete") is True)
+        steps = [event.data.get("step")] if event.kind is Kind.PROGRESS else []
+        for _, commits in from_record(event) if event.kind is Kind.COMMITS else ():
+            steps += commits.train or ()
+        for step in steps:
+            if isinstance(step, int):
+                first, highest = self.steps or (step, step)
+                self.steps = first, max(highest, step)
+
+    def made_progress(self, before: int) -> bool:
+        """Returns whether the session advanced the run, which had reached training step `before`.
+
+        A session that starts from scratch and saves no checkpoint does not count, however far it gets.
+        """
+        if not self.moved or self.saved or not before or self.steps is None:
+            return self.moved
+        first, highest = self.steps
+        return highest > before and first >= MIN_RESUME_FRACTION * before
+
+
+def ending(events: Iterable[Event], code: int) -> SessionEnding:
+    """Returns how the last session in `events` ended."""
+    sessions: list[_Session] = []
+    reason, silent = Reason.OTHER, True
+    ran_since: dict[int | None, float] = {}
+    for event in events:
+        if event.kind is Kind.RUN_STARTED:
+            if sessions and event.data.get("relaunched"):  # the same job, which had not trained yet
+                sessions.pop()
+            sessions.append(_Session())
+            reason, silent = Reason.OTHER, True
+            ran_since.clear()
+            continue
+        if not sessions:
+            continue
+        silent = silent and event.kind not in PROGRESS_EVENTS
+        if event.kind is Kind.RANKS_STARTED:
+            ran_since[event.replica] = event.t
+        elif event.kind is Kind.STOP_REQUESTED and reason is not Reason.USER_STOP:
+            reason = get_reason(event.data)
+        ran_long = silent and event.t - ran_since.get(event.replica, event.t) > ASSUME_PROGRESS_AFTER
+        sessions[-1].observe(event, ran_long)
+    idle = reached = 0
+    for session in sessions:
+        idle = 0 if session.made_progress(reached) else idle + 1
+        reached = max(reached, session.steps[1] if session.steps else 0)
+    return SessionEnding(code, reason, idle)
+
+
+def plan(
+    end: SessionEnding, links: tuple[str, ...], job: JobView | None, may_requeue: bool, job_id: str
+) -> RequeuePlan:
+    """Decides how the run continues. `links` are the later jobs of the chain.
+
+    `job` is None if Slurm is unreachable. The requeue is then attempted anyway, since Slurm rejects one that is not
+    allowed.
+    """
+    cancelled = job is not None and job.state.cancelled
+    if end.code == EXIT_TRY_AGAIN and not cancelled:
+        if links:
+            return RequeuePlan(describe_continuation(links[0]), next=links[0])
+        if not may_requeue:
+            return RequeuePlan()
+        if end.idle >= MAX_IDLE_SESSIONS:
+            why = f"the last {end.idle} jobs did not pass the training step reached before, and saved no checkpoint"
+            return RequeuePlan(f"not requeued: no progress; {why}")
+        if job is not None and not job.requeue:
+            return RequeuePlan("not requeued: Slurm does not allow it for this job (submit with --requeue)")
+        return RequeuePlan(describe_continuation(job_id, job_id), requeue=True, next=job_id)
+    if links and (end.code in FINISHED or end.code == EXIT_USAGE or cancelled or end.stopped):
+        return RequeuePlan(_describe_cancellation(links, links), cancel=links)
+    return RequeuePlan()
+
+
+def _describe_cancellation(links: Collection[str], cancelled: Collection[str]) -> str:
+    """Returns a message that lists which of the chain's remaining jobs were cancelled, and which were not."""
+    left = [link for link in links if link not in cancelled]
+    parts = (
+        [f"the rest of the chain is cancelled: {', '.join(link for link in links if link in cancelled)}"]
+        if cancelled
+        else []
+    )
+    if left:
+        parts.append(f"could not be cancelled: {', '.join(left)} (run `scancel {' '.join(left)}`)")
+    return "; ".join(parts)
+
+
+def describe_continuation(following: str, job_id: str = "") -> str:
+    """Returns a message saying that the run continues in the job `following` after the job `job_id`."""
+    if following == job_id:
+        return "the job is requeued, and the run will resume in it"
+    return f"the run continues in job {following}, the next job of its chain"
+
+
+def links(paths: RunPaths) -> tuple[str, ...]:
+    """Returns the job IDs of the run's chain in order, or () if it has no chain."""
+    try:
+        return tuple(str(item) for item in retry(read_json, paths.chain)["links"])
+    except (RunFolderError, KeyError, TypeError):
+        return ()
+
+
+def links_after(paths: RunPaths, job_id: str) -> tuple[str, ...]:
+    """Returns the chain's job IDs after `job_id`, or () if that job is not in a chain."""
+    chain = links(paths)
+    return chain[chain.index(job_id) + 1 :] if job_id in chain else ()
+
+
+def requeue_or_end(
+    paths: RunPaths,
+    session: Session,
+    code: int,
+    may_requeue: bool,
+    client: SlurmClient | None = None,
+    idle: bool = False,
+) -> RequeuePlan:
+    """Requeues the job or cancels its chain, as the session's exit `code` requires. Returns what was done.
+
+    `idle` allows a requeue after sessions without progress, for programs that report none.
+    """
+    client = client or SlurmClient()
+    job_id, name = session.job_id, session.allocation.slurm_id
+    left = links_after(paths, job_id)
+    if not left and code != EXIT_TRY_AGAIN:
+        return RequeuePlan()
+    end = retry(lambda: ending(read(paths.events), code))
+    if idle:
+        end = replace(end, idle=0)
+    response = client.job(name)
+    job = client.with_base(response) if isinstance(response, JobView) else None
+    chosen = plan(end, left, job, may_requeue, job_id)
+    if chosen.cancel:
+        cancelled = _cancel(paths, client, chosen.cancel)
+        return replace(chosen, message=_describe_cancellation(chosen.cancel, cancelled), cancel=cancelled)
+    bad = exclusion.bad_hosts(paths)
+    exclusion.exclude(bad, left, client)
+    if chosen.next:
+        with contextlib.suppress(OSError):
+            write_json(paths.again, {"after": job_id, "job_id": chosen.next, "how": chosen.message})
+    if chosen.requeue:
+        # Only a pending job can be updated, and Slurm terminates this process as soon as the job is pending.
+        with _ignoring_sigterm() if bad else contextlib.nullcontext():
+            result = _retry_unreachable(partial(client.requeue, name), iter(range(REQUEUE_TRIES - 1)))
+            if isinstance(result, Done):
+                exclusion.exclude(bad, [name], client)
+        if not isinstance(result, Done):
+            with contextlib.suppress(OSError):
+                paths.again.unlink()
+            why = getattr(result, "reason", "Slurm does not know the job")
+            return RequeuePlan(f"the job could not be requeued: {why}")
+    return chosen
+
+
+@contextlib.contextmanager
+def _ignoring_sigterm() -> Iterator[None]:
+    handler = signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+
+
+def _cancel(paths: RunPaths, client: SlurmClient, jobs: tuple[str, ...]) -> tuple[str, ...]:
+    """Cancels jobs, removes them from the chain, and returns those that were cancelled.
+
+    The last job goes first, so that none starts meanwhile. The jobs share one retry budget, because an unreachable
+    Slurm would otherwise cost minutes for each.
+    """
+    cancelled = set[str]()
+    retries = iter(range(REQUEUE_TRIES - 1))
+    for link in reversed(jobs):
+        with contextlib.suppress(UsageError):
+            if not isinstance(_retry_unreachable(partial(client.cancel, link), retries), Unreachable):
+                cancelled.add(link)
+    remove_jobs(paths, cancelled)
+    return tuple(link for link in jobs if link in cancelled)
+
+
+def remove_jobs(paths: RunPaths, jobs: Collection[str]) -> None:
+    """Removes cancelled jobs from `chain.json` and `again.json`."""
+    with contextlib.suppress(OSError):
+        if links(paths):
+            write_json(paths.chain, {"links": [link for link in links(paths) if link not in jobs]})
+    with contextlib.suppress(OSError, RunFolderError, KeyError):
+        if read_json(paths.again)["job_id"] in jobs:
+            paths.again.unlink()
+
+
+def next_job(paths: RunPaths, job_id: str, code: int) -> str:
+    """Returns the job in which the run continues after it exited with `code` in `job_id`, or ''."""
+    if code in FINISHED:
+        return ""
+    with contextlib.suppress(RunFolderError, KeyError):
+        continuation = read_json(paths.again)
+        if continuation["after"] == job_id:
+            return str(continuation["job_id"])
+    return next(iter(links_after(paths, job_id)), "")
+
+
+def _retry_unreachable(
+    command: Callable[[], Done | Unknown | Unreachable], retries: Iterator[int]
+) -> Done | Unknown | Unreachable:
+    """Calls `command`, and retries while Slurm is unreachable and `retries` is not exhausted."""
+    response = command()
+    while isinstance(response, Unreachable) and next(retries, None) is not None:
+        time.sleep(REQUEUE_PAUSE)
+        response = command()
+    return response
+
+
+def skip_reason(paths: RunPaths, environ: Mapping[str, str]) -> str:
+    """Returns why a later job of a chain, or a requeued job, has nothing to do. Returns '' if it should run."""
+    later = environ.get(env.CHAIN, "") not in ("", "1")  # the first job of a chain may restart a finished run
+    continues = later or environ.get("SLURM_RESTART_COUNT", "0") not in ("", "0")
+    if not continues:
+        return ""
+    code = None
+    for event in read(paths.events):
+        if event.kind in (Kind.RUN_STARTED, Kind.RUN_ENDED):
+            code = event.data.get("code")  # None after a new start
+    if code in FINISHED:
+        return f"the run has ended already, with exit code {code}: nothing is left to do"
+    if later and isinstance(code, int) and ending(read(paths.events), code).stopped:  # scancel had failed
+        return f"the run was stopped by the user, with exit code {code}: the rest of its chain has nothing to do"
+    return ""
+
+
+CONTINUATION_TIMEOUT = 30.0
+"""Seconds to wait for `again.json` after exit code 75. The head queries Slurm before it writes the file."""
+POLL_INTERVAL = 0.5
+
+
+def wait_for_next_job(
+    paths: RunPaths, job_id: str, ended: Callable[[], bool], wait: Callable[[float], None] = time.sleep
+) -> tuple[str, str] | None:
+    """Returns the ID of the job in which the run continues and a message, or None if there is no sign of one.
+
+    `ended` returns whether the job `job_id` has left the queue.
+    """
+    resumed = _ResumeWatch(paths)
+    for _ in range(round(CONTINUATION_TIMEOUT / POLL_INTERVAL)):
+        job_ended = ended()
+        if resumed():
+            return resumed.job_id, describe_continuation(resumed.job_id, job_id)
+        with contextlib.suppress(RunFolderError, KeyError):
+            continuation = read_json(paths.again)
+            if continuation.get("after") == job_id:
+                return str(continuation["job_id"]), str(continuation["how"])
+        if job_ended:
+            return None
+        wait(POLL_INTERVAL)
+    return None
+
+
+class _ResumeWatch:
+    """Call it to check whether a session has started after one that exited with code 75. `job_id` is the latest job."""
+
+    def __init__(self, paths: RunPaths) -> None:
+        self._events, self._resumable, self._resumed = Follower(paths.events), False, False
+        self.job_id = ""
+
+    def __call__(self) -> bool:
+        for event in self._events.poll():
+            if event.kind is Kind.RUN_STARTED:
+                self._resumed, self.job_id = self._resumable, str(event.data.get("job_id", ""))
+            elif event.kind is Kind.RUN_ENDED:
+                continues = event.data["code"] == EXIT_TRY_AGAIN
+                self._resumable, self._resumed = continues, self._resumed and not continues
+        return self._resumed
+
+
+def wait_for_resume(paths: RunPaths, gone: Callable[[], bool], wait: Callable[[float], None] = time.sleep) -> bool:
+    """Waits until the next session starts. Returns False if its job leaves the queue first, according to `gone`."""
+    resumed = _ResumeWatch(paths)
+    while True:
+        job_ended = gone()
+        if resumed():
+            return True
+        if job_ended:
+            return False
+        wait(POLL_INTERVAL)

@@ -1,0 +1,198 @@
+"""Runs one session, the part of a run within one job: takes the lease, runs the head, then requeues or exits."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import signal
+import time
+from dataclasses import replace
+from functools import partial
+
+from slurm_ft.controller.exits import SIGNALS
+from slurm_ft.controller.resume import check_same_training, install_spec
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import EXIT_DONE, EXIT_FAILED, EXIT_TRY_AGAIN, RunFolderError, SlurmFTError, UsageError
+from slurm_ft.head.head import Head, HeadLocation, WarnIn, print_status
+from slurm_ft.head.requeue import requeue_or_end
+from slurm_ft.launch.base import Allocation, Session
+from slurm_ft.launch.local import launcher as local
+from slurm_ft.launch.slurm.srun_command import allocation_from
+from slurm_ft.launch.staging.layout import staging_dir
+from slurm_ft.run_folder import lease as leases
+from slurm_ft.run_folder.jit_dir import create_jit_directory, delete_jit_checkpoints
+from slurm_ft.run_folder.lease import RENEW, Deposed, Lease, LeaseWatch
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.client import JobView, SlurmClient
+from slurm_ft.util import log_level
+from slurm_ft.util.files import read_json, write_json
+from slurm_ft.util.stdio import ignore_stdio_errors
+from slurm_ft.util.storage import retry
+from slurm_ft.wire.channel import make_keys
+
+PREVIOUS_JOB_TIMEOUT = 600.0
+PREVIOUS_JOB_POLL = 5.0
+
+
+def open_run(paths: RunPaths, spec: RunSpec) -> None:
+    """Creates the run folder, or checks that `spec` may resume in it. Raises RunFolderError."""
+    paths.create()
+    check_same_training(paths, spec)
+    if not paths.spec.exists():
+        write_json(paths.spec, spec.to_json(), 0o600)  # --env may hold secrets
+
+
+def supervise_run(
+    paths: RunPaths,
+    location: HeadLocation,
+    warn_in: WarnIn = lambda: None,
+    warning_signal: int = 0,
+    slack: float = 0.0,
+    *,
+    spec: RunSpec | None = None,
+) -> int:
+    """Supervises the run in this folder until it ends, and returns its exit code.
+
+    `spec` replaces the stored spec. See `Head` for `warn_in`, `warning_signal` and `slack`.
+
+    Raises UsageError if another head supervises the run, and LaunchError if the run cannot start.
+    """
+    ignore_stdio_errors()
+    log_level.configure("head")
+    spec = spec or RunSpec.from_json(retry(read_json, paths.spec))
+    if len(location.hosts) < spec.hosts:
+        raise UsageError(
+            f"the run needs {spec.hosts} nodes ({spec.replicas} replicas of {spec.replica.hosts}, "
+            f"{spec.spares} spares) and the allocation has {len(location.hosts)}",
+            "lower --replicas or --spares, or ask Slurm for more nodes",
+        )
+    try:
+        lease = retry(_acquire, paths, spec, location)
+        retry(install_spec, paths, spec)
+    except OSError as error:
+        raise RunFolderError(
+            f"the run folder `{paths.root}` cannot be written: {error.strerror}", "choose another with --run-dir"
+        ) from None
+    copy = staging_dir(paths.root, spec.stage, os.environ)
+    session = _begin_session(spec, location, copy)
+    retry(session.write, paths)
+    paths.again.unlink(missing_ok=True)
+    code = EXIT_FAILED
+    try:
+        create_jit_directory(paths, spec)
+        if spec.replica.image:
+            from slurm_ft.agent.containers.probe import check_container  # most runs use no container
+
+            check_container(spec, paths, location.host)
+        code = run_head(paths, spec, location, lease, warn_in, warning_signal, slack)
+        if spec.cluster == "slurm" and (message := requeue_or_end(paths, session, code, spec.policy.requeue).message):
+            print_status(message)
+        return code
+    except Deposed:
+        return _wait_while_deposed(paths, spec, lease)
+    except SlurmFTError as error:
+        code = error.exit_code
+        raise
+    finally:
+        release_run(paths, spec, lease, code)
+
+
+def _acquire(paths: RunPaths, spec: RunSpec, location: HeadLocation) -> Lease:
+    """Acquires the lease. If a job that is ending still holds it, waits until Slurm has killed that job."""
+    deadline = time.monotonic() + PREVIOUS_JOB_TIMEOUT
+    while True:
+        try:
+            return leases.acquire(paths.lease, location.host, location.job_id)
+        except leases.Held:
+            claim = leases.newest(paths.lease)
+            if spec.cluster != "slurm" or claim is None or not claim.job_id.isdigit() or time.monotonic() > deadline:
+                raise
+            view = SlurmClient().job(claim.job_id)
+            if not isinstance(view, JobView) or not (view.state.state.final or view.state.state.name == "COMPLETING"):
+                raise
+            print_status(f"waiting for job {claim.job_id} to release the run folder")
+            time.sleep(PREVIOUS_JOB_POLL)
+
+
+def run_head(
+    paths: RunPaths,
+    spec: RunSpec,
+    location: HeadLocation,
+    lease: Lease,
+    warn_in: WarnIn,
+    warning_signal: int = 0,
+    slack: float = 0.0,
+) -> int:
+    """Runs the head until the run ends, and returns the exit code. Raises Deposed if another head takes over."""
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an inherited SIG_IGN would discard the children's exit codes
+    make_keys(paths)
+    code = asyncio.run(Head(paths, spec, location, lease, warn_in, warning_signal, slack).run())
+    if code == EXIT_DONE:
+        delete_jit_checkpoints(paths, spec)
+    return code
+
+
+def _begin_session(spec: RunSpec, location: HeadLocation, copy: str = "") -> Session:
+    session = Session(secrets.token_hex(8), location.job_id, location.hosts, copy=copy)
+    if spec.cluster != "slurm":
+        return session
+    allocation = allocation_from(os.environ)
+    return replace(
+        session,
+        cpus_per_host=allocation.cpus_per_host,
+        gpus_per_host=allocation.gpus_per_host,
+        task=_array_task(allocation),
+    )
+
+
+def _array_task(allocation: Allocation) -> str:
+    """Returns the job's array task ID, or ''.
+
+    Checks with Slurm, because a job submitted from an array task may have inherited that task's variables.
+    """
+    if not allocation.task:
+        return ""
+    view = SlurmClient().job(allocation.job_id)
+    return "" if isinstance(view, JobView) and view.array_id != allocation.task else allocation.task
+
+
+def release_run(paths: RunPaths, spec: RunSpec, lease: Lease, code: int) -> None:
+    """Releases the lease, which prevents a failover, and kills a local run's leftover processes. Does nothing if
+    deposed."""
+    with contextlib.suppress(OSError):
+        if lease.deposed_by():
+            return
+        lease.release(code)
+    lease.close()
+    if spec.cluster == "local":
+        local.sweep(paths.root)
+
+
+def _wait_while_deposed(paths: RunPaths, spec: RunSpec, lease: Lease) -> int:
+    """Waits until a later head ends the run, and returns the run's exit code.
+
+    A deposed head must not exit earlier: it is the batch script, so its exit would end the job. It returns
+    EXIT_TRY_AGAIN if the lease is not renewed for `orphan_timeout`. It forwards stop signals through the stop file, and
+    ignores time limit warnings, for which the new head has its own timer.
+    """
+    print_status("another node has taken over this run; waiting for it to end")
+    for signum, (_, code) in SIGNALS.items():
+        signal.signal(signum, signal.SIG_IGN if code == EXIT_TRY_AGAIN else partial(_request_stop, paths))
+    watch = LeaseWatch()
+    while True:
+        claim = None  # an unreadable lease restarts the timeout
+        with contextlib.suppress(OSError):
+            claim = leases.newest(paths.lease)
+        if claim is not None and claim.ended is not None:
+            return claim.ended
+        if watch.unchanged(time.monotonic(), claim) > spec.policy.orphan_timeout:
+            print_status("no head is supervising this run any more")
+            return EXIT_TRY_AGAIN
+        time.sleep(RENEW)
+
+
+def _request_stop(paths: RunPaths, signum: int, frame: object) -> None:
+    with contextlib.suppress(OSError):
+        paths.stop.touch()

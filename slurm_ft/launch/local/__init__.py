@@ -1,0 +1,1 @@
+"""Runs job steps as processes on this machine."""

@@ -1,0 +1,132 @@
+"""Runs job steps as processes on this machine, for laptops and tests. Needs neither root nor a network.
+
+A local node is only a name. A job step is `step.py` in a new session, with one agent per node. All of its
+processes inherit a marker in their environment. When the job step exits, every process with that marker is killed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import signal
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from slurm_ft import env
+from slurm_ft.errors import LaunchError
+from slurm_ft.launch.base import Allocation, Ended, Request
+from slurm_ft.launch.coupling import CoupledStep
+from slurm_ft.launch.health_check import check_argv, check_environment
+from slurm_ft.launch.process import WatchedProcess, describe_exit, start_detached
+from slurm_ft.launch.staging.layout import start_argv
+from slurm_ft.util.syscalls import ProcessHandle
+
+STEP_SCRIPT = str(Path(__file__).with_name("step.py"))
+AGENT_DIED = re.compile(r"the agent on (\S+) exited with code ")
+
+
+def hosts(count: int) -> list[str]:
+    return [f"local{index}" for index in range(count)]
+
+
+class LocalLauncher:
+    allocation: Allocation | None = None
+    can_probe_hosts = False
+
+    def __init__(self, staging_dir: str = "") -> None:
+        self._staging_dir = staging_dir
+        self.note: Callable[[str], None] = print
+
+    def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
+        return [[host] for host in hosts]
+
+    def launch(self, request: Request) -> LocalStep:
+        agent = start_argv(self._staging_dir, request.agent_argv())
+        argv = start_argv(self._staging_dir, [sys.executable, STEP_SCRIPT, *request.hosts, "--", *agent])
+        try:
+            process = start_detached(argv, {**os.environ, env.STEP: _step_marker(request)}, request.log)
+        except OSError as error:
+            raise LaunchError(f"cannot start a local job step: {error}") from None
+        return LocalStep(request, WatchedProcess(process.pid, process))
+
+    def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
+        return check_argv(command), check_environment({**os.environ, env.HOST: host})
+
+    def adopt(self, request: Request, pid: int) -> LocalStep:
+        alive = _Member.find(pid, _step_marker(request)) is not None
+        return LocalStep(request, WatchedProcess(pid if alive else 0), pid)
+
+
+def _step_marker(request: Request) -> str:
+    """Returns the environment value that identifies the processes of this job step."""
+    return f"{request.paths.root}#{request.name}#"  # the final '#' keeps a marker from being another's prefix
+
+
+class LocalStep(CoupledStep):
+    """A job step on this machine. `pid` is its first process, which is also the session leader."""
+
+    def __init__(self, request: Request, leader: WatchedProcess, pid: int = 0) -> None:
+        self.pid = pid or leader.pid
+        self._marker = _step_marker(request)
+        self._request, self._leader = request, leader
+
+    async def wait(self) -> Ended:
+        code = await self._wait_coupled(self._request, self._leader, AGENT_DIED, signal.SIGQUIT)
+        while survivors := members(self._marker):
+            for member in survivors:
+                member.kill()
+            await asyncio.sleep(0.01)
+        return Ended(code, f"the job step {describe_exit(code)}")
+
+    async def terminate(self) -> None:
+        self._leader.signal(signal.SIGTERM)
+
+    async def kill(self, unreachable: bool = False) -> None:
+        self._leader.signal(signal.SIGKILL)
+
+    def mark_agents_exited(self) -> None:
+        """Does nothing: `wait` observes the exit of the session leader directly."""
+
+    def detach(self) -> None:
+        """Does nothing: a local job step has no client process."""
+
+
+@dataclass(frozen=True)
+class _Member:
+    """A live process of a local job step. The marker guards against PID reuse."""
+
+    pid: int
+    marker: str
+
+    @staticmethod
+    def find(pid: int, marker: str) -> _Member | None:
+        """Returns process `pid` if it is alive and its marker starts with `marker`."""
+        try:
+            state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+            environment = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+        except OSError:
+            return None
+        matches = any(item.startswith(f"{env.STEP}={marker}".encode()) for item in environment)
+        return _Member(pid, marker) if matches and state not in "ZX" else None
+
+    def kill(self) -> None:
+        """Kills the process, unless its PID has been reused."""
+        with contextlib.suppress(OSError), ProcessHandle(self.pid) as handle:
+            if _Member.find(self.pid, self.marker) == self:
+                handle.send_signal(signal.SIGKILL)
+
+
+def members(marker: str) -> list[_Member]:
+    """Returns the live processes whose marker starts with `marker`."""
+    candidates = (_Member.find(int(name), marker) for name in os.listdir("/proc") if name.isdigit())
+    return [member for member in candidates if member is not None]
+
+
+def sweep(root: Path) -> None:
+    """Kills all remaining processes of the run's job steps on this machine."""
+    for member in members(f"{root}#"):
+        member.kill()

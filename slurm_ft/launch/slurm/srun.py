@@ -1,0 +1,227 @@
+"""Starts job steps with srun inside a Slurm allocation.
+
+The srun client runs in a new session, so it outlives the controller. If the client is killed, loses its node or belongs
+to an earlier head, the job step keeps running *detached*. The agents' output is then lost, and one agent's failure no
+longer kills the others. A detached job step counts as ended when its agents announce their exit, when the controller
+kills it, or when Slurm stops listing it. One query to Slurm covers all detached job steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from slurm_ft import env
+from slurm_ft.core.transitions import AGENT_DIED, NODE_FAILURE
+from slurm_ft.errors import EXIT_LAUNCH, LaunchError, SlurmFTError
+from slurm_ft.launch.base import Allocation, Ended, Request
+from slurm_ft.launch.coupling import CoupledStep
+from slurm_ft.launch.health_check import check_argv, check_environment
+from slurm_ft.launch.process import WatchedProcess, describe_exit, detach_srun, start_detached
+from slurm_ft.launch.slurm.srun_command import PROBE_OPTIONS, helper_argv, step_argv, step_environment
+from slurm_ft.slurm.client import SlurmClient, Unknown, Unreachable
+from slurm_ft.slurm.commands import SLURMCTLD_UNREACHABLE
+from slurm_ft.util.aio import wait_for
+from slurm_ft.util.io_thread import IOThread
+
+log = logging.getLogger("slurm_ft.controller")
+
+CANCEL_TIMEOUT = 5.0
+"""Seconds to wait for a cancelled job step to disappear.
+
+Slurm keeps listing the job steps of a dead node for much longer, so after this time the cleanup is left to Slurm.
+"""
+
+FIRST_POLL_DELAYS = (0.0, 2.0, 5.0)
+"""Seconds before each of the first polls of a job step that has just lost its srun client.
+
+The job step may have died with the client: srun's watchdog child cancels it when srun is killed.
+"""
+LOG_READ_TIMEOUT = 2.0
+SLURM_TIMEOUT = 20.0
+"""Timeout in seconds for one Slurm command about a job step."""
+POLL_INTERVAL = 60.0
+"""Seconds between polls of Slurm for detached job steps."""
+
+
+class SrunLauncher:
+    can_probe_hosts = True
+
+    def __init__(self, allocation: Allocation, staging_dir: str = "") -> None:
+        self.allocation, self._staging_dir = allocation, staging_dir
+        self._listing = StepListing(allocation.slurm_id)
+        self.note: Callable[[str], None] = print
+
+    def keeper_steps(self, hosts: Sequence[str]) -> list[list[str]]:
+        return [list(hosts)]
+
+    def launch(self, request: Request) -> SrunStep:
+        environ = step_environment(os.environ, str(request.paths.root))
+        try:
+            process = start_detached(step_argv(request, self.allocation, self._staging_dir), environ, request.log)
+        except OSError as error:
+            raise LaunchError(f"cannot start srun: {error.strerror}", "check that srun is on the PATH") from None
+        return SrunStep(request, self._listing, WatchedProcess(process.pid, process), coupled=True)
+
+    def health_check_command(self, host: str, command: str) -> tuple[list[str], dict[str, str]]:
+        name = f"sft-check-{host}"
+        argv = helper_argv(self.allocation, name, [host], check_argv(command), *self.allocation.gpus, *PROBE_OPTIONS)
+        return argv, check_environment(step_environment(os.environ, os.environ.get(env.RUN, "")))
+
+    def adopt(self, request: Request, pid: int) -> SrunStep:
+        return SrunStep(request, self._listing, watch_if_same(pid, f"--job-name={request.name}"), coupled=True)
+
+
+def watch_if_same(pid: int, argument: str) -> WatchedProcess:
+    """Watches a PID from the event log. It counts as exited unless its command line still contains `argument`."""
+    try:
+        same = argument.encode() in Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+    except OSError:
+        same = False
+    return WatchedProcess(pid if same else 0)
+
+
+class StepListing:
+    """A cache of the job steps that Slurm lists for a job, shared to limit the number of queries.
+
+    A job step that is missing from the list has ended. One that is listed may still be dead, because Slurm keeps
+    listing the job steps of a failed node.
+    """
+
+    def __init__(self, job_id: str, slurm: SlurmClient | None = None) -> None:
+        self._job_id = job_id
+        self._slurm = slurm or SlurmClient(timeout=SLURM_TIMEOUT)
+        self._queried_at = float("-inf")
+        self._ids: dict[str, list[str]] | None = None
+        self._lock = asyncio.Lock()
+
+    async def ids(self, name: str, max_age: float) -> list[str] | None:
+        """Returns the IDs of the job steps named `name`, or None if Slurm is unreachable.
+
+        The result may come from a query up to `max_age` seconds old.
+        """
+        async with self._lock:
+            if time.monotonic() - self._queried_at > max_age:
+                self._ids, self._queried_at = await asyncio.to_thread(self._query), time.monotonic()
+        return None if self._ids is None else self._ids.get(name, [])
+
+    def _query(self) -> dict[str, list[str]] | None:
+        steps = self._slurm.steps(self._job_id)
+        if isinstance(steps, Unreachable):
+            return None
+        ids: dict[str, list[str]] = {}
+        for step in () if isinstance(steps, Unknown) else steps:
+            ids.setdefault(step.name, []).append(step.step_id)
+        return ids
+
+    async def signal(self, step_id: str, number: signal.Signals) -> None:
+        """Sends a signal to a job step. Errors are ignored, because recovery does not depend on the delivery."""
+        job, _, step = step_id.rpartition(".")
+        with contextlib.suppress(SlurmFTError, ValueError):
+            await asyncio.to_thread(self._slurm.signal_step, job, int(step), number)
+
+
+class SrunStep(CoupledStep):
+    """A Slurm job step, tracked through its srun client or, once that is gone, by polling Slurm."""
+
+    def __init__(self, request: Request, listing: StepListing, client: WatchedProcess, coupled: bool = False) -> None:
+        """If `coupled`, the failure of one task ends the others."""
+        self._coupled = coupled
+        self.pid = client.pid
+        self.request = request
+        self._listing = listing
+        self._client = client
+        self._agents_exited = self._killed = False
+        self._ending = asyncio.Event()  # set when the agents exit or the job step is killed
+        self._cancel_task: asyncio.Task[None] | None = None
+
+    async def wait(self) -> Ended:
+        if self._coupled:  # on SIGTERM, srun sends SIGKILL to its tasks
+            code = await self._wait_coupled(self.request, self._client, AGENT_DIED, signal.SIGTERM)
+        else:
+            code = await self._client.wait()
+        if code is not None and code >= 0:
+            errors: list[str] = []
+            # Read the log in a thread, because the run folder's file system may hang.
+            with contextlib.suppress(TimeoutError), contextlib.closing(IOThread("srun log")) as reader:
+                errors = await wait_for(reader.do(self._errors), LOG_READ_TIMEOUT)
+            unanswered = code == EXIT_LAUNCH and any(map(SLURMCTLD_UNREACHABLE.search, errors))
+            return Ended(code, ": ".join([f"srun {describe_exit(code)}", *root_cause(errors)]), unanswered)
+        if not self._ending.is_set():
+            log.info("%s keeps running without its srun client, which %s", self.request.name, describe_exit(code))
+        delays = iter(FIRST_POLL_DELAYS)
+        while not self._ending.is_set():
+            delay = next(delays, POLL_INTERVAL)
+            with contextlib.suppress(TimeoutError):
+                await wait_for(self._ending.wait(), delay)
+            if await self._listing.ids(self.request.name, max(0.5, delay - 1.0)) == []:
+                return Ended(None, f"Slurm no longer lists the job step, whose srun {describe_exit(code)}")
+        if self._killed:
+            await self._cancel_until_gone()
+        return Ended(None, "the job step's agents exited" if self._agents_exited else "the job step was cancelled")
+
+    async def terminate(self) -> None:
+        await self._cancel(signal.SIGTERM)
+
+    async def kill(self, unreachable: bool = False) -> None:
+        self._killed = not unreachable
+        self._ending.set()
+        self._start_cancel()
+        self._client.signal(signal.SIGKILL)
+
+    def _start_cancel(self) -> None:
+        """Starts scancel unless one is in progress. It runs in the background because a dead node makes it slow."""
+        if self._cancel_task is None or self._cancel_task.done():
+            self._cancel_task = asyncio.ensure_future(self._cancel(signal.SIGKILL))
+
+    def mark_agents_exited(self) -> None:
+        self._agents_exited = True
+        self._ending.set()
+
+    def detach(self) -> None:
+        if not self._client.over:
+            detach_srun(self.pid)
+
+    async def _cancel_until_gone(self) -> None:
+        """Repeats scancel until Slurm stops listing the job step, for at most CANCEL_TIMEOUT seconds.
+
+        Time during which Slurm is unreachable does not count: a replacement could not start then either.
+        """
+        remaining = CANCEL_TIMEOUT
+        while remaining > 0:
+            started = time.monotonic()
+            ids = await self._listing.ids(self.request.name, 0.2)
+            if ids == []:
+                return
+            self._start_cancel()
+            await asyncio.sleep(0.5)
+            remaining -= 0.0 if ids is None else time.monotonic() - started
+
+    async def _cancel(self, number: signal.Signals) -> None:
+        for step_id in await self._listing.ids(self.request.name, 0.2) or ():
+            await self._listing.signal(step_id, number)
+
+    def _errors(self) -> list[str]:
+        """Returns srun's error lines from the log. The exit code alone does not identify the failure."""
+        try:
+            lines = self.request.log.read_text(encoding="utf-8", errors="replace").splitlines()
+        except OSError:
+            return []
+        return [line for line in lines if line.startswith(("srun: error", "slurmstepd: error", "srun: fatal"))]
+
+
+def root_cause(errors: Sequence[str]) -> list[str]:
+    """Returns at most one srun error line that explains why the job step ended.
+
+    It prefers a node failure, then the first agent that died, because the others were killed in response.
+    """
+    for pattern in (NODE_FAILURE, AGENT_DIED):
+        if matches := [line for line in errors if pattern.search(line)]:
+            return matches[:1]
+    return list(errors[-1:])

@@ -1,0 +1,147 @@
+"""Builds the command line and the environment of srun.
+
+srun does not inherit the batch step's SLURM_* variables that it would interpret as options. `SLURM_EXIT_ERROR` gives
+srun's own failures an exit code that differs from the program's.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from slurm_ft import env
+from slurm_ft.errors import EXIT_LAUNCH
+from slurm_ft.launch.base import Allocation, Request
+from slurm_ft.launch.staging.layout import start_argv
+from slurm_ft.settings import config
+from slurm_ft.slurm import srun_syntax
+from slurm_ft.slurm.commands import SLURM_CONF_VARS
+from slurm_ft.slurm.hostlist import compress
+
+JOB_ID_VARIABLES = {"SLURM_JOB_ID", "SLURM_JOBID", "SLURM_CLUSTERS", "SLURM_CLUSTER_NAME", "SLURM_HET_SIZE"}
+INHERITED_VARIABLES = SLURM_CONF_VARS | JOB_ID_VARIABLES
+"""The Slurm variables that srun needs to find the cluster and the job.
+
+SLURM_HET_SIZE tells srun that the job is heterogeneous, so that it selects the first component.
+"""
+
+JOB_INFO_VARIABLES = re.compile(r"SLURM_(ARRAY|SUBMIT)_\w+|SLURM_TMPDIR|SLURM_RESTART_COUNT")
+"""Variables that describe the job to user programs and that srun does not interpret as options."""
+
+
+COUPLED_TASKS = ("--exact", "--kill-on-bad-exit=1", "--wait=60", "--unbuffered")
+"""srun options for a job step that should end when one of its tasks does."""
+INDEPENDENT_TASKS = ("--kill-on-bad-exit=0", "--wait=0")
+"""srun options for a job step whose tasks keep running when another one exits."""
+PROBE_OPTIONS = ("--time=1", *INDEPENDENT_TASKS)
+"""srun options for short checks of nodes. The one-minute limit ends the job step even if its caller has died."""
+OUTPUT_OPTIONS = ("label", "unbuffered", "output", "error")
+"""srun options that label, split or redirect the lines that tasks print."""
+
+
+def srun_argv(
+    allocation: Allocation, name: str, hosts: Sequence[str], argv: Sequence[str], *options: str, cpus: int = 1
+) -> list[str]:
+    """Returns the srun command line that runs `argv` once on each of `hosts`.
+
+    Options that Slurm would take from the environment or slurm.conf are explicit, because defaults vary by site and
+    version: Slurm 22.05 does not inherit CPUs per task. Job steps share the CPUs and memory of their nodes.
+    """
+    return [
+        "srun",
+        f"--jobid={allocation.job_id}",
+        f"--job-name={name}",
+        f"--nodelist={compress(hosts)}",
+        f"--nodes={len(hosts)}",
+        f"--ntasks={len(hosts)}",
+        "--ntasks-per-node=1",
+        f"--cpus-per-task={cpus}",
+        "--mem=0",
+        "--overlap",
+        "--cpu-bind=none",
+        "--mpi=none",
+        "--input=none",
+        "--export=ALL",
+        *options,
+        *allocation.options,
+        *argv,
+    ]
+
+
+def helper_argv(
+    allocation: Allocation, name: str, hosts: Sequence[str], argv: Sequence[str], *options: str, cpus: int = 1
+) -> list[str]:
+    """Returns `srun_argv` for a probe or service whose output slurm-ft parses.
+
+    srun forwards whole, unchanged lines only without OUTPUT_OPTIONS, so these are removed from the site's options.
+    """
+    kept = srun_syntax.without(allocation.options, OUTPUT_OPTIONS)
+    return srun_argv(replace(allocation, options=kept), name, hosts, argv, *options, cpus=cpus)
+
+
+def step_argv(request: Request, allocation: Allocation, staging_dir: str = "") -> list[str]:
+    """Returns the srun command line for a job step of agents, using the environment in `staging_dir` if given."""
+    options, argv = (*allocation.gpus, *COUPLED_TASKS), start_argv(staging_dir, request.agent_argv())
+    if len(request.hosts) > 1:  # survivors may have to elect a new head, or to write a checkpoint (coupling.py)
+        options = (*allocation.gpus, "--exact", *INDEPENDENT_TASKS, "--unbuffered", "--no-kill")
+    return srun_argv(allocation, request.name, request.hosts, argv, *options, cpus=allocation.cpus_per_host)
+
+
+def sbcast_argv(allocation: Allocation, source: str, target: str) -> list[str]:
+    """Returns the sbcast command line that copies a file to each node's local disk.
+
+    It overwrites the target, because the nodes of a devcluster share one disk.
+    """
+    return ["sbcast", f"--jobid={allocation.job_id}", "--force", "--compress", source, target]
+
+
+def head_argv(host: str, epoch: int, allocation: Allocation, argv: Sequence[str]) -> list[str]:
+    """Returns the srun command line that starts a head in its own job step.
+
+    The head shares all of the node's CPUs with the agent there, and gets no GPUs.
+    """
+    options = ("--gres=none", *COUPLED_TASKS)
+    return srun_argv(allocation, f"sft-head-{epoch}", [host], argv, *options, cpus=allocation.cpus_per_host)
+
+
+def step_environment(environ: Mapping[str, str], run: str) -> dict[str, str]:
+    inherited = {
+        name: value
+        for name, value in environ.items()
+        if name in INHERITED_VARIABLES
+        or JOB_INFO_VARIABLES.fullmatch(name)
+        or name.startswith("SLURM_FT_")
+        or not name.startswith(("SLURM_", "SRUN_", "SBATCH_"))
+    }
+    if "SLURM_JOB_NAME" in environ:
+        inherited.setdefault(env.JOB_NAME, environ["SLURM_JOB_NAME"])
+    return {**inherited, env.RUN: run, "SLURM_EXIT_ERROR": str(EXIT_LAUNCH)}
+
+
+def allocation_from(environ: Mapping[str, str], options: Sequence[str] = ()) -> Allocation:
+    """Builds the Allocation from the batch step's environment.
+
+    The CPU count is that of the smallest node, because a job step requests the same number on every node.
+    """
+    cpus = environ.get("SLURM_JOB_CPUS_PER_NODE") or environ.get("SLURM_CPUS_ON_NODE") or "1"
+    gpus = environ.get("SLURM_GPUS_ON_NODE", "")
+    return Allocation(
+        job_id=environ["SLURM_JOB_ID"],
+        cpus_per_host=min(int(part.partition("(")[0]) for part in cpus.split(",")),  # format: `72(x2),36`
+        gpus_per_host=int(gpus) if gpus.isdigit() else 0,
+        options=tuple(options),
+        task=array_task(environ),
+    )
+
+
+def site_allocation(environ: Mapping[str, str]) -> Allocation:
+    """Returns the current Allocation, with the srun options from the `srun_args` setting."""
+    return allocation_from(environ, config.settings(environ, Path.cwd()).get_list("srun_args"))
+
+
+def array_task(environ: Mapping[str, str]) -> str:
+    """Returns the array task ID, such as `100_1`, or '' outside a job array."""
+    array, task = environ.get("SLURM_ARRAY_JOB_ID"), environ.get("SLURM_ARRAY_TASK_ID")
+    return f"{array}_{task}" if array and task else ""

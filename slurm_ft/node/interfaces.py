@@ -1,0 +1,74 @@
+"""Lists a node's network interfaces, and matches their names as NCCL does."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import socket
+import struct
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from slurm_ft.util.files import read_number
+
+SOCKET = "NCCL_SOCKET_IFNAME"
+GLOO = "GLOO_SOCKET_IFNAME"
+SIOCGIFFLAGS, SIOCGIFADDR = 0x8913, 0x8915  # from <linux/sockios.h>
+IFF_RUNNING = 0x40
+FABRICS, FABRIC_SPEED = ("ib", "hsn"), 100_000.0
+"""The prefixes of InfiniBand and Slingshot interfaces, and the speed to assume if their driver reports none."""
+
+
+class Interface(NamedTuple):
+    """`speed` is in Mbit/s, or 0 if it is unknown."""
+
+    name: str
+    address: str
+    speed: float
+
+
+def usable_interfaces() -> list[Interface]:
+    """Returns the interfaces that have a link and an IPv4 address other than loopback or link-local."""
+    usable = []
+    for name in sorted(name for _, name in socket.if_nameindex()):
+        address, flags = ipv4_address(name), _query(name, SIOCGIFFLAGS)
+        running = flags and struct.unpack_from("H", flags)[0] & IFF_RUNNING
+        if running and address and not address.startswith(("127.", "169.254.")):
+            speed = max(read_number(Path("/sys/class/net", name, "speed")) or 0.0, 0.0)
+            usable.append(Interface(name, address, speed or FABRIC_SPEED * name.startswith(FABRICS)))
+    return usable
+
+
+def ipv4_address(name: str) -> str:
+    """Returns an interface's IPv4 address, or ''."""
+    result = _query(name, SIOCGIFADDR)
+    return socket.inet_ntoa(result[4:8]) if result else ""
+
+
+def _query(name: str, request: int) -> bytes:
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            return fcntl.ioctl(probe, request, struct.pack("256s", os.fsencode(name)[:15]))[16:]
+    except OSError:
+        return b""
+
+
+def match_names(pattern: str, names: Sequence[str]) -> dict[str, list[str]]:
+    """Maps each item of a pattern in NCCL_SOCKET_IFNAME syntax to the names that it matches.
+
+    Items are prefixes, or exact names if the list starts with `=`. A list that starts with `^` is an exclusion and
+    counts as one item. Names may have the form DEVICE:PORT.
+    """
+    exclude, pattern = pattern.startswith("^"), pattern.removeprefix("^")
+    exact, pattern = pattern.startswith("="), pattern.removeprefix("=")
+    items = [item.strip() for item in pattern.split(",") if item.strip()]
+
+    def matches(item: str, name: str) -> bool:
+        prefix, _, number = item.partition(":")
+        device, _, port = name.partition(":")
+        return (device == prefix if exact else device.startswith(prefix)) and (not number or port in ("", number))
+
+    if exclude:
+        return {f"^{pattern}": [name for name in names if not any(matches(item, name) for item in items)]}
+    return {item: [name for name in names if matches(item, name)] for item in items}

@@ -1,0 +1,178 @@
+"""Turns the user's command into the argv of a rank.
+
+titan ARGS            runs the torchtitan adapter, `python -m slurm_ft.train.titan ARGS`
+python ... x.py       runs in the same interpreter, wrapped in train/bootstrap.py
+anything else         runs unchanged, with a hook (agent/hook) that attaches to its Python processes and launchers
+
+This module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+PACKAGE = Path(__file__).parents[1]
+BOOTSTRAP = str(PACKAGE / "train" / "bootstrap.py")
+ZYGOTE = str(PACKAGE / "agent" / "zygote" / "server.py")
+HOOK_DIR = str(PACKAGE / "agent" / "hook")
+BASH_HOOK = f"{HOOK_DIR}/bash_env.sh"
+WRAPPED = "--wrapped"
+"""Tells the bootstrap that its process may be a helper and not the rank."""
+IMAGE_PYTHON = "python3"
+"""The interpreter in a container, unless the command names another."""
+
+SUPPORTED_LAUNCHERS = frozenset({"torchrun", "accelerate", "deepspeed"})
+PER_NODE_LAUNCHERS = SUPPORTED_LAUNCHERS | {"composer"}
+"""Launchers that start only local processes, so running one on each node is valid."""
+MULTI_NODE_LAUNCHERS = frozenset({"srun", "mpirun", "mpiexec", "orterun"})
+
+LAUNCHER_MODULES = {
+    "torch.distributed.run": "torchrun",
+    "torch.distributed.launch": "torchrun",
+    "accelerate.commands.launch": "accelerate",
+    "deepspeed.launcher.runner": "deepspeed",
+    "composer.cli.launcher": "composer",
+}
+
+_HOOK_VARIABLES = ("SLURM_FT_TASK", "SLURM_FT_ATTACH", "SLURM_FT_PORT_TAKEN")
+_PYTHON = re.compile(r"python(3(\.\d+)?)?t?")
+_FLAGS_WITH_VALUE = frozenset("WX")
+_PROGRAM_FLAGS = frozenset("cm")
+
+
+def expand_titan(command: Sequence[str], python: str) -> tuple[str, ...]:
+    """Returns the command with a leading `titan` replaced by `python -m slurm_ft.train.titan`."""
+    if command and command[0] == "titan":
+        return (python, "-m", "slurm_ft.train.titan", *command[1:])
+    return tuple(command)
+
+
+def is_python(program: str) -> bool:
+    return _PYTHON.fullmatch(Path(program).name) is not None
+
+
+def program_index(command: Sequence[str]) -> int | None:
+    """Returns the index of `-c`, `-m` or the script in a Python command line.
+
+    Returns None if there is no program, as in `python --version`, or if it is read from stdin. The argument at the
+    index may be combined, as in `-um` or `-mpkg`; `split_program_flag` separates it.
+    """
+    index = 1
+    while index < len(command):
+        arg = command[index]
+        if arg == "-" or arg.startswith("--"):
+            return None
+        if not arg.startswith("-"):
+            return index
+        for position, letter in enumerate(arg[1:], 1):
+            if letter in _PROGRAM_FLAGS:
+                return index
+            if letter in _FLAGS_WITH_VALUE:
+                index += position == len(arg) - 1
+                break
+        index += 1
+    return None
+
+
+def split_program_flag(command: Sequence[str]) -> tuple[str, ...]:
+    """Makes Python's `-m` or `-c` a separate argument: `python -umpkg` becomes `python -u -m pkg`."""
+    index = program_index(command) if command and is_python(command[0]) else None
+    if index is None or not (match := re.fullmatch(r"-([^cm]*)([cm])(.*)", command[index], re.DOTALL)):
+        return tuple(command)
+    flags, letter, value = match.groups()
+    separated = filter(None, (flags and f"-{flags}", f"-{letter}", value))
+    return (*command[:index], *separated, *command[index + 1 :])
+
+
+def detect_launcher(command: Sequence[str]) -> str:
+    """Returns the name of the launcher that the command runs, or '' if it runs another program."""
+    name = Path(command[0]).name if command else ""
+    if is_python(name):
+        command = list(split_program_flag(command))
+        program = command[program_index(command) or len(command) :]
+        if program[:1] != ["-m"]:
+            return detect_launcher(program)  # as in `python /env/bin/torchrun`
+        module = "".join(program[1:2])
+        if module == "accelerate.commands.accelerate_cli":
+            return detect_launcher(["accelerate", *program[2:]])
+        return LAUNCHER_MODULES.get(module, "")
+    if name == "accelerate" and list(command[1:2]) != ["launch"]:
+        return ""
+    name = {"accelerate-launch": "accelerate", "ds": "deepspeed"}.get(name, name)
+    return name if name in PER_NODE_LAUNCHERS | MULTI_NODE_LAUNCHERS else ""
+
+
+def needs_launcher_hook(command: Sequence[str]) -> bool:
+    """Returns whether the command is a launcher, or a program such as a shell that may start one."""
+    return command[0] != "titan" and (not is_python(command[0]) or detect_launcher(command) in SUPPORTED_LAUNCHERS)
+
+
+def with_launcher_hook(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the environment with the variables that make Python and bash load the hook."""
+    result = {**environ, "PYTHONPATH": ":".join(filter(None, [HOOK_DIR, environ.get("PYTHONPATH")]))}
+    if environ.get("BASH_ENV", BASH_HOOK) != BASH_HOOK:
+        result["SLURM_FT_BASH_ENV"] = environ["BASH_ENV"]
+    return {**result, "BASH_ENV": BASH_HOOK}
+
+
+def without_launcher_hook(environ: Mapping[str, str]) -> dict[str, str]:
+    """Undoes `with_launcher_hook`, keeping what a wrapper script has changed since."""
+    result = {name: value for name, value in environ.items() if name not in (*_HOOK_VARIABLES, "PYTHONPATH")}
+    if paths := [path for path in environ.get("PYTHONPATH", HOOK_DIR).split(":") if path != HOOK_DIR]:
+        result["PYTHONPATH"] = ":".join(paths)
+    if result.get("BASH_ENV") == BASH_HOOK:
+        del result["BASH_ENV"]
+    if "SLURM_FT_BASH_ENV" in result:
+        result.setdefault("BASH_ENV", result.pop("SLURM_FT_BASH_ENV"))
+    return result
+
+
+def rank_identity(environ: Mapping[str, str]) -> str:
+    """Returns the value of SLURM_FT_ATTACH. A process whose variables give another value is not that rank."""
+    return f"{environ.get('RANK')}/{environ.get('WORLD_SIZE')}"
+
+
+def attached_argv(argv: Sequence[str]) -> tuple[str, ...] | None:
+    """Returns the command line that runs a wrapper's Python through the bootstrap, or None if it must run unchanged."""
+    command = split_program_flag(argv)
+    index = program_index(command)
+    if index is None or detect_launcher(command):
+        return None
+    program = command[index]
+    if program in ("-m", "-c"):
+        is_valid = index + 1 < len(command)
+    else:
+        is_valid = (Path(program).is_file() or Path(program).is_dir()) and not program.endswith(".pyc")
+    # multiprocessing starts the workers of a data loader like this.
+    is_worker = program == "-c" and is_valid and command[index + 1].startswith("from multiprocessing.")
+    is_own = program.endswith("slurm_ft/train/bootstrap.py")
+    if not is_valid or is_worker or is_own:
+        return None
+    return (*command[:index], BOOTSTRAP, WRAPPED, *command[index:])
+
+
+def _with_hook_in_env_arguments(command: Sequence[str]) -> tuple[str, ...]:
+    """Adds the hook to the path in `env PYTHONPATH=...`, which would otherwise hide it from a launcher."""
+    result, in_env = list(command), False
+    for index, arg in enumerate(command):
+        name, equals, value = arg.partition("=")
+        if not in_env:
+            in_env = Path(arg).name == "env"
+        elif name == "PYTHONPATH" and equals and HOOK_DIR not in value.split(":"):
+            result[index] = "PYTHONPATH=" + ":".join(filter(None, [HOOK_DIR, value]))
+        else:
+            in_env = bool(equals) or arg.startswith("-") or command[index - 1] in ("-u", "--unset", "-C", "--chdir")
+    return tuple(result)
+
+
+def rank_argv(command: Sequence[str], python: str, bootstrap: str = BOOTSTRAP) -> tuple[str, ...]:
+    """Returns the argv of a rank. `python` is the interpreter to use for `titan`."""
+    command = split_program_flag(expand_titan(command, python))
+    if needs_launcher_hook(command):
+        return _with_hook_in_env_arguments(command)
+    index = program_index(command)
+    if index is None or command[index] == bootstrap:
+        return tuple(command)
+    return (*command[:index], bootstrap, *command[index:])

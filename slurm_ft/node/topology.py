@@ -1,0 +1,40 @@
+"""Reads from sysfs which CPUs and network cards are close to a GPU."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+from slurm_ft.node.gpus import read_kernel_file
+
+PCI_DEVICES = "sys/bus/pci/devices"
+CARD_CLASSES = ("cxi", "infiniband")
+
+
+def _cpu_list(path: Path) -> frozenset[int]:
+    ranges = re.findall(r"(\d+)(?:-(\d+))?", read_kernel_file(path))
+    return frozenset(cpu for first, last in ranges for cpu in range(int(first), int(last or first) + 1))
+
+
+def local_cpus(bus_id: str, root: Path = Path("/")) -> frozenset[int]:
+    """Returns the CPUs in a PCI device's NUMA node, or none if they are unknown."""
+    return _cpu_list(root / PCI_DEVICES / bus_id / "local_cpulist")
+
+
+def core_of(cpu: int, root: Path = Path("/")) -> int:
+    """Returns the first hardware thread of this CPU's core."""
+    return min(_cpu_list(root / f"sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list"), default=cpu)
+
+
+def nearest_cards(bus_id: str, index: int, root: Path = Path("/")) -> list[str]:
+    """Returns the names of the RDMA cards, nearest to a GPU first. Its `index` spreads GPUs over equally near cards."""
+    gpu = (root / PCI_DEVICES / bus_id).resolve()
+    by_closeness: dict[tuple[int, bool], list[str]] = {}
+    for card in sorted(path for kind in CARD_CLASSES for path in (root / "sys/class" / kind).glob("*")):
+        device = (card / "device").resolve()
+        common_bridges = os.path.commonpath([gpu, device]).count("/")
+        same_node = read_kernel_file(gpu / "numa_node") == read_kernel_file(device / "numa_node")
+        by_closeness.setdefault((common_bridges, same_node), []).append(card.name)
+    groups = [names for _, names in sorted(by_closeness.items(), reverse=True)]
+    return [names[(index + offset) % len(names)] for names in groups for offset in range(len(names))]

@@ -1,0 +1,1 @@
+"""Draws a run: the report page, the dashboard, figures and `top`."""

@@ -1,0 +1,242 @@
+"""Renders the HTML report of a run, as a self-contained file or for the dashboard.
+
+All values are computed here; the templates only lay them out. The page size is bounded: curves are downsampled, and
+long lists show only the newest or worst entries.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from operator import itemgetter
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from slurm_ft.observe import liveness, report, results, text, training
+from slurm_ft.observe.incidents import FAILOVER_STAGES, OUTCOMES, STAGES, Incident
+from slurm_ft.observe.jobs import describe_job
+from slurm_ft.observe.ledger import Ledger, read
+from slurm_ft.observe.render.page_charts import Axis, loss_chart, participants, participants_chart
+from slurm_ft.observe.render.page_summary import PARTS, failure_cost, health, last_failure
+from slurm_ft.observe.report import Report
+from slurm_ft.observe.status import ReplicaRow, Snapshot, color, with_newest
+from slurm_ft.observe.text import span, utc_time
+from slurm_ft.run_folder.paths import RunPaths
+
+if TYPE_CHECKING:
+    import jinja2
+MAX_INCIDENTS = 300
+VISIBLE_ROWS = 20
+"""The number of table rows that are visible before the user expands the table."""
+TRACEBACKS, MAX_TRACEBACK_CHARS = 20, 4000
+"""The number of incidents whose traceback is included, and the characters to keep from the end of each."""
+
+
+PHASES = {"detected": 1, "relaunched": 2, "joined": 3, "healed": 4, "committed": 5, "progressed": 5,
+          "head": 2, "controller": 3, "adopted": 4}  # fmt: skip
+"""The shade of each recovery stage in an incident's bar."""
+
+
+@dataclass(frozen=True)
+class Bar:
+    """One row of the incident table. `parts` holds (shade, start in percent, width in percent, tooltip) for each
+    stage."""
+
+    incident: Incident
+    number: int
+    x: float
+    after: str
+    clock: str
+    parts: list[tuple[int, float, float, str]]
+    duration: str
+    timeline: str
+    outcome: str
+    level: str
+    traceback: tuple[str, ...] = ()
+
+
+def bars(data: Report, axis: Axis) -> list[Bar]:
+    """Returns rows for the most recent incidents, newest first."""
+    ranked = sorted(enumerate(data.incidents, 1), key=lambda item: item[1].failed, reverse=True)[:MAX_INCIDENTS]
+    ends = sorted(max(incident.stages.values(), default=0.0) for _, incident in ranked)
+    p90 = ends[int(0.9 * (len(ends) - 1))] if ends else 0.0
+    scale = min(ends[-1], 3 * p90) if p90 else 1.0  # one long hang must not shrink all other bars
+    rows = [_bar(incident, number, axis, scale or 1.0) for number, incident in ranked]
+    return [
+        replace(bar, traceback=tuple(bar.incident.traceback[-MAX_TRACEBACK_CHARS:].splitlines()))
+        if n < TRACEBACKS
+        else bar
+        for n, bar in enumerate(rows)
+    ]
+
+
+def _bar(incident: Incident, number: int, axis: Axis, scale: float) -> Bar:
+    parts, at = [], 0.0
+    stages = {
+        name: t for name, t in incident.stages.items() if name != "progressed" or "committed" not in incident.stages
+    }
+    for name, seconds in sorted(stages.items(), key=itemgetter(1)):
+        if name not in PHASES:
+            continue
+        begin, end = min(100.0, 100 * at / scale), min(100.0, 100 * seconds / scale)
+        parts.append((PHASES[name], round(begin, 2), round(end - begin, 2), f"{name} after {span(seconds)}"))
+        at = max(at, seconds)
+    duration = incident.recovery_seconds
+    outcome = OUTCOMES[incident.outcome] + (
+        f", {incident.restart_description}" if incident.restart_level and incident.outcome == "healed" else ""
+    )
+    outcome += f": {incident.why}" if incident.why and incident.why != incident.what else ""
+    return Bar(
+        incident=incident,
+        number=number,
+        x=axis.x(incident.failed) / 10,
+        after=span(incident.failed - axis.start),
+        clock=utc_time(incident.failed),
+        parts=parts,
+        duration=text.NOTHING if duration is None else span(duration),
+        timeline=" · ".join(f"{name} {text.short(stages[name])}" for name in STAGES if name in stages),
+        outcome=outcome,
+        level={"healed": "good", "finished": "good", "open": "warn", "interrupted": ""}.get(incident.outcome, "bad"),
+    )
+
+
+@dataclass(frozen=True)
+class NodeFailures:
+    """The failures on one node."""
+
+    host: str
+    count: int
+    causes: str
+    newest: str
+
+
+def failing_hosts(data: Report) -> list[NodeFailures]:
+    """Returns the nodes that had failures, those with the most first."""
+    by_host: dict[str, list[Incident]] = {}
+    for incident in data.incidents:
+        if incident.host:
+            by_host.setdefault(incident.host, []).append(incident)
+    ranked = sorted(by_host.items(), key=lambda item: (-len(item[1]), item[0]))
+    return [
+        NodeFailures(host, len(incidents), _causes(incidents), utc_time(max(i.failed for i in incidents)))
+        for host, incidents in ranked
+    ]
+
+
+def _causes(incidents: Iterable[Incident]) -> str:
+    counts = Counter(incident.cause_description for incident in incidents).most_common()
+    return ", ".join(cause if count == 1 else f"{cause} ({count} times)" for cause, count in counts)
+
+
+def of_run(paths: RunPaths) -> str:
+    """Returns the report of a run as a self-contained HTML document."""
+    ledger, log = read(paths)
+    values = compute(paths, ledger, log.damaged, time.time())
+    return document(values, content(values))
+
+
+def compute(paths: RunPaths, ledger: Ledger, damaged: int, now: float) -> dict[str, Any]:
+    """Returns the template variables."""
+    data = report.of_ledger(ledger, paths, damaged)
+    if data.snapshot.ended is None:
+        data = replace(data, snapshot=with_newest(data.snapshot, paths))
+    alive, snapshot = liveness.is_alive(paths, data.snapshot, now), data.snapshot
+    job_state = "" if snapshot.started is not None else describe_job(paths, snapshot)
+    data = replace(data, training=training.summarize(ledger, snapshot, alive))
+    axis = Axis(ledger.began or 0.0, max(snapshot.t or 0.0, ledger.began or 0.0))
+    changes = participants(ledger)
+    rows = bars(data, axis)
+    failures = Counter(incident.replica for incident in data.incidents)
+    answers = [health(data, alive, now, job_state)]
+    if data.training.has_failed:
+        answers += [last_failure(data, alive), failure_cost(data)]
+    return {
+        "report": data,
+        "snapshot": snapshot,
+        "state": snapshot.state(alive),
+        "about": _subtitle(snapshot, now, alive),
+        "results": results.lines(data.checkpoints),
+        "training": training.lines(data.training),
+        "answers": answers,
+        "axis": axis,
+        "participants": participants_chart(changes, axis, max([1, *(session.replicas for session in ledger.sessions)]))
+        if changes
+        else None,
+        "loss": loss_chart(ledger, axis),
+        "bars": rows,
+        "markers": list({round(bar.x, 1): bar for bar in rows}.values()),
+        "phases": _legend(data.incidents),
+        "shares": _shares(data),
+        "failures": failures,
+        "ranks": {replica.id: replica.ranks for replica in ledger.state.replicas},
+        "worst": _worst(snapshot.replicas, failures),
+        "hosts": failing_hosts(data),
+        "shown": VISIBLE_ROWS,
+        "max_rows": MAX_INCIDENTS,
+        "at": utc_time(now),
+    }
+
+
+def _subtitle(snapshot: Snapshot, now: float, alive: bool | None) -> str:
+    """Returns the subtitle below the run's name."""
+    hosts = len({host for row in snapshot.replicas for host in row.hosts})
+    parts = [f"job {snapshot.job_id}" if snapshot.job_id else ""]
+    if snapshot.replicas:
+        parts.append(f"{text.plural(len(snapshot.replicas), 'replica')} on {text.plural(hosts, 'node')}")
+    if snapshot.started is not None:
+        parts += [f"started {utc_time(snapshot.started)}", f"elapsed {span(snapshot.elapsed(now, alive) or 0.0)}"]
+    return " · ".join(filter(None, parts))
+
+
+def _legend(incidents: Iterable[Incident]) -> list[tuple[int, str]]:
+    """Returns (shade, stage) for the legend. Failover stages are omitted, because their rows name them."""
+    seen = {
+        name for incident in incidents for name in incident.stages if name in PHASES and name not in FAILOVER_STAGES
+    }
+    seen -= {"progressed"} if "committed" in seen else set()
+    return [(PHASES[name], name) for name in STAGES if name in seen]
+
+
+def _shares(data: Report) -> list[tuple[str, float, str, str]]:
+    """Returns (name, percent, duration, description) for each goodput category."""
+    goodput = data.goodput
+    if goodput.percent is None or not data.was_interrupted:
+        return []
+    parts = ((name, getattr(goodput, name)) for name in report.SHARES)
+    return [(name, 100 * value / goodput.possible, span(value), PARTS[name]) for name, value in parts]
+
+
+def _worst(rows: Sequence[ReplicaRow], failures: Mapping[int, int]) -> list[ReplicaRow]:
+    """Selects the replicas to show initially: unhealthy ones first, then those with the most failures."""
+    ranked = sorted(rows, key=lambda row: (color(row.state) == "good", -failures.get(row.id, 0), row.id))
+    return sorted(ranked[:VISIBLE_ROWS], key=lambda row: row.id)
+
+
+@cache
+def _templates() -> jinja2.Environment:
+    import jinja2
+
+    environment = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(Path(__file__).parent),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        finalize=lambda value: text.clean(value) if type(value) is str else value,
+    )
+    environment.filters.update(hostlist=text.hostlist, number=text.number, color=color)
+    return environment
+
+
+def content(values: Mapping[str, Any], live: int = 0) -> str:
+    """Renders the page body, escaping all text from the run. `live` is the dashboard's page version, or 0 for a
+    file."""
+    return _templates().get_template("page_content.html.j2").render(values, live=live)
+
+
+def document(values: Mapping[str, Any], body: str, nonce: str = "") -> str:
+    """Wraps `body` in an HTML document. With a Content-Security-Policy `nonce`, adds the script for live updates."""
+    return _templates().get_template("page.html.j2").render(values, content=body, nonce=nonce)

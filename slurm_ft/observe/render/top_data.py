@@ -1,0 +1,173 @@
+"""Collects the data that `slurm-ft top` displays."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from slurm_ft.core.events import Event
+from slurm_ft.errors import RunFolderError
+from slurm_ft.observe import explain, ledger, liveness, policy, runs, status, training
+from slurm_ft.observe.goodput import measure
+from slurm_ft.observe.incidents import Incident
+from slurm_ft.observe.jobs import describe_job, job_of
+from slurm_ft.observe.pace import samples
+from slurm_ft.observe.status import Snapshot
+from slurm_ft.observe.step_creation import with_srun_reasons
+from slurm_ft.observe.training import Training
+from slurm_ft.run_folder import event_log
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.slurm.client import JobView, SlurmClient, cluster_of
+from slurm_ft.util.files import read_json
+
+QUERY_INTERVAL = 60.0
+"""Seconds between Slurm queries."""
+RATE_SECONDS = 60
+MAX_HISTORY = 5000
+SHOWN_INCIDENTS = 4
+
+
+class Trend:
+    """Recent history of a run: training steps and tokens by second, and losses by training step."""
+
+    def __init__(self) -> None:
+        self.steps: dict[int, float] = {}
+        self.tokens: dict[int, float] = {}
+        self._losses: dict[int, tuple[float, int]] = {}
+        self._known: dict[int, int] = {}
+        self._sum = 0
+
+    @property
+    def losses(self) -> tuple[tuple[int, float], ...]:
+        """The mean loss at each training step."""
+        return tuple((step, total / count) for step, (total, count) in sorted(self._losses.items()))
+
+    def take(self, events: Iterable[Event]) -> None:
+        for event in events:
+            for replicas, t, step, loss, tokens in samples(event):
+                self.add(t, step, loss, dict.fromkeys(replicas, tokens))
+
+    def add(self, t: float, step: int | None, loss: float | None, tokens: Mapping[int, int | None]) -> None:
+        """Records the progress at time `t`. `tokens` maps replicas to their cumulative token counts."""
+        second = int(t)
+        if step is not None:
+            self.steps[second] = max(step, self.steps.get(second, 0))
+            if loss is not None and math.isfinite(loss):
+                total, count = self._losses.get(step, (0.0, 0))
+                self._losses[step] = total + loss, count + 1
+        known = {replica: count for replica, count in tokens.items() if count is not None}
+        self._sum += sum(max(0, count - self._known.get(replica, count)) for replica, count in known.items())
+        self._known |= known
+        if known:
+            self.tokens[second] = self._sum
+        for series in (self.steps, self.tokens, self._losses):
+            if len(series) > MAX_HISTORY:
+                del series[next(iter(series))]
+
+
+def rate(points: Mapping[int, float]) -> float | None:
+    """Returns the increase per second over the last RATE_SECONDS, or None if there are too few points."""
+    newest = max(points, default=0)
+    first = min((second for second in points if second >= newest - RATE_SECONDS), default=newest)
+    return max(0.0, points[newest] - points[first]) / (newest - first) if newest > first else None
+
+
+@dataclass(frozen=True)
+class View:
+    """The data for one refresh of the screen."""
+
+    now: float
+    snapshot: Snapshot
+    alive: bool | None = None
+    time_left: float | None = None
+    goodput: float | None = None
+    steps_per_second: float | None = None
+    tokens_per_second: float | None = None
+    losses: tuple[tuple[int, float], ...] = ()
+    incidents: tuple[Incident, ...] = ()
+    notes: tuple[str, ...] = ()
+    training: Training = field(default_factory=Training)
+
+
+class Watch:
+    """Reads a run folder incrementally. Thread-safe."""
+
+    def __init__(self, paths: RunPaths, now: Callable[[], float] = time.time) -> None:
+        self.paths, self._now = paths, now
+        self._policy, _ = runs.policy_of(paths)
+        self._trend = Trend()
+        self._log: event_log.Follower | None = None
+        self._queried_at, self._ends, self._queue = -math.inf, math.inf, ""
+        self._lock = threading.Lock()
+
+    def poll(self) -> View:
+        with self._lock:
+            now = self._now()
+            self._catch_up()
+            snapshot = self._snapshot(now)
+            alive = liveness.is_alive(self.paths, snapshot, now)
+            self._query_slurm(snapshot, now)
+            stale = liveness.stale_warning(self.paths, snapshot, now, alive)
+            summary = training.summarize(self._ledger, snapshot, alive)
+            return View(
+                now=now,
+                snapshot=snapshot,
+                alive=alive,
+                time_left=self._ends - now if snapshot.ended is None and self._ends < math.inf else None,
+                training=summary,
+                goodput=measure(self._ledger).percent if summary.has_failed else None,
+                steps_per_second=rate(self._trend.steps),
+                tokens_per_second=rate(self._trend.tokens),
+                losses=self._trend.losses,
+                incidents=tuple(self._ledger.incidents.all[-SHOWN_INCIDENTS:]),
+                notes=tuple(filter(None, (self._queue, stale, *snapshot.problems))),
+            )
+
+    def _catch_up(self) -> None:
+        if self._log is None:
+            self._ledger, self._log = ledger.read(self.paths)
+            self._trend.take(event_log.read_before(self.paths.events, self._log.position))
+        events = self._log.poll()
+        self._ledger.take(events)
+        self._trend.take(events)
+
+    def _snapshot(self, now: float) -> Snapshot:
+        """Returns the status from the event log, updated from `state.json`: in steady state, events lag up to a
+        minute."""
+        snapshot = status.from_ledger(self._ledger, now, self._policy)
+        with contextlib.suppress(RunFolderError):
+            newest = status.from_state(read_json(self.paths.state))
+            snapshot = status.with_measured(snapshot, newest)
+            if newest.t is not None and newest.ended is None:
+                at_newest = [row.loss for row in newest.replicas if row.loss is not None and row.step == newest.step]
+                loss = sum(at_newest) / len(at_newest) if at_newest else None
+                self._trend.add(newest.t, newest.step, loss, {row.id: row.tokens for row in newest.replicas})
+        return with_srun_reasons(runs.with_name(snapshot, self.paths), self.paths)
+
+    def _query_slurm(self, snapshot: Snapshot, now: float) -> None:
+        """Updates the job's remaining time or pending reason, at most once per QUERY_INTERVAL."""
+        if snapshot.ended is not None or now - self._queried_at < QUERY_INTERVAL:
+            return
+        self._queried_at, self._queue = now, ""
+        if snapshot.started is None:
+            self._queue = describe_job(self.paths, snapshot)
+        elif job := job_of(self.paths, snapshot):
+            response = SlurmClient(cluster=cluster_of(os.environ)).job(job)
+            if isinstance(response, JobView) and isinstance(response.time_left, int):
+                self._ends = now + response.time_left
+
+    def explain(self, replica: int) -> list[str]:
+        """Returns the output of `slurm-ft explain` for one replica."""
+        with self._lock:
+            now = self._now()
+            snapshot = self._snapshot(now)
+            alive = liveness.is_alive(self.paths, snapshot, now)
+            selected = status.select(snapshot, str(replica))
+            explained = explain.explain(selected, self._ledger, now, self._policy, alive)
+            used = policy.features_of_run(self.paths, self._ledger)
+            return [*explain.lines(explained, selected, alive), "", *policy.lines(self._policy, self._ledger, used)]

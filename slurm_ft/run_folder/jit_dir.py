@@ -1,0 +1,56 @@
+"""Manages the directory of a run's just-in-time checkpoints."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import shutil
+import tempfile
+from pathlib import Path
+
+from slurm_ft.core.spec import RunSpec
+from slurm_ft.errors import RunFolderError
+from slurm_ft.run_folder import lease
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.storage import retry
+
+
+def jit_directory(paths: RunPaths, spec: RunSpec) -> Path:
+    """Returns the directory, which may not exist yet.
+
+    Under `--jit-dir`, its name derives from the start of the run's first head and not from the run folder. So a moved
+    run finds its checkpoint, and a new run in the place of a deleted one does not.
+    """
+    if not spec.replica.jit_dir:
+        return paths.jit
+    first = retry(lease.read, paths.lease, 1)
+    return Path(spec.replica.jit_dir, f"slurm-ft-{hashlib.sha256(repr(first.at).encode()).hexdigest()[:16]}")
+
+
+def create_jit_directory(paths: RunPaths, spec: RunSpec) -> None:
+    """Creates the directory under `--jit-dir`, so that containers can mount it and a mistake shows before the first
+    failure. Raises RunFolderError."""
+    if not spec.replica.jit_dir:
+        return
+    try:
+        directory = jit_directory(paths, spec)
+        retry(lambda: directory.mkdir(parents=True, exist_ok=True))
+        retry(lambda: tempfile.TemporaryFile(dir=directory).close())
+    except OSError as error:
+        raise RunFolderError(
+            f"--jit-dir `{spec.replica.jit_dir}` cannot be written: {error.strerror}",
+            "choose a directory on a file system that all nodes share",
+        ) from None
+
+
+def jit_checkpoints(directory: Path) -> list[Path]:
+    with contextlib.suppress(OSError):
+        return list(directory.rglob("step-*"))
+    return []
+
+
+def delete_jit_checkpoints(paths: RunPaths, spec: RunSpec) -> None:
+    """Frees the space of a finished run's checkpoints. Errors are ignored."""
+    with contextlib.suppress(OSError):
+        for checkpoint in jit_checkpoints(jit_directory(paths, spec)):
+            shutil.rmtree(checkpoint, ignore_errors=True)

@@ -1,0 +1,111 @@
+"""The layout of a run folder.
+
+run.json                    the latest job's run spec; private, because --env may contain secrets
+events.jsonl                the append-only event log, written by the controller
+state.json                  a snapshot of the run's state, replaced at most once per second
+lease/                      the head's lease, one file per epoch (slurm_ft/run_folder/lease.py)
+session.json                the allocation details that a new head needs after a failover
+job_log.json, job_log.writer    how far the job log is written, and by which head after a failover
+controller.log, head.log, keeper.log, staging.log    output of slurm-ft's own processes
+secret/                     mode 0700: CURVE keys, the controller's address, caches of the event log and of compilers
+control/                    requests from `inject` and `stop`, one file each
+keepers/<host>.json         the address of each node's keeper (--copies)
+peers/<replica>.<rank>      the address at which each rank serves its state to restarted replicas
+copies/<name>.json          which node's keeper holds the copy of a named state
+stop                        create this file to make the run save a checkpoint and stop
+save                        create this file to request a checkpoint
+chain.json                  the run's chained jobs, written by `submit --chain`
+submitted.json              the job that will start this run, written by `submit SCRIPT`
+again.json                  how the run continues after this job, written by the head
+saved.json                  the newest complete checkpoints, written by the controller and read by `last_save()`
+jit/                        just-in-time checkpoints, written by the ranks (unless --jit-dir is given)
+errors/<r>-<attempt>-<rank>.json           a rank's traceback, in torchelastic's format
+replicas/<r>/attempt_<n>/<rank>.log        a rank's output
+replicas/<r>/step_<n>.log                  output of a job step's srun and agents
+tensorboard/replica_<r>                    the program's TensorBoard files
+spares/<host>-<x>.log                      output of a standby agent
+containers/<x>                             an OCI bundle for `srun --container`
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from pathlib import Path
+
+from slurm_ft.errors import RunFolderError
+
+
+class RunPaths:
+    """The paths in one run folder. The constructor does not touch the file system."""
+
+    def __init__(self, root: str | Path) -> None:
+        self.root = Path(os.path.abspath(root))
+        self.spec = self.root / "run.json"
+        self.events = self.root / "events.jsonl"
+        self.state = self.root / "state.json"
+        self.lease = self.root / "lease"
+        self.session = self.root / "session.json"
+        self.peers = self.root / "peers"
+        self.stop = self.root / "stop"
+        self.save = self.root / "save"
+        self.chain = self.root / "chain.json"
+        self.again = self.root / "again.json"
+        self.submitted = self.root / "submitted.json"
+        self.saved = self.root / "saved.json"
+        self.jit = self.root / "jit"
+        self.controller_log = self.root / "controller.log"
+        self.head_log = self.root / "head.log"
+        self.job_log = self.root / "job_log.json"
+        self.job_log_writer = self.root / "job_log.writer"
+        self.secret = self.root / "secret"
+        self.endpoint = self.secret / "endpoint"
+        self.lighthouse = self.secret / "lighthouse"
+        self.transport_secret = self.secret / "agent.key_secret"
+        self.previous_spec = self.secret / "previous_run.json"
+        self.save_seconds = self.secret / "save_seconds"
+        self.save_deadline = self.secret / "save_deadline"
+        self.networks = self.secret / "networks"
+        self.compile_caches = self.secret / "compile_caches"
+        self.history = self.secret / "history"
+        self.ledger = self.secret / "ledger"
+        self.control = self.root / "control"
+        self.keepers = self.root / "keepers"
+        self.copies = self.root / "copies"
+        self.errors = self.root / "errors"
+        self.hosts = self.root / "hosts"
+        self.containers = self.root / "containers"
+
+    def rank_log(self, replica: int, attempt: int, rank: int) -> Path:
+        return self.root / "replicas" / str(replica) / f"attempt_{attempt}" / f"{rank}.log"
+
+    def step_log(self, replica: int, step: int) -> Path:
+        return self.root / "replicas" / str(replica) / f"step_{step}.log"
+
+    def replace_request(self, id: str) -> Path:
+        return self.control / f"{id}.replace"
+
+    def spare_log(self, number: str) -> Path:
+        return self.root / "spares" / f"{number}.log"
+
+    def error(self, replica: int, attempt: int, rank: int) -> Path:
+        return self.errors / f"{replica}-{attempt}-{rank}.json"
+
+    def create(self) -> None:
+        """Creates the run folder and its subdirectories. Raises RunFolderError if that fails."""
+        try:
+            for folder in (self.root, self.control, self.errors, self.root / "replicas"):
+                folder.mkdir(parents=True, exist_ok=True)
+            self.secret.mkdir(mode=0o700, exist_ok=True)
+            self.secret.chmod(0o700)
+        except OSError as error:
+            raise RunFolderError(
+                f"the run folder `{self.root}` cannot be written: {error.strerror}",
+                "choose another with --run-dir; it must be on a file system that all nodes share",
+            ) from None
+
+    def remove_empty(self) -> None:
+        """Removes those directories made by `create` that are still empty."""
+        for folder in (self.control, self.errors, self.root / "replicas", self.secret, self.root):
+            with contextlib.suppress(OSError):
+                folder.rmdir()

@@ -1,0 +1,1 @@
+"""Site, user and project settings."""

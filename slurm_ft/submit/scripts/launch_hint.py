@@ -1,0 +1,180 @@
+"""Finds the commands that start training in an sbatch script, and shows where to insert `slurm-ft run`.
+
+A hint only inserts a prefix. The command, its options and its redirections stay as they are.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from pathlib import PurePath
+
+from slurm_ft.node.rank_command import SUPPORTED_LAUNCHERS, detect_launcher, is_python
+from slurm_ft.slurm import srun_syntax
+from slurm_ft.slurm.sbatch_syntax import names
+from slurm_ft.submit import srun_options
+from slurm_ft.submit.scripts import run_line, shell, wrappers
+from slurm_ft.submit.scripts.shell import Command
+
+UTILITIES = names(
+    ": . source cd set echo printf true sleep hostname nvidia-smi rocm-smi amd-smi mkdir cp mv rm ln rsync tar unzip "
+    "mksquashfs ls cat df free env printenv date kill pkill killall module ulimit pip conda git ray tee grep which"
+)
+"""Programs that never train."""
+TRAINING_NAME = re.compile(r"(?i)train|tune|tuning")
+AUXILIARY_NAME = re.compile(r"(?i)prep|tokeniz|download|upload|convert|export|merge|eval|test|check|sync|status")
+
+
+class Evidence(IntEnum):
+    """Why a command may be the training, from weak to strong."""
+
+    PYTHON = 1
+    SRUN = 2
+    LAUNCHER = 3
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A command that may start training. `programs` are the argvs of what it runs in the end."""
+
+    command: Command
+    evidence: Evidence
+    programs: tuple[tuple[str, ...], ...]
+
+    @property
+    def starter(self) -> str:
+        """The launcher, srun included, with which the command begins, or ''."""
+        return detect_launcher(self.command.argv)
+
+    @property
+    def names(self) -> list[str]:
+        """The names of its scripts or modules."""
+        return [_program_name(argv) for argv in self.programs]
+
+    @property
+    def auxiliary(self) -> bool:
+        return all(AUXILIARY_NAME.search(name) for name in self.names)
+
+
+def _program_name(argv: Sequence[str]) -> str:
+    scripts = [arg for arg in argv if arg.endswith((".py", ".sh"))]
+    modules = re.findall(r" -m (\S+)", " ".join(argv))
+    return PurePath([*scripts, *reversed(modules), argv[0]][0]).name
+
+
+def _is_utility(argv: Sequence[str]) -> bool:
+    if is_python(argv[0]):
+        return bool(re.match(r"(-\w )*(-c|-|-V|--version|-m (pip|venv|torch.utils\S+)|) ", " ".join(argv[1:]) + " "))
+    return (PurePath(argv[0]).name or argv[0]) in UTILITIES
+
+
+def main_program(argv: Sequence[str]) -> Sequence[str]:
+    """Returns the script that a shell or a prefix most likely trains with, or else `argv`."""
+    if script := wrappers.called_script(argv):
+        return [script]
+    found = [
+        item.argv
+        for item in wrappers.programs(argv, {})
+        if (is_python(item.argv[0]) or detect_launcher(item.argv)) and not _is_utility(item.argv)
+    ]
+    return min(
+        (args for args in found if "$" not in _program_name(args)),
+        key=lambda args: (bool(AUXILIARY_NAME.search(_program_name(args))), not detect_launcher(args)),
+        default=argv,
+    )
+
+
+def candidates(text: str) -> list[Candidate]:
+    """Returns the commands that may start training without slurm-ft. Scripts that the batch shell calls are skipped."""
+    result = []
+    for command in shell.commands(text):
+        starter = detect_launcher(command.argv)
+        if run_line.is_run(command) or (not starter and wrappers.called_script(command.argv)):
+            continue
+        found = [item.argv for item in wrappers.programs(command.argv, command.variables) if not _is_utility(item.argv)]
+        if not starter and any(re.search(r"\bsrun\b", arg) for arg in command.argv):
+            continue  # the prefix belongs inside, directly before srun
+        if launchers := [argv for argv in found if detect_launcher(argv)]:
+            result.append(Candidate(command, Evidence.LAUNCHER, tuple(launchers)))
+        elif found and starter == "srun":
+            result.append(Candidate(command, Evidence.SRUN, tuple(found)))
+        elif scripts := [argv for argv in found if is_python(argv[0])]:
+            result.append(Candidate(command, Evidence.PYTHON, tuple(scripts)))
+    return result
+
+
+def choose(found: Sequence[Candidate]) -> list[Candidate]:
+    """Returns the candidates that train, or [] if that is unclear."""
+    found = [item for item in found if not item.auxiliary] or [i for i in found if i.evidence > Evidence.PYTHON]
+    strongest = [item for item in found if item.evidence == max(other.evidence for other in found)]
+    named = [item for item in found if any(TRAINING_NAME.search(name) for name in item.names)]
+    if named and not any(item in named for item in strongest):
+        return []
+    if len(strongest) > 1 and strongest[0].evidence is Evidence.PYTHON:
+        return named
+    return [item for item in found if item in strongest or (item in named and item.starter)]
+
+
+def hint(chosen: Sequence[Candidate], text: str, options: Mapping[str, str], may_exec: bool) -> str:
+    """Returns how to change the script, whose #SBATCH options are `options`.
+
+    Raises UsageError if an srun option is not supported.
+    """
+    for item in chosen:
+        if item.starter == "srun":
+            srun_options.check(*srun_syntax.split(item.command.argv[1:], unexpanded=True))
+        if obstacle := _obstacle(item, len(chosen)):
+            return obstacle + _idle_nodes(item, options)
+    may_exec = may_exec and not any(command.argv[0] == "trap" for command in shell.commands(text))
+    edits = []
+    for item in chosen:
+        command = item.command
+        # With exec, slurm-ft receives the job's signals itself.
+        prefix = ("exec " if may_exec and command.last and not command.prefixes else "") + _prefix(item, options)
+        edits.append(
+            f"add the prefix in line {command.line}{_idle_nodes(item, options)}:\n"
+            f"{command.before}{prefix} {command.source}"
+        )
+    return "\n".join(edits)
+
+
+def _obstacle(item: Candidate, count: int) -> str:
+    """Returns advice if a prefix is not enough, or ''."""
+    if item.command.background and (item.command.in_loop or count > 1):
+        return (
+            "a job has one run at a time: start the nodes of one training with a single srun, or separate trainings "
+            "with #SBATCH --array; then submit again"
+        )
+    if item.command.has_input:
+        return (
+            "slurm-ft does not pass stdin to the ranks: move the program and its input into a script, start that with "
+            "`srun bash node.sh`, and submit again"
+        )
+    for name in map(detect_launcher, item.programs):
+        if name and name not in SUPPORTED_LAUNCHERS:
+            return (
+                f"slurm-ft cannot run {name}: start the program with `srun --ntasks-per-node=GPUS python ...` instead, "
+                f"move the options of {name} that you need, and submit again"
+            )
+    return ""
+
+
+def _uses_one_node(item: Candidate) -> bool:
+    if item.starter in ("srun", "mpirun", "mpiexec", "orterun"):
+        return False
+    return item.evidence is Evidence.PYTHON or wrappers.requested_nodes(item.programs[0]) == 1
+
+
+def _idle_nodes(item: Candidate, options: Mapping[str, str]) -> str:
+    nodes = options.get("nodes", "1")
+    return f" (without srun, the command uses 1 of {nodes} nodes)" if nodes != "1" and _uses_one_node(item) else ""
+
+
+def _prefix(item: Candidate, options: Mapping[str, str]) -> str:
+    if item.starter == "srun":
+        return "slurm-ft run --"
+    one_node_job = options.get("nodes", options.get("ntasks", "1")) == "1"
+    launcher = wrappers.find_launcher(item.command.argv, item.command.variables)
+    return f"slurm-ft run {'' if one_node_job else '--replicas 1 '}{'' if launcher else '--ranks-per-node 1 '}--"

@@ -1,0 +1,49 @@
+"""Finds the `slurm-ft run` commands in a user's sbatch script."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from slurm_ft.submit.scripts import shell
+from slurm_ft.submit.scripts.shell import Command
+
+_NAME = re.compile(r"slurm[-_]ft\b", re.IGNORECASE)
+_RUN = re.compile(r"""slurm[-_]ft["'}]*\s+run\b""", re.IGNORECASE)
+
+
+class RunLine(NamedTuple):
+    """A `slurm-ft run` command, with its options and its program as written."""
+
+    command: Command
+    options: tuple[str, ...]
+    program: tuple[str, ...]
+
+
+def mentions_slurm_ft(text: str) -> bool:
+    """Returns whether slurm-ft appears outside comments, which includes uses of its Python API."""
+    return bool(_NAME.search(re.sub(r"(?<!\S)#.*", "", text)))
+
+
+def is_run(command: Command) -> bool:
+    return any(_RUN.search(" ".join(args)) for args in (command.words, command.argv))
+
+
+def run_commands(text: str) -> list[Command]:
+    return [command for command in shell.commands(text) if is_run(command)] if _NAME.search(text) else []
+
+
+def shell_outlives_run(text: str) -> bool:
+    """Returns whether the script calls `slurm-ft run` without `exec`, so that a signal would go to the shell."""
+    runs = run_commands(text)
+    return bool(runs) and not any("exec" in command.prefixes for command in runs)
+
+
+def first_run_line(text: str) -> RunLine | None:
+    """Returns the first `slurm-ft run OPTIONS -- PROGRAM`, or None if there is none in that form."""
+    for command in run_commands(text)[:1]:
+        for index in range(2, len(command.words)):
+            args = command.words[index:]
+            if command.words[index - 1] == "run" and _NAME.search(command.words[index - 2]) and "--" in args:
+                return RunLine(command, args[: args.index("--")], args[args.index("--") + 1 :])
+    return None

@@ -1,0 +1,135 @@
+"""Finds mistakes in a user's sbatch script before submission, and suggests corrections."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path, PurePath
+from typing import NamedTuple
+
+from slurm_ft.errors import UsageError
+from slurm_ft.node.rank_command import detect_launcher
+from slurm_ft.slurm import job_signals, srun_syntax
+from slurm_ft.submit.scripts import launch_hint, run_line, sbatch_lines, shell, wrappers
+from slurm_ft.submit.scripts.script import DIRECTIVE, Script, is_shell_script, options_with
+
+
+def late_signal_warning(script: Script, overrides: Sequence[str], warning: int) -> str:
+    """Returns a message if the job's --signal arrives less than `warning` seconds before the time limit; else ''."""
+    value = options_with(script, overrides).get("signal", "")
+    job_signal = job_signals.parse_signal(value)
+    if job_signal is None or job_signal.seconds >= warning:
+        return ""
+    when = f"{job_signal.seconds} s before the time limit"
+    return f"--signal={value} warns the run {when}; it needs {warning} s to save and stop, so it will use its own timer"
+
+
+def limit_and_warning(script: Script, overrides: Sequence[str], warning: int) -> tuple[str | None, int]:
+    """Returns the job's --time, and how many seconds before it --signal arrives (`warning` without --signal)."""
+    options = options_with(script, overrides)
+    job_signal = job_signals.parse_signal(options.get("signal", ""))
+    return options.get("time"), warning if job_signal is None else job_signal.seconds
+
+
+def script_warnings(script: Script) -> list[str]:
+    """Returns warnings about directives that do not work as the user probably expects."""
+    warnings = []
+    lines = script.text.split("\n")
+    command = next((number for number, line in enumerate(lines) if sbatch_lines.is_command(line)), len(lines))
+    late = [
+        number
+        for number, line in enumerate(lines[command:], command + 1)
+        if re.match(rf"{sbatch_lines.PREFIX}\s|{DIRECTIVE.pattern}", line)
+    ]
+    if late:
+        warnings.append(
+            f"{script.path}, line {late[0]}: sbatch stops reading at the first command, `{lines[command].strip()}` in "
+            f"line {command + 1}; move the lines `{lines[late[0] - 1].split()[0]}` above it"
+        )
+    warnings += filter(None, (_missing_log_directory(script, name) for name in ("output", "error")))
+    if "wait" in script.options:
+        warnings.append(
+            f"{script.path} has --wait: output appears only after the job ends; remove it to follow the run"
+        )
+    if script.components > 1:
+        warnings.append(f"{script.path} asks for a heterogeneous job: the run uses only its first component")
+    return warnings
+
+
+def check_launch(script: Script, callers: frozenset[Path] = frozenset()) -> str:
+    """Returns a warning about how the script starts training, or ''. `callers` are the scripts that call it.
+
+    Raises UsageError, with the edited line as the hint, if it starts training without `slurm-ft run`.
+    """
+    if not script.text:
+        return ""
+    if run_line.mentions_slurm_ft(script.text):
+        return _unsupervised_warning(script.text) if run_line.run_commands(script.text) else ""
+    if not is_shell_script(script.text):
+        return (
+            f"Slurm runs {script.path} directly, without fault tolerance: move its #SBATCH lines into a shell script "
+            f"that ends in `exec slurm-ft run -- python {script.path}`"
+        )
+    missing = f"there is no `slurm-ft run` in {script.path}"
+    callers |= {script.path.resolve()}
+    calls = list(_called_scripts(script, callers))
+    if any(call.script and run_line.run_commands(call.script.text) for call in calls):
+        return ""
+    found = launch_hint.candidates(script.text) if shell.is_valid(script.text) else []
+    chosen = launch_hint.choose(found)
+    unread = [call for call in calls if call.script is None and call.command.argv[0] not in wrappers.SOURCES]
+    if all(item.evidence is launch_hint.Evidence.PYTHON for item in chosen):
+        for command, _, inner in reversed(calls):
+            trains = launch_hint.choose(launch_hint.candidates(inner.text)) if inner else []
+            if inner and (any(item.starter for item in trains) or (not chosen and (trains or command.last))):
+                return check_launch(inner, callers)
+        chosen = [] if unread else chosen
+    if not chosen or any(call.command == item.command for call in unread for item in chosen):
+        where = f"; `{unread[-1].path}` may contain it" if unread else ""
+        return f"{missing}{where}: without it, the job has no fault tolerance (see docs/sbatch-scripts.md)"
+    first = chosen[0].command
+    raise UsageError(
+        f"{missing}: line {first.line} would run without fault tolerance: `{_shorten(first.source)}`",
+        launch_hint.hint(chosen, script.text, script.options, may_exec=len(callers) == 1),
+    )
+
+
+def _unsupervised_warning(text: str) -> str:
+    """Returns a warning if an srun or a launcher that may train remains beside the script's `slurm-ft run`."""
+    for item in launch_hint.candidates(text):
+        if item.evidence > launch_hint.Evidence.PYTHON and not item.auxiliary:
+            return f"line {item.command.line} runs without fault tolerance: `{_shorten(item.command.source)}`"
+    return ""
+
+
+class _Call(NamedTuple):
+    command: shell.Command
+    path: str
+    script: Script | None  # None if it is unreadable or the call is recursive
+
+
+def _called_scripts(script: Script, callers: frozenset[Path]) -> Iterator[_Call]:
+    for command in shell.commands(script.text):
+        argv = command.argv
+        if detect_launcher(argv) == "srun":
+            _, argv = srun_syntax.split(argv[1:], unexpanded=True)
+        if argv and (path := wrappers.called_script(argv)):
+            text = wrappers.read_script(path)
+            if text is None or Path(path).resolve() in callers:
+                yield _Call(command, path, None)
+            else:
+                yield _Call(command, path, replace(script, path=Path(path), text=text))
+
+
+def _shorten(line: str) -> str:
+    line = " ".join(line.replace("\\\n", "").split())
+    return line if len(line) <= 60 else f"{line[:57]}..."
+
+
+def _missing_log_directory(script: Script, name: str) -> str:
+    """Returns a warning if the directory of --output or --error is missing, which fails the job without a log."""
+    folder = PurePath(script.options.get(name, "")).parent
+    if "%" in str(folder) or (Path(script.options.get("chdir", "")) / folder).is_dir():
+        return ""
+    return f"the --{name} directory `{folder}` does not exist, so the job would fail: run `mkdir -p {folder}`"

@@ -1,0 +1,1 @@
+"""Data loaders for several replicas. Their order of examples is a stored format."""

@@ -1,0 +1,248 @@
+"""A data loader with which a training step always trains the same examples, whichever replicas compute it."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import sys
+from collections.abc import Generator, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from slurm_ft import env
+from slurm_ft.errors import UsageError
+from slurm_ft.train.data.micro_batches import MicroBatches, Order, seed_all
+from slurm_ft.train.replicas.optimizer import takeover
+from slurm_ft.train.replicas.optimizer.collectives import broadcast_across, sum_across
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.state.buffers import StepBuffers
+from slurm_ft.train.state.shards import State
+
+if TYPE_CHECKING:
+    from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
+
+KEY = "global batch"
+MAX_REJECTIONS = 3
+"""A step that is non-finite this often, on different replicas if possible, has bad data and gets no update."""
+RESERVED_OPTIONS = frozenset({"sampler", "batch_sampler", "drop_last", "in_order", "generator"})
+
+
+class GlobalBatchLoader:
+    """Yields this rank's micro-batches of one training step each time it is iterated.
+
+    Run the forward and backward pass for each micro-batch, with its mean loss. If a replica fails, the iteration goes
+    on with a share of that replica's micro-batches. When it ends, the gradients are the mean over the global batch::
+
+        while optimizer.current_step() < steps:
+            for x, y in loader:
+                loss_fn(model(x), y).backward()
+            optimizer.step()
+
+    The loader resets the gradients, and seeds the random number generators for each micro-batch.
+
+    Args:
+        data: A map-style dataset.
+        batch_size: Examples per micro-batch.
+        optimizer: The ReplicatedOptimizer.
+        global_batch_size: Examples per training step: a multiple of `batch_size` times `ranks`. Defaults to one
+            micro-batch for each rank of each replica at step 0, and then stays the same after a resume.
+        seed: The seed for shuffling, dropout and augmentation. It must be equal in all ranks.
+        shuffle: Whether each epoch has a new random order.
+        rank: This rank's data parallel index within its replica. Defaults to RANK.
+        ranks: The data parallel size of a replica. Defaults to WORLD_SIZE.
+        **options: Passed to the DataLoader, such as `num_workers`, `pin_memory` and `collate_fn`.
+
+    Attributes:
+        trained: The dataset indices that this rank contributed to the last step, without discarded micro-batches.
+
+    Raises:
+        UsageError: The dataset has no indices, or the sizes or options are invalid.
+    """
+
+    def __init__(
+        self,
+        data: Any,
+        batch_size: int,
+        optimizer: ReplicatedOptimizer,
+        global_batch_size: int | None = None,
+        *,
+        seed: int = 0,
+        shuffle: bool = True,
+        rank: int | None = None,
+        ranks: int | None = None,
+        **options: Any,
+    ) -> None:
+        self._rank = int(os.environ.get("RANK", "0")) if rank is None else rank
+        self._ranks = int(os.environ.get("WORLD_SIZE", "1")) if ranks is None else ranks
+        if not hasattr(optimizer, "sync"):
+            raise UsageError("GlobalBatchLoader needs the ReplicatedOptimizer, not the optimizer that it wraps")
+        if isinstance(data, torch.utils.data.IterableDataset) or not hasattr(data, "__len__"):
+            raise UsageError(
+                "GlobalBatchLoader needs a map-style dataset: for a stream, use slurm_ft.train.StreamLoader"
+            )
+        if not len(data) or not isinstance(batch_size, int) or batch_size < 1:
+            raise UsageError(f"cannot make batches of {batch_size!r} from {len(data)} examples: both must be positive")
+        if not 0 <= self._rank < self._ranks:
+            raise UsageError(f"rank {self._rank} is not one of {self._ranks} ranks: pass both `rank` and `ranks`")
+        if reserved := sorted(RESERVED_OPTIONS & options.keys()):
+            raise UsageError(f"GlobalBatchLoader chooses the examples itself: remove {', '.join(reserved)}")
+        self._sync, self._batch_size, self._wanted, self._seed = optimizer.sync, batch_size, global_batch_size, seed
+        self._replicas = int(os.environ.get(env.NUM_REPLICA_GROUPS, "1"))
+        self._member = int(os.environ.get(env.REPLICA_GROUP_ID, "0")), self._replicas
+        self._order = Order(len(data), seed, shuffle)
+        self._batches = MicroBatches(data, self._order, batch_size, seed, options)
+        self._held: set[int] = set()  # the slots that are in this replica's gradients
+        self._warm = self._nonfinite = False
+        self._rejections = 0
+        self.trained: list[int] = []
+        if global_batch_size is not None:
+            self._slots()
+
+    @property
+    def global_batch_size(self) -> int:
+        """Examples per training step."""
+        if self._wanted is not None:
+            return self._wanted
+        return int(self._sync.data().get(KEY, {}).get("size", self._batch_size * self._ranks * self._replicas))
+
+    def _slots(self) -> int:
+        size, unit = self.global_batch_size, self._batch_size * self._ranks
+        if not isinstance(size, int) or size < 1 or size % unit:
+            raise UsageError(
+                f"the global batch of {size!r} cannot be divided among {self._ranks} ranks per replica in batches "
+                f"of {self._batch_size}: set global_batch_size to a multiple of {unit}, or change batch_size"
+            )
+        return size // unit
+
+    def _start(self) -> int:
+        """Returns the number of examples before the current step."""
+        stored = self._sync.data().get(KEY)
+        return int(stored["position"]) if stored else self._sync.current_step() * self.global_batch_size
+
+    def _offset(self, slot: int) -> int:
+        return (slot * self._ranks + self._rank) * self._batch_size
+
+    def _usual_share(self) -> range:
+        return range(self._member[0], self._slots(), self._member[1])
+
+    def _forecast(self, slots: Sequence[int]) -> Iterator[int]:
+        start, size, usual = self._start(), self.global_batch_size, self._usual_share()
+        yield from (start + self._offset(slot) for slot in slots)
+        for later in itertools.count(start + size, size) if usual else ():
+            yield from (later + self._offset(slot) for slot in usual)
+
+    def __iter__(self) -> Iterator[Any]:
+        sync = self._sync
+        if sync.outcome is not None:  # the script skipped optimizer.step()
+            sync.finish()
+        sync.announce(global_batch=True)
+        sync.current_step()  # applies a peer's small state before the first pass
+        self._buffers = sync.state.buffers = StepBuffers(sync.state.model)
+        self._drop()
+        self._nonfinite, self._rejections, self.trained = False, 0, []
+        share = self._usual_share()
+        if not self._warm and (sync.manager.joining or not share):
+            share = range(1)  # compiles the model, and defines the variables of the script's loop
+        yield from self._compute(share)
+        if not torch.is_grad_enabled():
+            raise UsageError(
+                "gradients are disabled, but each loop over a GlobalBatchLoader is a training step: "
+                "use a plain DataLoader for evaluation"
+            )
+        self._warm = True
+        committed = yield from self._commit()
+        sync.state.buffers = None
+        # Equal in all ranks, or stochastic rounding and gradient noise would give DDP's ranks different weights.
+        seed_all(self._seed, "update", sync.current_step(), device=sync.state.device)
+        sync.conclude(committed)
+
+    def _drop(self) -> None:
+        self._held, self._buffers.after = set(), self._buffers.before
+        self._sync.clear_gradients()
+
+    def _compute(self, slots: Sequence[int]) -> Iterator[Any]:
+        sync, buffers = self._sync, self._buffers
+        for number, slot in enumerate(slots):
+            batch, last = self._batches.load(self._forecast(slots[number:])), slot == slots[-1]
+            seed_all(self._seed, "compute", self._start() + self._offset(slot), device=sync.state.device)
+            sync.expect_backward(last)
+            with contextlib.nullcontext() if last else sync.ddp.no_sync():
+                yield batch
+            self._held.add(slot)
+            if slot == 0:
+                buffers.after = buffers.copy()
+            buffers.assign(buffers.before)
+
+    def _commit(self) -> Generator[Any, None, bool]:
+        """Retries the step until it commits. Gives up only if the scripts of all members are at another step."""
+        sync, culprit = self._sync, False
+        while True:
+            step = sync.current_step()
+            if not sync.join():
+                self._drop()
+            if sync.current_step() != step:
+                self._rejections = 0
+            self._member, start = sync.member, self._start()
+            possible = sync.steady or (yield from self._take_over())
+            skipped = self._rejections >= MAX_REJECTIONS
+            buffers = {} if skipped or sync.failed else self._reduce()
+            if sync.vote():
+                break
+            if not possible:
+                return False
+            progress.report_retry()
+            self._rejections += sync.rejected
+            if sync.nonfinite:
+                self._nonfinite, culprit = True, culprit or sync.culprit
+                self._drop()
+        size = self.global_batch_size
+        sync.state.data = sync.state.data | {KEY: {"position": start + size, "size": size}}
+        if skipped:
+            self._report_skipped()
+            return True
+        if culprit:  # the same data gave a finite gradient on a retry, so the node is at fault
+            sync.report_nonfinite()
+        self._buffers.assign(buffers)
+        sync.ddp.broadcast_buffers(list(self._buffers.live().values()))
+        for slot in sorted(self._held):
+            self.trained += self._order.indices(start + self._offset(slot), self._batch_size)
+        return True
+
+    def _report_skipped(self) -> None:
+        step = self._sync.current_step()
+        progress.report_exact_data(skipped_step=step)
+        message = f"step {step} gets no update: its global batch gave a non-finite gradient {MAX_REJECTIONS} times"
+        print(f"slurm-ft: warning: {message}", file=sys.stderr, flush=True)
+
+    def _take_over(self) -> Generator[Any, None, bool]:
+        """Finds out which slots a new quorum lacks, and computes a share of them. Returns False if nobody can."""
+        sync, slots = self._sync, self._slots()
+        ability = takeover.UNABLE if sync.jumped else takeover.LAST_RESORT if self._nonfinite else takeover.ABLE
+        own = [ability, self._rejections, *(slot in self._held for slot in range(slots))]
+        rows = sum_across(sync.manager, sync.table(own)).long().tolist()
+        if sync.failed_in_any_rank():
+            return True
+        self._rejections = max(row[1] for row in rows)
+        members = [takeover.Member(row[0], frozenset(itertools.compress(range(slots), row[2:]))) for row in rows]
+        shares = takeover.assign(members, slots)
+        if shares is None:
+            sync.manager.reject("no replica is ready to compute this step")
+            return not sync.jumped
+        share = shares[self._member[0]]
+        if not self._held <= share:
+            self._drop()
+        if self._rejections < MAX_REJECTIONS:
+            yield from self._compute(sorted(share - self._held))
+        return True
+
+    def _reduce(self) -> State:
+        """Sums the gradients, and returns the buffers that the step's first micro-batch has changed."""
+        sync, buffers, device = self._sync, self._buffers, self._sync.state.device
+        changed = sync.reduce(len(self._held), flags=buffers.changed(device))
+        if not sync.failed and sync.batches != self._slots():
+            sync.manager.reject("the global batch is incomplete")
+        names = [] if sync.failed else list(itertools.compress(buffers.after, changed))
+        values = broadcast_across(sync.manager, [buffers.after[name] for name in names], 0 in self._held, device)
+        return dict(zip(names, values, strict=True))

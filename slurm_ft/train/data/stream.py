@@ -1,0 +1,107 @@
+"""Keeps the position of each rank's data stream in all replicas, so that it survives the loss of that rank."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from slurm_ft import env
+from slurm_ft.errors import UsageError
+from slurm_ft.train.state.skeleton import deserialize, serialize
+
+if TYPE_CHECKING:
+    from slurm_ft.train.replicas.optimizer.replicated import ReplicatedOptimizer
+
+LAYOUT = "stream layout"
+
+
+class StreamLoader:
+    """Iterates endlessly over a loader with `state_dict`, such as torchdata's StatefulDataLoader.
+
+    After a restart, a resume or a failed step, each rank continues behind its last batch that was trained. Shard the
+    dataset over all ranks of all replicas. The streams of an absent replica wait for its return.
+
+    Args:
+        loader: This rank's loader. Its state is sent to the other replicas at every step, so it should be small.
+        optimizer: The ReplicatedOptimizer.
+
+    Attributes:
+        epoch: How often this rank has exhausted its loader. It is passed to `set_epoch` of the dataset and sampler.
+
+    Raises:
+        UsageError: The loader has no state or no batches, or the run resumes with other numbers of ranks.
+    """
+
+    def __init__(self, loader: Any, optimizer: ReplicatedOptimizer) -> None:
+        if not hasattr(loader, "load_state_dict"):
+            raise UsageError("StreamLoader needs a loader with a state: use torchdata's StatefulDataLoader")
+        if not hasattr(optimizer, "sync") or optimizer.sync.stream is not None:
+            raise UsageError("StreamLoader needs a ReplicatedOptimizer of its own: mix several streams in the dataset")
+        self._loader, self._sync = loader, optimizer.sync
+        self._sync.stream = self
+        self._rank = os.environ.get("RANK", "0")
+        self._key = f"stream {os.environ.get(env.REPLICA_GROUP_ID, '0')}.{self._rank}"
+        self._layout = f"{os.environ.get(env.NUM_REPLICA_GROUPS, '1')} x {os.environ.get('WORLD_SIZE', '1')}"
+        self._batches: Iterator[Any] | None = None
+        self._initial = ""
+        self.epoch = 0
+
+    def __iter__(self) -> StreamLoader:
+        return self
+
+    def __next__(self) -> Any:
+        if self._batches is None:
+            self._batches = self._resume()
+        for batch in self._batches:
+            return batch
+        self._set_epoch(self.epoch + 1)
+        self._batches = iter(self._loader)
+        for batch in self._batches:
+            return batch
+        raise UsageError("this rank's loader yields no batches: the dataset needs at least one shard per rank")
+
+    def _set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+        for name in ("dataset", "sampler"):
+            if set_epoch := getattr(getattr(self._loader, name, None), "set_epoch", None):
+                set_epoch(epoch)
+
+    def _resume(self) -> Iterator[Any]:
+        # Not the preview's position: all ranks share one preview, and the first pass is discarded.
+        data = self._sync.state.data
+        if data.get(LAYOUT, self._layout) != self._layout:
+            raise UsageError(
+                f"the data stream was sharded for {data[LAYOUT]} (replicas x ranks), and this run has {self._layout}: "
+                "resume with the same numbers, or use GlobalBatchLoader, which allows any"
+            )
+        if LAYOUT in data and not any(key.endswith(f".{self._rank}") for key in data):
+            raise UsageError("the checkpoint lacks this rank's stream position: write it with optimizer.save()")
+        if position := data.get(self._key, self._initial):
+            epoch, state = deserialize(position, "the loader's state")
+            self._set_epoch(epoch)
+            self._loader.load_state_dict(state)
+        batches: Iterator[Any] = iter(self._loader)
+        self._initial = position or self._position()
+        return batches
+
+    def _position(self) -> str:
+        return serialize((self.epoch, self._loader.state_dict()))
+
+    def attachment(self) -> bytes:
+        """Returns this rank's position for its peers. Called by the optimizer."""
+        return b"" if self._batches is None else json.dumps([self._key, self._position()]).encode()
+
+    def end_step(self, attachments: Sequence[bytes], rewind: bool) -> None:
+        """Records the positions of a committed step. Called by the optimizer.
+
+        Args:
+            attachments: The positions of the ranks that contributed.
+            rewind: Whether this rank must read its batches again.
+        """
+        if attachments:
+            state = self._sync.state
+            state.data = state.data | dict(map(json.loads, attachments)) | {LAYOUT: self._layout}
+        if rewind:
+            self._batches = None

@@ -1,0 +1,444 @@
+"""Keeps a training state in memory that the node's keeper holds, so that it survives a restart of the rank.
+
+    kept = slurm_ft.train.keep(model=model, optimizer=optimizer)
+    for step in range(kept.restore().step, steps):
+        loss = ...; loss.backward()
+        with kept.step():
+            optimizer.step()
+    kept.close()
+
+Code that writes parameters or optimizer state outside `with kept.step()` must call `begin` before and `commit` after.
+Buffers may be written at any time.
+
+A state that DistributedDataParallel replicates needs no keeper: the survivors of a failure write it to disk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import sys
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple, TypeGuard
+
+import torch
+
+from slurm_ft import env, native
+from slurm_ft.errors import UsageError
+from slurm_ft.keeper.client import REPLY_TIMEOUT, KeeperClient
+from slurm_ft.keeper.protocol import KeeperRefused
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.patches.torchft import before_heal
+from slurm_ft.train.patches.torchft_internals import ManagerView, fragments
+from slurm_ft.train.recovery.jit.catalog import open_catalog
+from slurm_ft.train.recovery.jit.store import JitStore
+from slurm_ft.train.recovery.memory import selection
+from slurm_ft.train.recovery.memory.handover import Handover
+from slurm_ft.train.recovery.memory.live_store import LiveStore
+from slurm_ft.train.recovery.memory.mapping import InvalidState
+from slurm_ft.train.recovery.memory.selection import JIT, LIVE, NEIGHBOR, NONE, SNAPSHOT, Candidate
+from slurm_ft.train.recovery.memory.snapshot_store import AgreedSchedule, SnapshotSchedule, SnapshotStore
+from slurm_ft.train.replicas import survivors
+from slurm_ft.train.replicas.survivors import default_timeouts
+from slurm_ft.train.runtime import automatic, collectives, protection
+from slurm_ft.train.runtime.keeper_request import request_keeper
+from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.state import data_position, parallelism
+from slurm_ft.train.state.layout import digest
+from slurm_ft.train.state.records import UnsupportedValue
+from slurm_ft.train.state.rng import load_random_states, random_states
+from slurm_ft.train.state.shards import Stateful, wait_for_gpu
+from slurm_ft.train.state.sources import ManagerPart, Sources, SyncPart, in_flight, sync_tensors
+
+logger = logging.getLogger(__name__)
+
+FAILURES = (OSError, KeeperRefused, UnsupportedValue, InvalidState, native.NativeError)
+"""Errors after which training continues without the keeper."""
+SETTLED, PENDING = "settled", "pending"
+NO_KEEPER = "no other rank has a copy of a rank's state, and the run has no keeper"
+USE_KEEPER = "pass --keeper snapshot"
+MORE_CHECKPOINTS = "write checkpoints more often, with --save-every"
+_in_use: set[str] = set()
+
+
+class Restored(NamedTuple):
+    """The result of `Kept.restore`.
+
+    Attributes:
+        source: `live`, `snapshot` (from this node or another), `jit` (a just-in-time checkpoint), or `none` if
+            nothing was restored.
+        step: The number of completed training steps.
+        pending: Whether the state was committed with `pending=True`, so that its sync step is still to be run.
+        why: Why no better state was available, or "".
+    """
+
+    source: str
+    step: int
+    pending: bool = False
+    why: str = ""
+
+
+def keep(
+    model: torch.nn.Module | Iterable[torch.nn.Module],
+    optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer],
+    extra: Mapping[str, Stateful] | None = None,
+    tensors: Callable[[], Mapping[str, torch.Tensor]] = dict,
+    manager: Any = None,
+    sync: Any = None,
+    mode: str | None = None,
+    every: int | None = None,
+    name: str = "",
+    environ: Mapping[str, str] = os.environ,
+) -> Kept:
+    """Keeps a training state across restarts.
+
+    The state consists of parameters, buffers, optimizer state and hyperparameters, RNG states, and `extra`. Without
+    torchft, a state under DistributedDataParallel gets just-in-time checkpoints, and a sharded one gets snapshots in
+    the keeper's memory. Any other needs `--keeper`.
+
+    Args:
+        model: One or more modules, or a DeepSpeed engine.
+        optimizer: One or more optimizers.
+        extra: Other state by name, such as schedulers and data loaders: objects with `state_dict` and
+            `load_state_dict`.
+        tensors: A function that returns additional tensors by name.
+        manager: The torchft Manager, if the script uses one.
+        sync: The DiLoCo or LocalSGD, if the script uses one. It is needed to resume between two sync steps.
+        mode: `off`, `live`, `snapshot` or `both`. Defaults to the run's `--keeper`.
+        every: Training steps between snapshots. By default, a single rank spends about 2% of its time on them, and
+            larger replicas take one every 32 steps.
+        name: Distinguishes several kept states in one process.
+        environ: The rank's environment variables.
+
+    Returns:
+        The kept state. Call its `restore` before the first training step.
+
+    Raises:
+        UsageError: `mode` is unknown, or `name` is already in use in this process.
+    """
+    automatic.script_keeps_state = True
+    modules = [model] if isinstance(model, torch.nn.Module) else list(model)
+    optimizers: list[Any] = list(optimizer) if _is_several(optimizer) else [optimizer]
+    parts = dict(extra or {})
+    if manager is not None:
+        parts["torchft"] = ManagerPart(manager)
+    if sync is not None:
+        parts["sync"] = SyncPart(sync)
+        optimizers += [fragment.outer_optimizer for fragment in fragments(sync)]
+        tensors = sync_tensors(sync, tensors)
+    chosen = (environ.get(env.KEEPER_MODE) or "off") if mode is None else mode
+    modes = env.KEEPER_MODES.get(chosen)
+    if modes is None:
+        raise UsageError(f"unknown keeper mode {chosen!r}", f"use {', '.join(env.KEEPER_MODES)}")
+    if (key := _key(environ, name)) in _in_use:
+        raise UsageError(f"this process already keeps a state as {key}", "name each one with keep(name=...)")
+    sources = parallelism.find_sources(modules, optimizers, parts, tensors)
+    schedule, jit = SnapshotSchedule(every, int(environ.get("WORLD_SIZE", "1"))), None
+    if modes and parallelism.uses_deepspeed(sources):  # its parameters are views of flat buffers, which cannot move
+        modes = frozenset({SNAPSHOT})
+    uses_torchft = manager is not None or sync is not None or survivors.has_manager()
+    if mode != "off" and not uses_torchft and automatic.applies(collectives.world_size()):
+        if parallelism.is_sharded(sources) and not environ.get(env.KEEPER):
+            environ, modes = with_keeper(environ), frozenset({SNAPSHOT})
+            schedule = schedule if every else AgreedSchedule()
+        elif LIVE not in modes and (wrappers := parallelism.replicating_wrappers(sources)):
+            catalog = open_catalog(name)
+            jit = JitStore(sources, catalog, wrappers, strict=True) if catalog else None
+    why = parallelism.unsupported(sources) if modes and parallelism.uses_deepspeed(sources) else ""
+    if why:
+        warn("no_snapshots", f"snapshots are off: {why}")
+    modes = modes if environ.get(env.KEEPER) and not why else frozenset()
+    kept = Kept(sources, modes, schedule, environ, name, jit)
+    if why:
+        protection.update(kept.owner, reason=f"snapshots are off: {why}", remedy=MORE_CHECKPOINTS)
+    elif jit is not None:
+        watch_jit(jit, kept.owner)
+    elif not modes and not uses_torchft:
+        protection.update(kept.owner, reason=NO_KEEPER, remedy=USE_KEEPER)
+    if sync is not None:
+        kept.in_flight = functools.partial(in_flight, sync)
+    if manager is not None and kept.active:
+        kept.watch(manager)
+    return kept
+
+
+def watch_jit(jit: JitStore, owner: Hashable) -> None:
+    """Counts `jit` as protection of `owner`'s state, until it turns itself off."""
+    protection.update(owner, jit=True)
+    jit.on_off.append(lambda reason: protection.update(owner, jit=False, reason=reason, remedy=USE_KEEPER))
+
+
+def _is_several(optimizer: Any) -> TypeGuard[Iterable[Any]]:
+    return isinstance(optimizer, Iterable) and not isinstance(optimizer, torch.optim.Optimizer)
+
+
+def _key(environ: Mapping[str, str], name: str) -> str:
+    return ".".join(filter(None, (f"{environ.get(env.REPLICA, '0')}-{environ.get('RANK', '0')}", name)))
+
+
+def with_keeper(environ: Mapping[str, str]) -> Mapping[str, str]:
+    """Has the run start its keepers. Returns `environ` with this node's keeper, if all ranks got one. A collective."""
+    path = request_keeper()
+    if all(collectives.gather(path)):
+        return {**environ, env.KEEPER: path}
+    warn("no_snapshots", "the training state is sharded and there is no keeper: a restart uses the last checkpoint")
+    return environ
+
+
+class Kept:
+    """A training state that survives restarts. Create it with `keep`."""
+
+    def __init__(
+        self,
+        sources: Sources,
+        modes: frozenset[str],
+        schedule: SnapshotSchedule,
+        environ: Mapping[str, str],
+        name: str,
+        jit: JitStore | None = None,
+        owner: Hashable = None,
+    ) -> None:
+        self.owner = owner or ("keep", name)
+        """Names this state in the description of the rank's protection."""
+        self._sources, self._key, self._environ, self._name = sources, _key(environ, name), environ, name
+        self._schedule, self._jit, self._epoch_started = schedule, jit, False
+        self.in_flight: Callable[[], bool] = bool
+        """Returns whether an all-reduce is running, whose result would be lost with the process."""
+        self._client: KeeperClient | None = None
+        self._live: LiveStore | None = None
+        self._snapshots: SnapshotStore | None = None
+        self._handover = Handover(environ)
+        self._reasons: list[str] = []
+        self._watched: ManagerView | None = None
+        self.count = 0
+        """The number of completed training steps, including those of a checkpoint that the script has loaded."""
+        protection.withdraw(("keep", name))  # an earlier state of this name that was never closed
+        protection.update(self.owner, live=LIVE in modes, snapshots=SNAPSHOT in modes, snapshot_steps=schedule.longest)
+        if modes:
+            _in_use.add(self._key)
+            self._connect(modes, schedule)
+
+    def _connect(self, modes: frozenset[str], schedule: SnapshotSchedule) -> None:
+        path = self._environ[env.KEEPER]
+        try:
+            self._client = KeeperClient.connect(path, reply_timeout=default_timeouts().get("keeper", REPLY_TIMEOUT))
+        except OSError as error:
+            self._disable(f"cannot connect to the keeper at {path}: {error.strerror or error}")
+            return
+        common = (self._sources, digest(self._sources.signatures()), self._reasons)
+        if LIVE in modes:
+            self._live = LiveStore(self._client, f"{self._key}.{LIVE}", *common)
+        if SNAPSHOT in modes:
+            self._snapshots = SnapshotStore(self._client, f"{self._key}.{SNAPSHOT}", *common, schedule)
+            self._handover.open()
+
+    @property
+    def active(self) -> bool:
+        """Whether the keeper holds the state. False without a keeper, and after an error."""
+        return self._live is not None or self._snapshots is not None
+
+    def _disable(self, reason: str) -> None:
+        """Stops keeping the state. Live tensors stay in the keeper's memory, marked as inconsistent so that no restart
+        uses them."""
+        logger.warning("slurm-ft: continuing without the keeper: %s", reason)
+        self._reasons.append(reason)
+        why = f"the keeper is unavailable: {reason}"
+        protection.update(self.owner, live=False, snapshots=False, reason=why, remedy="see keeper.log")
+        live, self._live, self._snapshots = self._live, None, None
+        if live is not None:
+            with contextlib.suppress(*FAILURES):
+                live.begin()
+
+    def watch(self, manager: Any) -> None:
+        """Marks the state as inconsistent whenever the torchft Manager `manager` starts to heal this rank."""
+        self._watched = ManagerView(manager)
+        before_heal(manager, self._begin_heal)
+
+    def _begin_heal(self) -> None:
+        """A heal writes from the host and from other streams, so its mark cannot rely on stream order."""
+        wait_for_gpu()
+        self.begin()
+        wait_for_gpu()
+
+    def restore(self, newer_than: int = -1) -> Restored:
+        """Restores the newest state that all ranks of this replica have. Call it in every rank.
+
+        It first waits for the previous process to exit, so the memory never has two writers.
+
+        Args:
+            newer_than: Ignore states up to this training step, such as the step of a checkpoint on disk.
+
+        Returns:
+            What was restored. If the source is `none`, the training state is unchanged.
+        """
+        jit = self._jit
+        checkpoint = jit and collectives.from_first_rank(lambda: jit.catalog.choose(newer_than + 1))
+        restored = self._restore_from_keeper(checkpoint.step if checkpoint else newer_than)
+        if jit and checkpoint and restored.source == NONE:
+            jit.restore(checkpoint)
+            return Restored(JIT, checkpoint.step)
+        return restored
+
+    def _restore_from_keeper(self, newer_than: int) -> Restored:
+        if not self.active and not self._reasons:
+            self.count = max(newer_than, 0)
+            return Restored(NONE, self.count)  # no rank of this run keeps anything
+        wait_for_gpu()  # a pending copy to the host would overwrite what is restored
+        candidates = self._find_candidates()
+        chosen = selection.choose(selection.exchange(candidates, self._environ, self._name), newer_than)
+        restored = (
+            self._restore_from(selection.local_candidate(candidates, chosen))
+            if chosen
+            else self._not_restored(candidates, newer_than)
+        )
+        self.count = restored.step
+        if self._snapshots is not None:
+            if restored.source == NONE:
+                self._snapshots.invalidate()
+            self._snapshots.available = []
+        if self._live is not None and restored.source != LIVE:
+            try:
+                self._live.move_to_keeper()
+            except FAILURES as error:
+                self._disable(str(error))
+        return restored
+
+    def _find_candidates(self) -> list[Candidate]:
+        candidates: list[Candidate] = []
+        try:
+            for store in (self._live, self._snapshots):
+                candidates += store.find() if store is not None else []
+        except FAILURES as error:
+            self._disable(str(error))
+            return []
+        return candidates
+
+    def _not_restored(self, candidates: list[Candidate], newer_than: int) -> Restored:
+        reason = (
+            "; ".join(self._reasons) if self._reasons or not candidates else "the ranks have no newer state in common"
+        )
+        logger.info("slurm-ft: no state restored from memory: %s", reason)
+        return Restored(NONE, max(newer_than, 0), why=reason)
+
+    def _restore_from(self, candidate: Candidate) -> Restored:
+        store = self._live if candidate.source == LIVE else self._snapshots
+        assert store is not None
+        self._sources.load_record(store.restore(candidate)["sources"])
+        source = NEIGHBOR if store.neighbor else candidate.source
+        report_phase("healed", source=source, step=candidate.step)
+        logger.info("slurm-ft: resuming from %s memory at step %d", source, candidate.step)
+        return Restored(candidate.source, candidate.step, candidate.status == PENDING, "; ".join(self._reasons))
+
+    @contextlib.contextmanager
+    def step(self) -> Iterator[None]:
+        """Wraps the code that updates the state, such as `optimizer.step()`, and counts one training step.
+
+        If that code raises, the live state stays inconsistent and is not restored after a restart.
+        """
+        if parallelism.accumulates(self._sources):  # a resume from here would lack the accumulated gradients
+            yield
+            self.count += 1
+            return
+        with self._jit.update(self.count + 1) if self._jit else contextlib.nullcontext():
+            self.begin()
+            yield
+        self.commit(self.count + 1)
+
+    @property
+    def epoch(self) -> int:
+        """The number of the pass over the data that `batches` is making or will resume, counting from 0."""
+        return self._sources.position.epoch
+
+    def batches(self, loader: Iterable[Any], epoch: int | None = None, skip: int = 0) -> Iterator[Any]:
+        """Iterates over one epoch. After `restore`, the first call continues behind the last batch that was trained.
+
+        Args:
+            loader: The training data loader.
+            epoch: The number of this epoch. Defaults to counting the calls.
+            skip: Batches to skip if no position was restored, for a resume from the script's own checkpoint.
+
+        Raises:
+            UsageError: `epoch` is not the restored epoch.
+        """
+        position = self._sources.position
+        if position.restored and epoch not in (None, position.epoch):
+            raise UsageError(f"training resumes in epoch {position.epoch}, not {epoch}", "start from kept.epoch")
+        position.epoch = position.epoch + self._epoch_started if epoch is None else epoch
+        self._epoch_started = True
+        if not position.restored:
+            position.start_epoch([loader], skip)
+            return position.track(data_position.skip([loader], loader.__iter__, skip) if skip else iter(loader))
+        rng = random_states()
+        batches = position.track(position.rewind([loader], loader.__iter__))
+        next(batches, None)
+        load_random_states(rng)
+        return batches
+
+    def begin(self) -> None:
+        """Marks the state as being written, until the next `commit`. Repeated calls are harmless."""
+        for store in (self._snapshots, self._live):
+            if store is not None:
+                store.begin()
+
+    def commit(self, step: int, pending: bool = False, snapshot: bool = False) -> None:
+        """Marks the state as consistent. Keeper errors are logged and never raised.
+
+        Nothing is committed during an all-reduce, or after a failed transfer has partly overwritten the state.
+
+        Args:
+            step: The number of completed training steps.
+            pending: Whether the sync step that follows this training step is still to be run.
+            snapshot: Take a snapshot even if none is due.
+        """
+        self.count = step
+        torn = self._watched is not None and getattr(self._watched.transport, "torn", False)
+        consistent = not torn and not self.in_flight()
+        move = self._handover.due(step) if consistent and not pending else ""
+        if self.active and consistent:
+            self._commit(step, pending, snapshot or bool(move))
+        if isinstance(self._schedule, AgreedSchedule):
+            self._schedule.agree(step)
+        if move:
+            self._handover.complete(move, step, self._snapshots)
+
+    def _commit(self, step: int, pending: bool, snapshot: bool) -> None:
+        due = self._snapshots is not None and not pending and (self._snapshots.due(step) or snapshot)
+        stores = [store for store in (self._live, self._snapshots if due else None) if store is not None]
+        if not stores:
+            return
+        try:
+            tensors = self._sources.tensors()
+            record = {"step": step, "mark": PENDING if pending else SETTLED, "sources": self._sources.record()}
+            for store in stores:
+                store.commit(tensors, record)
+        except FAILURES as error:
+            self._disable(str(error))
+
+    def close(self, drop: bool = True) -> None:
+        """Stops keeping the state. The tensors stay valid.
+
+        Args:
+            drop: Whether the keeper frees its memory. With False, a later process can still restore the state.
+        """
+        if self._jit is not None and sys.exc_info()[0] is None:  # in a `finally`, the checkpoint is yet to be written
+            self._jit.close()
+            if drop:
+                self._jit.catalog.note(finished=self.count)
+            self._jit = None
+        stores = [store for store in (self._live, self._snapshots) if store is not None]
+        self._live = self._snapshots = None
+        protection.withdraw(self.owner)
+        self._handover.close()
+        for store in stores:
+            try:
+                store.close()
+                if drop:
+                    store.drop()
+            except FAILURES as error:
+                logger.info("slurm-ft: %s", error)
+        if self._client is not None:
+            self._client.close()
+            self._client = None
+        _in_use.discard(self._key)

@@ -1,0 +1,115 @@
+"""Storage writers for torch.distributed.checkpoint: one replaces a checkpoint safely, the other writes later."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import pickle
+import secrets
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+
+from slurm_ft.train.patches.torch_internals import default_store
+from slurm_ft.train.recovery.pending_checkpoint import describe
+
+POLL_INTERVAL = 0.05
+
+
+class ReplacingWriter(dcp.FileSystemWriter):  # type: ignore[misc]
+    """Leaves a checkpoint that is in the directory loadable until the new one is complete.
+
+    The new shards get other names, and replacing `.metadata` switches to them.
+    """
+
+    def prepare_local_plan(self, plan: dcp.SavePlan) -> dcp.SavePlan:
+        Path(self.path).mkdir(parents=True, exist_ok=True)  # without torch's warning about overwriting
+        return plan
+
+    def prepare_global_plan(self, plans: list[dcp.SavePlan]) -> list[dcp.SavePlan]:
+        plans = list(super().prepare_global_plan(plans))
+        if any(Path(self.path).glob("*.distcp")):
+            tag = secrets.token_hex(4)
+            for plan in plans:
+                plan.storage_data.prefix += f"{tag}_"
+        return plans
+
+    def finish(self, metadata: dcp.Metadata, results: list[list[Any]]) -> None:
+        replaced: set[str] = set()
+        with contextlib.suppress(OSError, EOFError, pickle.UnpicklingError):
+            replaced = _shards(dcp.FileSystemReader(self.path).read_metadata())
+        super().finish(metadata, results)
+        # Not from `metadata`: torch 2.10 adds the shards to a copy of it.
+        written = {result.storage_data.relative_path for of_rank in results for result in of_rank}
+        for name in replaced - written:
+            with contextlib.suppress(OSError):
+                Path(self.path, Path(name).name).unlink()
+
+
+def _shards(metadata: dcp.Metadata) -> set[str]:
+    return {info.relative_path for info in metadata.storage_data.values()}
+
+
+@dataclasses.dataclass
+class _Staged:
+    """Replaces the SavePlanner once the data has been copied to CPU memory."""
+
+    data: dict[Any, Any]
+
+    def resolve_data(self, item: Any) -> Any:
+        return self.data.pop(item.index)
+
+
+class DeferredWriter(ReplacingWriter):
+    """During `dcp.save` it only copies this rank's share to CPU memory. `flush` then writes it, from any thread.
+
+    Unlike `dcp.async_save`, this runs no collective in the background. It therefore needs no Gloo group beside NCCL,
+    and the write survives the script's `destroy_process_group()`. `key` names the write in the replica's store.
+    """
+
+    def __init__(self, path: str, key: str) -> None:
+        super().__init__(path, per_thread_copy_ahead=0)  # copying ahead would touch a GPU from the thread
+        ranks = dist.get_world_size() if dist.is_initialized() else 1
+        self._rank: int = dist.get_rank() if ranks > 1 else 0
+        self._shared_results: Any = default_store() if ranks > 1 else None
+        self._keys = [f"slurm_ft/written/{key}/{rank}" for rank in range(ranks)]
+
+    def write_data(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> torch.futures.Future[list[Any]]:
+        self._plan, self._staged = plan, _Staged({})
+        for item in plan.items:
+            data = planner.resolve_data(item)
+            self._staged.data[item.index] = data.detach().to("cpu", copy=True) if torch.is_tensor(data) else data
+        nothing: torch.futures.Future[list[Any]] = torch.futures.Future()
+        nothing.set_result([])
+        return nothing
+
+    def finish(self, metadata: dcp.Metadata, results: list[list[Any]]) -> None:
+        self._metadata = metadata
+
+    def flush(self) -> None:
+        """Writes this rank's shards. Rank 0 then waits for the other ranks and writes the metadata."""
+        try:
+            result = super().write_data(self._plan, self._staged).wait()
+        except Exception as failure:  # rank 0 must receive the error, or it would wait forever
+            result = describe(failure)
+        self._staged.data.clear()
+        results = [result]
+        if self._rank:
+            self._shared_results.set(self._keys[self._rank], pickle.dumps(result))
+        else:
+            results += map(self._receive, self._keys[1:])
+        if errors := [result for result in results if isinstance(result, str)]:
+            raise OSError(f"{self.path} was not written: {errors[0]}")
+        if self._rank == 0:
+            super().finish(self._metadata, results)
+
+    def _receive(self, key: str) -> Any:
+        while not self._shared_results.check([key]):  # a blocking get() would lock the store for the training thread
+            time.sleep(POLL_INTERVAL)
+        result = pickle.loads(self._shared_results.get(key))
+        self._shared_results.delete_key(key)
+        return result

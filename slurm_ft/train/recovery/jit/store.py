@@ -1,0 +1,343 @@
+"""Tracks when a replicated training state is consistent, and writes and restores its just-in-time checkpoints.
+
+    begin()     before an update: exchanges each rank's own state, and marks the tensors as changing
+    commit()    after it: marks them as consistent
+
+Nothing large is copied while training. A rank that has made an update holds the own state of all ranks from just before
+it, even of a rank that died during that update.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import pickle
+import shutil
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import torch
+
+from slurm_ft.train.patches.ddp import GradientOrder, abort_nccl, allows_uneven_inputs, collective_timeout
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.recovery.jit import shares, trigger
+from slurm_ft.train.recovery.jit.catalog import Catalog, JitCheckpoint
+from slurm_ft.train.recovery.memory.mapping import InvalidState
+from slurm_ft.train.runtime import collectives
+from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.state import rank_state, tensor_bytes
+from slurm_ft.train.state.layout import MemoryLayout, digest, plan
+from slurm_ft.train.state.records import dtype_of
+from slurm_ft.train.state.shards import wait_for_gpu
+from slurm_ft.train.state.sources import Sources
+
+UPDATE_TIMEOUT, HOOK_TIMEOUT, EXCHANGE_TIMEOUT = 30.0, 2.0, 0.25
+"""Seconds that the writer waits for the training thread to finish an update, the hooks that follow it, or an exchange.
+After that, the thread counts as stuck in a collective."""
+STALL_FRACTION = 0.35
+"""Training is checked for progress at this fraction of the collective timeout. Twice that leaves time to write."""
+CHANGED_OUTSIDE = "the script has changed parameters outside of the optimizer step"
+DEFERRED = "deferred."
+
+
+class Commit(NamedTuple):
+    """A consistent state. `ranks` is the result of the last exchange, and `sample` is taken from the parameters."""
+
+    step: int
+    stage: int
+    own: rank_state.Items
+    ranks: torch.Tensor
+    sample: bytes
+
+
+class JitStore:
+    """The just-in-time checkpoints of one training. With `strict`, `extra` objects may differ between ranks."""
+
+    def __init__(self, sources: Sources, catalog: Catalog, wrappers: list[Any], strict: bool) -> None:
+        self._sources, self.catalog, self._wrappers, self._strict = sources, catalog, wrappers, strict
+        self._state = rank_state.RankState(sources)
+        self._orders = [GradientOrder(wrapper) for wrapper in wrappers]
+        self._rank, self._device = collectives.rank(), sources.device()
+        self._exchange = collectives.ByteExchange(collectives.device_for(self._device))
+        self._digest = digest(sources.signatures())
+        self._sampled = {id(m): tensor_bytes.spread(list(sources.parameters(m).values())) for m in sources.modules}
+        self._changed = threading.Condition()
+        self._busy = 0.0  # how long the writer should wait for the training thread
+        self._writing = 0
+        self._closed = threading.Event()
+        self._ranks: torch.Tensor | None = None
+        self._commit: Commit | None = None
+        self._passes_write: bool | None = None
+        self._pinned: dict[str, torch.Tensor] | None = None
+        self._resumed: JitCheckpoint | None = None
+        self.on_off: list[Callable[[str], None]] = []
+        """Called with the reason when it turns out that no checkpoint can be written."""
+
+    def _report_off(self, why: str) -> None:
+        reason = f"just-in-time checkpoints are off: {why}"
+        warn("jit_state", reason)
+        for callback in self.on_off:
+            callback(reason)
+
+    # The training thread
+
+    @contextlib.contextmanager
+    def update(self, step: int) -> Iterator[None]:
+        """Wraps all code that completes a training step. A collective."""
+        if any(map(allows_uneven_inputs, self._wrappers)):
+            self._report_off("DDP's join() is in use")
+            self.close()
+            yield
+            return
+        self.begin()
+        with self._section(UPDATE_TIMEOUT):
+            yield
+        self.commit(step)
+        self.exchange_again()
+
+    def begin(self) -> None:
+        """Precedes an update. A collective."""
+        with self._section(EXCHANGE_TIMEOUT):
+            ranks = self._exchange(pickle.dumps(self._state.capture()))
+            self._check_passes()
+            self._invalidate()
+        if self._ranks is None:
+            trigger.arm(self.write)
+            if self._wrappers and not self._sources.calls_script:
+                threading.Thread(target=self._write_if_stalled, name="slurm-ft checkpoint", daemon=True).start()
+            for order in self._orders:
+                order.stop()
+        self._ranks = ranks
+
+    def _check_passes(self) -> None:
+        """Checks once whether the forward or backward pass changes parameters, as a momentum encoder does."""
+        if self._passes_write is None and self._commit is not None:
+            self._passes_write = self._sample() != self._commit.sample
+            if self._passes_write:
+                self._report_off(CHANGED_OUTSIDE)
+
+    def _invalidate(self) -> None:
+        """Marks the tensors as changing. Waits while a checkpoint is being written."""
+        with self._changed:
+            self._enter(UPDATE_TIMEOUT)
+            self._commit = None
+
+    def begin_hooks(self) -> None:
+        """Precedes code that may change tensors, but may also wait in a collective without having changed any."""
+        self._enter(HOOK_TIMEOUT)
+
+    def commit(self, step: int, stage: int = 0) -> None:
+        if self._ranks is None:  # no update since the start or resume
+            self.leave()
+            return
+        own = self._state.capture()
+        if rank_state.ERROR in own:
+            self._report_off(own[rank_state.ERROR].decode())
+        # Sampling waits for the device, which proves that the update is complete.
+        self._commit = Commit(step, stage, own, self._ranks, self._sample())
+        self.leave()
+        self._confirm_resume()
+
+    def exchange_again(self) -> None:
+        """Follows a commit after code that may have changed a rank's own state. A collective."""
+        if self._commit is not None:
+            self._ranks = self._exchange(pickle.dumps(self._commit.own))
+            self._commit = self._commit._replace(ranks=self._ranks)
+
+    @contextlib.contextmanager
+    def rearranging(self) -> Iterator[None]:
+        """Wraps code that moves values between tensors, and updates the sources to match."""
+        commit = self._commit
+        self._invalidate()
+        with self._section(UPDATE_TIMEOUT):
+            yield
+            wait_for_gpu()
+            self._commit = commit
+        self.leave()
+
+    def pin(self) -> None:
+        """Keeps the tensors alive after an exception, whose handlers may move the model to the CPU."""
+        self._pinned = {name: tensor.detach() for name, tensor in self._sources.tensors().items()}
+        self._sampled = {key: [tensor.detach() for tensor in tensors] for key, tensors in self._sampled.items()}
+        self.leave()
+
+    def leave(self) -> None:
+        """Tells a waiting writer that the training thread has stopped changing tensors."""
+        with self._changed:
+            self._busy = 0.0
+            self._changed.notify_all()
+
+    def close(self) -> None:
+        self._enter(0.0)
+        self._closed.set()
+        self._confirm_resume()
+        trigger.disarm(self.write)
+        for order in self._orders:
+            order.stop()
+
+    def _enter(self, patience: float) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._writing)
+            self._busy = patience
+
+    @contextlib.contextmanager
+    def _section(self, patience: float) -> Iterator[None]:
+        self._enter(patience)
+        try:
+            yield
+        except BaseException:
+            self.leave()
+            raise
+
+    def _confirm_resume(self) -> None:
+        if self._resumed is not None:
+            self.catalog.count_resumes(self._resumed, 0)
+            self._resumed = None
+
+    def _sample(self) -> bytes:
+        return tensor_bytes.sample([t for module in self._sources.modules for t in self._sampled[id(module)]])
+
+    # The writing thread
+
+    def write(self, tick: Callable[[], None], stop: bool) -> tuple[int, int] | None:
+        """Writes the last commit together with the other survivors. Returns its step and size."""
+        with self._changed:
+            waited = 0.0
+            while waited < self._busy:
+                self._changed.wait(EXCHANGE_TIMEOUT)
+                waited += EXCHANGE_TIMEOUT
+                tick()
+            self._writing, commit = self._writing + 1, self._commit
+        try:
+            if self._ranks is None:
+                return None
+            if commit is None:
+                raise InvalidState("training was interrupted during an optimizer step")
+            for wrapper in self._wrappers if stop else ():
+                abort_nccl(wrapper)
+            with torch.no_grad(), _own_stream(self._device):
+                return commit.step, self._write(commit, tick)
+        finally:
+            with self._changed:
+                self._writing -= not stop
+                self._changed.notify_all()
+
+    def _write_if_stalled(self) -> None:
+        """Writes before a hung peer makes a collective time out, because that kills the survivors on a GPU."""
+        seen = written = None
+        while not self._closed.wait(STALL_FRACTION * min(map(collective_timeout, self._wrappers))):
+            commit = self._commit
+            if commit is not None and commit is seen and commit is not written:
+                written = commit
+                with contextlib.suppress(Exception):  # it may only be a long evaluation
+                    self.write(lambda: None, stop=False)
+                    self.catalog.delete_before(commit.step)
+            seen = commit
+
+    def _write(self, commit: Commit, tick: Callable[[], None]) -> int:
+        sources = self._sources
+        if digest(sources.signatures()) != self._digest:
+            raise InvalidState("the model or the optimizer's parameter groups have changed since training started")
+        exchanged = [pickle.loads(payload) for payload in collectives.unpack(commit.ranks)]
+        ranks = rank_state.advance(exchanged, self._rank, commit.own, self._strict)
+        data, deferred = tensor_bytes.split((sources.deferred_state(), self._state.large(commit.own)))
+        tensors = (self._pinned or sources.tensors()) | {f"{DEFERRED}{n}": t for n, t in enumerate(deferred)}
+        _check_plain(tensors)
+        layout = plan(tensors)
+        # bitsandbytes presents its managed GPU memory as CPU tensors.
+        paged = {name for name, tensor in sources.optimizer_tensors().items() if getattr(tensor, "is_paged", False)}
+        record = {
+            "digest": self._digest,
+            "layout": (layout.to_bytes(), layout.size),
+            "on_cpu": {name for name, tensor in tensors.items() if tensor.is_cpu} - paged,
+            "deferred": data,
+            "ranks": ranks,
+            "orders": [order.indexes for order in self._orders],
+        }
+
+        def content(name: str) -> memoryview:
+            if name == shares.RECORD:
+                return memoryview(pickle.dumps(record))
+            self._check_unchanged(commit)
+            share = shares.copy_share(layout, tensors, int(name))
+            self._check_unchanged(commit)
+            return share
+
+        self._check_unchanged(commit)
+        checkpoint = self.catalog.create(commit.step, commit.stage, digest(e.signature for e in layout.entries))
+        names = [shares.RECORD, *map(str, range(shares.count(layout)))]
+        first = len(names) * self._rank // len(ranks)
+        try:
+            shares.write_all(checkpoint.folder, names[first:] + names[:first], content, tick)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):  # leave the space to the script's own files
+                shutil.rmtree(checkpoint.folder, ignore_errors=True)
+            raise
+        self.catalog.complete(checkpoint, len(ranks))
+        return layout.size
+
+    def _check_unchanged(self, commit: Commit) -> None:
+        if self._passes_write or self._sample() != commit.sample:
+            raise InvalidState(CHANGED_OUTSIDE)
+
+    # After a restart
+
+    def restore(self, checkpoint: JitCheckpoint) -> None:
+        """Loads a checkpoint in all ranks. If it is unusable, sets it aside and raises, so that the ranks restart."""
+        self.catalog.count_resumes(checkpoint, self.catalog.resumes(checkpoint) + 1)
+        try:
+            self._restore(checkpoint)
+        except InvalidState as error:
+            self.catalog.reject(checkpoint, str(error))
+        self._resumed = checkpoint
+        if self._rank == 0:
+            print(f"slurm-ft: resuming from the just-in-time checkpoint of step {checkpoint.step}", file=sys.stderr)
+        report_phase("healed", source="jit", step=checkpoint.step)
+
+    def _restore(self, checkpoint: JitCheckpoint) -> None:
+        data = collectives.from_first_rank(lambda: shares.read(checkpoint.folder / shares.RECORD))
+        if data is None:
+            raise InvalidState("its record is missing or corrupt")
+        record, sources = pickle.loads(data), self._sources
+        if record["digest"] != self._digest:
+            raise InvalidState("it belongs to another model or optimizer")
+        for order, indexes in zip(self._orders, record["orders"], strict=False):
+            order.replay(indexes)
+        layout, own, tensors = MemoryLayout.from_bytes(*record["layout"]), sources.tensors(), {}
+        for entry in layout.entries:
+            device = "cpu" if entry.name in record["on_cpu"] else self._device
+            tensor, dtype = own.get(entry.name), dtype_of(entry.dtype)
+            if tensor is None or (tensor.dtype, tensor.shape, tensor.stride()) != (dtype, entry.shape, entry.stride):
+                tensor = torch.empty_strided(entry.shape, entry.stride, dtype=dtype, device=device)
+            tensors[entry.name] = tensor
+        shares.read_all(checkpoint.folder, layout, tensors, collectives.device_for(self._device))
+        for entry in layout.entries:
+            if entry.name.startswith("optimizer."):
+                sources.add_optimizer_tensor(entry, tensors[entry.name], to_device=entry.name not in record["on_cpu"])
+            elif entry.name in own and own[entry.name] is not tensors[entry.name]:
+                own[entry.name].detach().copy_(tensors[entry.name])
+        deferred, large = tensor_bytes.join(
+            record["deferred"], [t for n, t in tensors.items() if n.startswith(DEFERRED)]
+        )
+        sources.load_deferred_state(deferred)
+        for name in large.keys() & sources.extra.keys():
+            sources.extra[name].load_state_dict(large[name])
+        items = record["ranks"][self._rank]
+        sources.position.load_state_dict(tensor_bytes.unpack(items[rank_state.DATA]))
+        self._state.load(items)
+
+
+def _check_plain(tensors: dict[str, torch.Tensor]) -> None:
+    for name, tensor in tensors.items():
+        if not tensor_bytes.is_plain(tensor):
+            raise InvalidState(f"{name} is a sparse or quantized tensor, which is not supported")
+
+
+def _own_stream(device: torch.device) -> Any:
+    """Returns a context with a new stream. The training stream may be blocked behind a collective with a dead rank."""
+    if device.type != "cuda":
+        return contextlib.nullcontext()
+    torch.cuda.set_device(device)
+    return torch.cuda.stream(torch.cuda.Stream(device, priority=-1))

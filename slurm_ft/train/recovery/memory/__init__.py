@@ -1,0 +1,1 @@
+"""The stores in the keeper's memory: live state and snapshots."""

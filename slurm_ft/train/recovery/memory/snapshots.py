@@ -1,0 +1,203 @@
+"""Snapshots: periodic copies of a training state in the keeper's memory.
+
+One segment has two slots. A thread fills the uncommitted slot during the forward and backward passes, which do not
+write the copied tensors. An optimizer step must call `wait_copied` first. A partly written slot is never read: its
+record is invalidated before the copy and rewritten after it, and the commit word is set last.
+
+The checksum is xxh3 if xxhash is installed, and otherwise CRC-32 (about 9 and 1 GB/s on one core). It is stored with
+the name of its algorithm.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import importlib.util
+import logging
+import threading
+import time
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+
+from slurm_ft.keeper.memory_format import COPIES, SLOTS
+from slurm_ft.train.recovery.memory.mapping import Allocator, InvalidState, KeptMemory
+from slurm_ft.train.state.layout import MemoryLayout
+from slurm_ft.train.state.records import UnsupportedValue, decode, encode
+
+
+def _xxh3(data: memoryview) -> str:
+    import xxhash
+
+    return str(xxhash.xxh3_64_hexdigest(data))
+
+
+KINDS: dict[str, Callable[[memoryview], str]] = {"xxh3": _xxh3, "crc32": lambda data: f"{zlib.crc32(data):08x}"}
+DEFAULT_KIND = "xxh3" if importlib.util.find_spec("xxhash") else "crc32"
+
+
+def checksum(data: memoryview, kind: str = DEFAULT_KIND) -> str:
+    return f"{kind}:{KINDS[kind](data)}"
+
+
+def verify_checksum(data: memoryview, expected: str) -> bool:
+    """Returns whether the checksum matches. False if its algorithm is unavailable."""
+    kind = expected.partition(":")[0]
+    try:
+        return checksum(data, kind) == expected
+    except (KeyError, ImportError):
+        return False
+
+
+logger = logging.getLogger(__name__)
+
+
+class Snapshots:
+    """Writes snapshots to the two slots of a segment in turn."""
+
+    def __init__(self, memory: KeptMemory) -> None:
+        self.memory = memory
+        self.seconds = 0.0
+        """How long the last copy and its checksum took."""
+        self._thread: threading.Thread | None = None
+        self._copied = threading.Event()
+        self._copied.set()
+        self._failed: Exception | None = None
+
+    @classmethod
+    def create(cls, allocator: Allocator, layout: MemoryLayout, capacity: int) -> Snapshots:
+        return cls(KeptMemory.create(allocator, COPIES, layout, capacity, SLOTS, SLOTS))
+
+    def take(self, tensors: Mapping[str, torch.Tensor], record: dict[str, Any], wait: bool = False) -> None:
+        """Starts a snapshot. With `wait`, returns once it is committed.
+
+        The tensors must not change until `wait_copied` returns. This first waits for the previous snapshot, and raises
+        its error.
+        """
+        self.finish()
+        fixed = decode(encode(record))  # a deep copy, because training continues to change the originals
+        self._copied.clear()
+        ready = _record_event(tensors)
+        self._thread = threading.Thread(
+            target=self._run, args=(dict(tensors), fixed, ready), name="slurm-ft snapshot", daemon=True
+        )
+        self._thread.start()
+        if wait:
+            self.finish()
+
+    def wait_copied(self) -> None:
+        """Waits until the running snapshot has copied the tensors, so that they may be written again."""
+        self._copied.wait()
+
+    def finish(self) -> None:
+        """Waits until the running snapshot is committed, and raises its error if it failed."""
+        if self._thread is not None:
+            self._thread.join()
+            self._thread = None
+        failed, self._failed = self._failed, None
+        if failed is not None:
+            raise failed
+
+    def _run(self, tensors: dict[str, torch.Tensor], record: dict[str, Any], ready: Any) -> None:
+        begin = time.monotonic()
+        try:
+            self._write(tensors, record, ready)
+        except (OSError, InvalidState, UnsupportedValue) as error:
+            self._failed = error
+        except Exception as error:
+            self._failed = InvalidState(f"a snapshot failed: {error!r}")
+        finally:
+            self.seconds = time.monotonic() - begin
+            self._copied.set()
+
+    def _write(self, tensors: dict[str, torch.Tensor], record: dict[str, Any], ready: Any) -> None:
+        number = self.memory.word + 1
+        slot = number % SLOTS
+        self.memory.invalidate_record(number)
+        with _side_stream(ready):
+            for entry in self.memory.layout.entries:
+                copy(self.memory.view(entry, slot), tensors[entry.name])
+        self._copied.set()
+        data = encode(record | {"checksum": checksum(self.memory.slot(slot))})
+        if not self.memory.fits(len(data)):
+            raise InvalidState(f"a record of {len(data)} bytes does not fit in the snapshot")
+        self.memory.write_record(number, data)
+        self.memory.word = number
+
+
+def copy(target: torch.Tensor, source: torch.Tensor) -> None:
+    """Copies a tensor. A copy within host memory releases the GIL."""
+    on_host = source.device.type == target.device.type == "cpu"
+    if on_host and source.is_contiguous() and source.stride() == target.stride() and source.dtype == target.dtype:
+        ctypes.memmove(target.data_ptr(), source.data_ptr(), source.numel() * source.element_size())
+    else:
+        with torch.no_grad():
+            target.copy_(source.detach())
+
+
+def _record_event(tensors: Mapping[str, torch.Tensor]) -> Any:
+    """Returns the GPU and an event after the last write to the tensors, or None on a CPU."""
+    device = next((tensor.device for tensor in tensors.values() if tensor.device.type == "cuda"), None)
+    if device is None and any(tensor.is_pinned() for tensor in tensors.values()):
+        device = torch.device("cuda", torch.cuda.current_device())
+    if device is None:
+        return None
+    event = torch.cuda.Event()
+    event.record(torch.cuda.current_stream(device))
+    return device, event
+
+
+@contextlib.contextmanager
+def _side_stream(ready: Any) -> Iterator[None]:
+    """On a GPU, waits for `ready`, runs the context in a side stream, and synchronizes that stream on exit."""
+    if ready is None:
+        yield
+        return
+    device, event = ready
+    torch.cuda.set_device(device)  # a new thread starts on GPU 0, and would create a context there
+    event.synchronize()  # the host must wait too, because it reads pinned tensors that the GPU writes
+    stream = torch.cuda.Stream(device)
+    with torch.cuda.stream(stream):
+        try:
+            yield
+        finally:
+            stream.synchronize()
+
+
+class Snapshot:
+    """A committed snapshot: its record, and its tensors as views of the segment."""
+
+    def __init__(self, memory: KeptMemory, number: int) -> None:
+        """Raises InvalidState if the record is missing or corrupt. `check` verifies the tensors."""
+        self.memory, self.number = memory, number
+        self.record: dict[str, Any] = memory.read_record(number)
+
+    def check(self) -> None:
+        """Raises InvalidState if the tensors do not match their checksum."""
+        if not verify_checksum(self.memory.slot(self.number % SLOTS), str(self.record.get("checksum"))):
+            raise InvalidState(f"the tensors of snapshot {self.number} are corrupt")
+
+    def tensors(self) -> dict[str, torch.Tensor]:
+        return {entry.name: self.memory.view(entry, self.number % SLOTS) for entry in self.memory.layout.entries}
+
+
+def readable(memory: KeptMemory, newest_only: bool = False) -> list[Snapshot]:
+    """Returns the valid snapshots in a segment, newest first.
+
+    Verifying a snapshot reads all its tensors. With `newest_only`, the older one is read only if the newer one is
+    corrupt.
+    """
+    valid = []
+    for number in (memory.word, memory.word - 1):
+        try:
+            snapshot = Snapshot(memory, number)
+            snapshot.check()
+        except InvalidState as error:
+            logger.info("%s", error)
+        else:
+            valid.append(snapshot)
+            if newest_only:
+                break
+    return valid

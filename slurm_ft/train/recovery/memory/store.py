@@ -1,0 +1,66 @@
+"""The base class of the live store and the snapshot store."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable
+
+from slurm_ft.keeper.client import KeeperClient
+from slurm_ft.keeper.memory_format import FORMAT
+from slurm_ft.keeper.protocol import close_all
+from slurm_ft.train.state.sources import Sources
+
+CLAIM_TIMEOUT = 30.0
+"""Seconds to wait for the previous process to exit. Normally it has exited before the agent starts a rank."""
+RECORD_HEADROOM = 64 * 1024
+"""Extra bytes reserved so that a record can grow."""
+
+
+class StateStore:
+    """One named entry in the keeper. `reasons` collects explanations of why it cannot be restored."""
+
+    def __init__(self, client: KeeperClient, name: str, sources: Sources, digest: str, reasons: list[str]) -> None:
+        self.client, self.name, self.sources, self.reasons = client, name, sources, reasons
+        self._digest = digest
+        self.neighbor = ""
+        """The node from which the claimed state came, or "" for this node."""
+
+    def claim(self, both: bool = False) -> list[int]:
+        """Takes over the entry and returns its file descriptors. Returns none if it is missing, or incompatible and
+        dropped.
+
+        With `both`, a neighbor sends both snapshots instead of only the newest. Raises KeeperRefused if the previous
+        owner is still running, and OSError if the keeper is unreachable.
+        """
+        mode = self.name.rpartition(".")[2]
+        entry = self.client.get(self.name, claim=True, wait=CLAIM_TIMEOUT, both=both)
+        if entry is None:
+            self.reasons.append(f"the keeper has no {mode} state")
+            return []
+        self.neighbor = entry.neighbor
+        wait_for_gpu_teardown(entry.owner)
+        if entry.meta == self._meta:
+            return entry.descriptors
+        close_all(entry.descriptors)
+        self.reasons.append(f"the kept {mode} state belongs to another model or another version of slurm-ft")
+        self.drop()
+        return []
+
+    def put(self, descriptors: Iterable[int]) -> None:
+        self.client.put(self.name, self._meta, list(descriptors))
+
+    def drop(self) -> None:
+        self.client.drop(self.name)
+
+    @property
+    def _meta(self) -> dict[str, object]:
+        return {"format": FORMAT, "digest": self._digest}
+
+
+def wait_for_gpu_teardown(pid: int, timeout: float = 10.0) -> None:
+    """Waits until ROCm has removed the GPU queues of an exited process, which may write until then. Untested on a
+    GPU."""
+    deadline = time.monotonic() + timeout
+    while os.path.exists(f"/sys/class/kfd/kfd/proc/{pid}") and time.monotonic() < deadline:
+        time.sleep(0.01)

@@ -1,0 +1,80 @@
+"""Reports the start and the result of a checkpoint write to the agent."""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import Future
+from typing import Any
+
+from slurm_ft.train.runtime import progress
+
+MAX_ERROR_LENGTH = 2000
+"""Error messages are cut to this many characters. They may contain a traceback from each rank."""
+
+
+class PendingCheckpoint:
+    """This rank's part of a checkpoint that is being written. An `own` checkpoint was not requested.
+
+    `writes` are the calls of `ReplicatedOptimizer.save` for it, by directory. The result of each says whether
+    this replica was the writer. Only a `removable` checkpoint is subject to the controller's retention.
+    """
+
+    def __init__(self, id: str, step: int, own: bool, final: bool, removable: bool) -> None:
+        self.id, self.step, self.own, self.final, self.removable = id, step, own, final, removable
+        self.writes: dict[str, Future[bool]] = {}
+        self.overwritten = False
+        self.all_ranks = True  # False if only the ranks that accept requests take part
+        self._finished = False
+
+    def announce(self, folder: str = "") -> None:
+        self._send(ended=False, files=[folder] if folder else [])
+
+    def finish(
+        self, path: str | os.PathLike[str] = "", wrote: bool = True, error: str = "", model: str | os.PathLike[str] = ""
+    ) -> None:
+        """Reports the end of the write, from any thread. `model` is the final model, if that is not at `path`."""
+        if running := [write for write in self.writes.values() if not write.done()]:
+            running[0].add_done_callback(lambda _: self.finish(path, wrote, error, model))
+            return
+        if self._finished:
+            return
+        self._finished = True
+        for write in self.writes.values():
+            failure = write.exception()
+            error = error or (describe(failure) if failure else "")
+            wrote = wrote and not failure and write.result()
+        name = (os.fspath(path) or next(iter(self.writes), "")) if wrote else ""
+        full = absolute(name)
+        result = {"path": name, "wrote": wrote, "error": error[:MAX_ERROR_LENGTH]}
+        self._send(
+            ended=True,
+            model=(absolute(os.fspath(model)) or full) if self.final else "",
+            files=[full] if name and self.removable else [],
+            dcp=full in self.writes,
+            overwritten=self.overwritten,
+            **result,
+        )
+        if channel := progress.channel():
+            if not self.own:
+                channel.send("saved", id=self.id, step=self.step, **result)
+            channel.flush()
+
+    def _send(self, **fields: Any) -> None:
+        if channel := progress.channel():
+            channel.send(
+                "checkpoint",
+                id=self.id,
+                step=self.step,
+                own=self.own,
+                all_ranks=self.all_ranks,
+                final=self.final,
+                **fields,
+            )
+
+
+def absolute(path: str) -> str:
+    return os.path.abspath(path) if path and "://" not in path else path
+
+
+def describe(failure: BaseException) -> str:
+    return f"{type(failure).__name__}: {failure}"

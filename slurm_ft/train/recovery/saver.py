@@ -1,0 +1,309 @@
+"""Decides when a rank writes a checkpoint, and reports the result to the agent.
+
+All ranks of a replica must save at the same training step, but a request reaches them at different times. So only rank
+0 acts on it: it writes to the replica's store (MASTER_ADDR:MASTER_PORT) that all ranks save two steps later, and the
+others check the store once per step. This suffices if each step contains a collective, because a rank that starts step
+n + 2 has seen rank 0 start step n + 1.
+
+This module uses torch only if the program has imported it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import os
+import sys
+import traceback
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from typing import Any
+
+from slurm_ft import env
+from slurm_ft.core import interval
+from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, absolute, describe
+from slurm_ft.train.replicas import survivors
+from slurm_ft.train.runtime import attachment, pause, progress, protection
+
+STEPS_AHEAD = 2
+"""Training steps between rank 0 receiving a request and all ranks of the replica saving."""
+
+
+DEFAULT_INTERVAL = "30m"
+NOT_FINITE = "the training state is not finite (NaN or infinity)"
+
+Callback = Callable[[int], "str | os.PathLike[str] | None"]
+
+
+class Saver:
+    """The checkpoints of this process. Each request is answered at most once. `ranks` is the size of the replica."""
+
+    def __init__(self, rank: int, ranks: int, store: Callable[[], Any] | None = None) -> None:
+        self._rank, self._ranks, self._connect_store = rank, ranks, store or replica_store
+        self._requested = self._periodic = ""  # the ids of the newest requests, set by the listening thread
+        self._done: set[str] = set()
+        self._current: PendingCheckpoint | None = None  # the request that the script is answering
+        self._last_own: PendingCheckpoint | None = None
+        self._own_counts: dict[int, int] = {}
+        self._step: int | None = None
+        self._polls = 0
+        self._count = 0  # checkpoints coordinated through the store
+        self._target: tuple[str, int] | None = None
+        self._store: Any = None
+        self._registered = False
+        self.every_steps: int | None = None
+        self.callback: Callback | None = None
+        self.used_by_script = False
+
+    def register(self, every: str = "", keep: int = 0) -> None:
+        """Notifies the agent that this rank accepts checkpoint requests, with the program's default interval and
+        retention."""
+        channel = progress.channel()
+        if channel is not None and (not self._registered or every or keep):
+            self._registered, self.every_steps = True, interval_steps(every)
+            progress.COMMANDS["save"] = self.receive_request
+            pause.announce(pause.CHECKPOINT)
+            channel.send("can_save", every=every, keep=keep)
+
+    def receive_request(self, command: Mapping[str, Any]) -> None:
+        if not command.get("periodic"):
+            self._requested = str(command.get("id", ""))
+        elif self._current is None:
+            self._periodic = str(command.get("id", ""))
+
+    def due(self, step: int | None = None) -> bool:
+        """Returns whether this rank is to save now. Call it once per step, with the step if all ranks know it."""
+        self._polls += 1
+        self.answer_if_written()
+        if self._current is not None:
+            return True
+        if survivors.catching_up():  # its untrained weights must not become the newest checkpoint
+            return False
+        if self._ranks > 1 and self._store is None:
+            self._store = self._connect_store()
+        self._share_divergence()
+        if step is None:  # rank 0 may be the only one that reports steps, so it decides ahead
+            step = int(progress.latest.get("step", self._polls))
+            self._periodic = self._by_step(step + (STEPS_AHEAD if self._store is not None else 0)) or self._periodic
+            request = self._coordinate(self.waiting)
+        else:
+            by_step = self._by_step(int(step))
+            request = self._coordinate(self.waiting) or by_step
+        if not request:
+            return False
+        pending = self._open(step, request)
+        # A script may register its callback in rank 0 alone. But without torch.distributed nothing keeps the ranks in
+        # step, and at a periodic checkpoint one that has not registered may just be starting late.
+        pending.all_ranks = self._store is None and request != self._requested
+        if self._replica_diverged():  # the script might overwrite its last good checkpoint
+            pending.finish(wrote=False, error=NOT_FINITE)
+            return False
+        self._current = pending
+        pending.announce()
+        return True
+
+    def answer_if_written(self) -> None:
+        """Ends the request being answered if the script has called `optimizer.save` without `saved`."""
+        if self._current is not None and self._current.writes:
+            self.answer(self._current.step, "", True, "")
+
+    def _by_step(self, step: int) -> str:
+        """Returns a request id if a multiple of the step interval has been reached since the last call."""
+        before, self._step = max(0, step - 1) if self._step is None else self._step, step
+        if not self.every_steps or step // self.every_steps <= before // self.every_steps:
+            return ""
+        return f"step-{step}.{self._polls}"
+
+    def _diverged(self) -> bool:
+        """Returns whether the optimizers' parameters contain NaN or infinity. Without an optimizer, checks the loss."""
+        weights = sys.modules.get("slurm_ft.train.runtime.weights")
+        if optimizers := list(getattr(weights, "optimizers", ())):
+            from slurm_ft.train.state.finite import all_finite
+
+            with contextlib.suppress(RuntimeError, TypeError):  # tensor subclasses may lack the operators
+                groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+                return not all_finite([p for group in groups for p in group["params"] if p.requires_grad])
+        return not _loss_is_finite()
+
+    def _share_divergence(self) -> None:
+        if self._store is not None and not _loss_is_finite() and self._diverged():
+            with contextlib.suppress(RuntimeError):
+                self._store.set(f"slurm_ft/diverged/{self._polls + STEPS_AHEAD}", "1")
+
+    def _replica_diverged(self) -> bool:
+        """Returns whether any rank has diverged. All ranks must agree: one that skipped a collective save would block
+        the others."""
+        if self._store is None:
+            return self._diverged()
+        with contextlib.suppress(RuntimeError):
+            return bool(self._store.check([f"slurm_ft/diverged/{self._polls}"]))
+        return False
+
+    def _coordinate(self, request: str) -> str:
+        """Returns the ID of the request that all ranks answer in this training step, or ""."""
+        if self._store is None:
+            return request
+        key = f"slurm_ft/save/{self._count}"
+        try:
+            if self._target is None and self._rank == 0 and request:
+                self._target = request, self._polls + STEPS_AHEAD
+                self._store.set(key, json.dumps(self._target))
+            elif self._target is None and self._rank and self._store.check([key]):
+                id, poll = json.loads(self._store.get(key))
+                self._target = str(id), int(poll)
+        except RuntimeError:  # rank 0 has finished and closed the store
+            return ""
+        if self._target is None or self._polls < self._target[1]:
+            return ""
+        id, self._target, self._count = self._target[0], None, self._count + 1
+        return id
+
+    @property
+    def is_answering(self) -> bool:
+        """Whether the script is writing a checkpoint that was requested."""
+        return self._current is not None
+
+    @property
+    def waiting(self) -> str:
+        """The ID of the unanswered request, or "". For trainers that coordinate their ranks themselves."""
+        return self.requested or self.periodic
+
+    @property
+    def requested(self) -> str:
+        """The ID of the unanswered request that the run is waiting for, or ""."""
+        return "" if self._requested in self._done else self._requested
+
+    @property
+    def periodic(self) -> str:
+        """The ID of the unanswered periodic request, or ""."""
+        return "" if self._periodic in self._done else self._periodic
+
+    def begin(self, step: int, request: str = "", final: bool = False) -> PendingCheckpoint:
+        """Starts a checkpoint that answers `request`, or one of the program's own. The caller checks that the state is
+        finite, and deletes old checkpoints."""
+        pending = self._open(step, request, final, removable=False)
+        pending.announce()
+        return pending
+
+    def _open(self, step: int, request: str = "", final: bool = False, removable: bool = True) -> PendingCheckpoint:
+        self._periodic = ""  # any checkpoint satisfies it
+        step = int(step)
+        if request:
+            self._done.add(request)
+        else:
+            self._own_counts[step] = self._own_counts.get(step, 0) + 1
+            removable = removable and keep_saves() is not None  # on_save(keep=) covers only what its callback writes
+        return PendingCheckpoint(request or f"own-{step}.{self._own_counts[step]}", step, not request, final, removable)
+
+    def track(self, step: int, folder: str, write: Future[bool], final: bool) -> None:
+        """Counts a write of ReplicatedOptimizer: towards the request being answered, or as a checkpoint of its own."""
+        pending = self._current or self._open(step, final=final)
+        pending.writes[folder] = write
+        pending.final |= final
+        if not write.done():
+            pending.announce(folder)
+        if pending.own:
+            protection.update(resumes=True, own_checkpoints=not final)
+            self._last_own = pending
+            if final or not write.done():
+                pending.finish(folder)
+
+    def protect(self) -> None:
+        """Exempts the checkpoint that is being written from the controller's retention."""
+        if self._current is not None:
+            self._current.removable = False
+
+    def answer(self, step: int, path: str, wrote: bool, error: str, final: bool = False) -> None:
+        """Ends the request being answered, or reports a checkpoint of the script's own."""
+        pending, self._current = self._current, None
+        if pending is None:
+            pending, last = self._open(step, final=final), self._last_own
+            if last and (last.step == step or absolute(path) in last.writes):
+                if not final and (not path or absolute(path) in last.writes):
+                    return  # reported already
+                pending.writes = last.writes  # saved() after optimizer.save() cannot vouch for more than that wrote
+            if final and wrote and not pending.writes:
+                pending.announce()  # the run fails if another rank dies before it has reported its part
+        pending.step, pending.final = int(step), pending.final or final
+        if not error and not pending.writes and self._diverged():
+            error, pending.overwritten = NOT_FINITE, True
+        pending.finish(path, wrote, error)
+        if not error:
+            pause.hold(pending.id, pending.step)
+
+    def at_step(self, step: int) -> None:
+        """Runs the `on_save` callback if a checkpoint is due. Called by `report(step)`."""
+        if self.callback is None or not self.due(step):
+            return
+        try:
+            path, error = self.callback(step), ""
+        except (KeyboardInterrupt, SystemExit, GeneratorExit):
+            raise
+        except BaseException as failure:  # torch's CheckpointException is no Exception
+            traceback.print_exc()  # a failed checkpoint must not stop training
+            path, error = None, describe(failure)
+        if self._current is not None:  # unless the callback has called saved()
+            self.answer(step, os.fspath(path) if isinstance(path, (str, os.PathLike)) else "", not error, error)
+
+
+def _loss_is_finite() -> bool:
+    loss = progress.latest.get("loss")
+    return not isinstance(loss, float) or math.isfinite(loss)
+
+
+def _option(name: str) -> Any:
+    return json.loads(os.environ.get(env.SAVES) or "{}").get(name)
+
+
+def interval_steps(default: str = "") -> int | None:
+    """Returns `--save-every` if it is a number of steps. The controller handles durations."""
+    return (interval.parse_interval(_option("every") or default) or interval.Interval()).steps or None
+
+
+def keep_saves() -> int | None:
+    """Returns how many checkpoints to keep, or None without `--keep-saves`. Its 0, for all, becomes sys.maxsize."""
+    keep = _option("keep")
+    return None if keep is None or keep < 0 else int(keep) or sys.maxsize
+
+
+def replica_store() -> Any:
+    """Returns a client of the replica's store, or None if the program does not use torch."""
+    torch = sys.modules.get("torch.distributed")
+    if torch is None or not os.environ.get("MASTER_PORT"):
+        return None
+    for callback in attachment.before_store_use:  # the program has yet to rendezvous, or has used another port
+        callback()
+    with contextlib.suppress(Exception):
+        return torch.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), is_master=False)
+    return None
+
+
+_saver: Saver | None = None
+
+
+def local_saver() -> Saver | None:
+    """Returns this rank's saver, which may not take requests yet; None outside a slurm-ft rank."""
+    global _saver
+    if progress.channel() is None:
+        return None
+    if _saver is None:
+        _saver = Saver(int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1")))
+    return _saver
+
+
+def saver() -> Saver | None:
+    """Returns the saver for a trainer that uses `waiting` and `begin`. Periodic checkpoints are on by default."""
+    instance = local_saver()
+    if instance is not None:
+        instance.register(DEFAULT_INTERVAL)
+        protection.update(resumes=True)
+    return instance
+
+
+def _forget_after_fork() -> None:
+    global _saver
+    _saver = None
+
+
+os.register_at_fork(after_in_child=_forget_after_fork)  # a data loader's worker does not save

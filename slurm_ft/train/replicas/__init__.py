@@ -1,0 +1,1 @@
+"""Training with several replicas, on torchft. manager.py is the place to start."""

@@ -1,0 +1,1 @@
+"""Gives a restarted replica the state of its peers."""

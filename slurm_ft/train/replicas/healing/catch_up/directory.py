@@ -1,0 +1,130 @@
+"""Finds the ranks of other replicas through the run folder, and asks them for their status."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import queue
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from slurm_ft import env
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
+from slurm_ft.train.replicas.healing.transport.wire import TransportError
+from slurm_ft.train.runtime.session import session_id
+from slurm_ft.util.files import write_atomic
+
+logger = logging.getLogger(__name__)
+
+MAX_CANDIDATES = 16
+"""The replicas that a joining rank asks. They are spread over the run, so that one lost rack does not take them all."""
+
+
+@dataclass(frozen=True)
+class PeerStatus:
+    """What a rank reports about itself. Times are in seconds.
+
+    Attributes:
+        replica: The replica's number.
+        address: The address of its transport.
+        training: Whether it has completed a training step or requested a quorum, and has no heal pending.
+        voted: Whether it has voted on a sync step.
+        step: The sync step of its state.
+        training_steps: The training steps that this process has completed.
+        step_seconds: The usual time of a training step.
+        interval_seconds: The usual time between two sync steps.
+        steps_left: Training steps until it requests the next quorum; 0 or less during a sync step.
+        waiting_seconds: How long it has waited for a quorum; 0 if it does not wait.
+        offered: The sync step of the state that can be prefetched, if any.
+        snapshots: For each requested snapshot, by training step, whether it was taken.
+        saving: Whether it is about to synchronize for a requested checkpoint.
+        healing: Whether the current quorum heals it.
+        receiving: Whether it has recently received state.
+        summary: The encoded summary of its state, if the request asked for it.
+    """
+
+    replica: int
+    address: str
+    training: bool
+    voted: bool
+    step: int
+    training_steps: int
+    step_seconds: float
+    interval_seconds: float
+    steps_left: int
+    waiting_seconds: float
+    offered: int | None
+    snapshots: dict[str, bool]
+    saving: bool
+    healing: bool
+    receiving: bool
+    summary: str
+
+
+class Directory:
+    """The addresses of a run's ranks, one file each. Without them, replicas heal entirely inside the quorum."""
+
+    def __init__(self, transport: PeerTransport[Any], environ: Mapping[str, str]) -> None:
+        self.transport = transport
+        self.replica, self.rank = int(environ.get(env.REPLICA) or 0), int(environ.get("RANK") or 0)
+        replicas = int(environ.get(env.NUM_REPLICA_GROUPS) or 1)
+        self.others = [(self.replica + offset) % replicas for offset in range(1, replicas)]
+        self.candidates = self.others[:: len(self.others) // MAX_CANDIDATES or 1][:MAX_CANDIDATES]
+        self._paths = RunPaths(environ[env.RUN])
+        self._session = session_id(self._paths.root)
+        self._addresses: dict[tuple[int, int], str] = {}
+
+    def _file(self, replica: int, rank: int) -> Path:
+        return self._paths.peers / f"{replica}.{rank}"
+
+    def publish(self) -> None:
+        try:
+            self._paths.peers.mkdir(exist_ok=True)
+            write_atomic(self._file(self.replica, self.rank), f"{self.transport.metadata()} {self._session}")
+        except OSError as error:
+            logger.warning("restarted replicas cannot prefetch this rank's state: %s", error)
+
+    def _read_address(self, replica: int, rank: int) -> str:
+        address, _, session = self._file(replica, rank).read_text().partition(" ")
+        if session != self._session:  # that node may now belong to another job
+            raise FileNotFoundError(f"replica {replica} has not started in this job")
+        return address
+
+    def ask(self, replica: int, rank: int | None = None, **request: Any) -> PeerStatus | None:
+        """Returns the status of a rank, by default of the one with this rank's number. None if it does not respond."""
+        key = replica, self.rank if rank is None else rank
+        with contextlib.suppress(OSError, TransportError, TypeError):
+            address = self._addresses.pop(key, None) or self._read_address(*key)
+            status = PeerStatus(**self.transport.query(address, request))
+            self._addresses[key] = address
+            return status
+        return None
+
+    def ask_all(self, replicas: Iterable[int], **request: Any) -> Iterator[PeerStatus]:
+        """Yields the statuses as they arrive, so that a caller need not wait for a lost node."""
+        responses: queue.SimpleQueue[PeerStatus | None] = queue.SimpleQueue()
+
+        def ask(replica: int) -> None:
+            status = None
+            try:
+                status = self.ask(replica, **request)
+            finally:
+                responses.put(status)
+
+        threads = [threading.Thread(target=ask, args=(replica,), daemon=True) for replica in replicas]
+        for thread in threads:
+            thread.start()
+        yield from filter(None, (responses.get() for _ in threads))
+
+    def training_peers(self, **request: Any) -> Iterator[PeerStatus]:
+        return (peer for peer in self.ask_all(self.candidates, **request) if peer.training)
+
+    def transfer_is_moving(self, ranks: int) -> bool:
+        """Returns whether any of the `ranks` ranks of a healing replica is receiving state."""
+        healing = (peer.replica for peer in self.ask_all([self.replica, *self.others]) if peer.healing)
+        statuses = (self.ask(replica, rank) for replica in healing for rank in range(ranks))
+        return any(status and status.receiving for status in statuses)

@@ -1,0 +1,65 @@
+"""Divides the state of DiLoCo or LocalSGD into a shared and a local part.
+
+The shared part changes only in sync steps, and must be equal in all replicas. The local part (the trained weights and
+the inner optimizer's state) changes in every training step. It differs between replicas anyway, so any consistent
+snapshot of it will do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+
+from slurm_ft.train.patches.torchft_internals import SyncView, fragments
+from slurm_ft.train.state.shards import local_shard, parameters_of
+
+
+class Interval:
+    """The position and the local state of a DiLoCo or LocalSGD."""
+
+    def __init__(self, sync: Any) -> None:
+        self.sync, self._parts = SyncView(sync), fragments(sync)
+
+    @property
+    def steps_left(self) -> int:
+        """Training steps until the next quorum request, including the current one."""
+        return self.sync.interval - self.sync.delay - self.sync.local_step
+
+    @property
+    def averages_weights(self) -> bool:
+        """Whether this is LocalSGD, which has no shared weights."""
+        return not self._parts
+
+    @property
+    def shared_bytes(self) -> int:
+        return sum(tensor.nbytes for part in self._parts for tensor in part.original_parameters.values())
+
+    @property
+    def optimizers(self) -> list[torch.optim.Optimizer]:
+        """The inner optimizer, or those in torchtitan's container."""
+        inner = self.sync.inner_optimizer
+        return list(inner) if isinstance(inner, Iterable) else [inner]
+
+    def snapshot_tensors(self) -> dict[str, torch.Tensor]:
+        """Returns the tensors that a snapshot covers. DiLoCo's weights are not among them: see `reset_weights`."""
+        tensors = {
+            f"optimizer.{number}.{index}.{key}": local_shard(value)
+            for number, optimizer in enumerate(self.optimizers)
+            for index, parameter in enumerate(parameters_of(optimizer))
+            for key, value in optimizer.state.get(parameter, {}).items()
+            if isinstance(value, torch.Tensor)
+        }
+        if self.averages_weights:
+            tensors |= {f"model.{name}": local_shard(value) for name, value in self.sync.model.named_parameters()}
+        return tensors
+
+    def local_tensors(self) -> list[torch.Tensor]:
+        weights = [local_shard(parameter) for part in self._parts for parameter in part.module.parameters()]
+        return [*self.snapshot_tensors().values(), *weights]
+
+    def reset_weights(self) -> None:
+        """Sets DiLoCo's weights to the shared ones after a heal. The donor contributes its local work itself."""
+        for part in self._parts:
+            part.restore_parameters()

@@ -1,0 +1,229 @@
+"""The side of a rank that starts while its peers train: what it fetches, and when it requests its first quorum."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+import math
+import os
+import time
+import weakref
+from collections.abc import Callable
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, cast
+
+from slurm_ft import env
+from slurm_ft.train.patches.torchft_internals import ManagerView
+from slurm_ft.train.replicas import lighthouse
+from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
+from slurm_ft.train.replicas.healing.catch_up.interval import Interval
+from slurm_ft.train.replicas.healing.catch_up.prefetch import POLL_INTERVAL, Prefetch
+from slurm_ft.train.replicas.healing.catch_up.provider import snapshot_name
+from slurm_ft.train.replicas.healing.transport.wire import TransportError
+from slurm_ft.train.runtime import progress
+
+if TYPE_CHECKING:
+    from slurm_ft.train.replicas.manager import Manager
+
+logger = logging.getLogger(__name__)
+
+MIN_OVERLAP = 2.0
+"""With fewer seconds between sync steps there is little to overlap with, and the rank joins at once."""
+MAX_DONORS = 4
+MAX_LAG = 10.0
+"""Seconds that peers may wait for a replica that continues its interval from the keeper. Beyond that it skips ahead."""
+NOTICE = 1.0
+"""Seconds by which a request precedes the training step that it must not miss."""
+SNAPSHOT_TRIES = 3
+AGREEMENT_TIMEOUT = timedelta(days=1)  # the agent stops all ranks of a replica when one fails
+
+
+def peers_are_training(directory: Directory) -> bool:
+    """Returns whether this replica joins a running training. At the start of a job, replicas wait for each other."""
+    restarted = int(os.environ.get(env.ATTEMPT) or 1) > 1
+    return any(restarted or peer.voted for peer in directory.training_peers())
+
+
+class Joiner:
+    """All ranks of the replica must make the same calls. Rank 0 takes the decisions that must be equal."""
+
+    def __init__(self, manager: Manager, directory: Directory) -> None:
+        self._owner = cast("Manager", weakref.proxy(manager))
+        self._view = ManagerView(self._owner)
+        self._directory, self._transport = directory, directory.transport
+        self._agreements = itertools.count()
+        self._donors: list[int] = []
+        self._prefetch: Prefetch | None = None
+        self.peer_interval = 0.0
+        """The peers' seconds between two sync steps."""
+
+    def _from_rank(self, rank: int, decide: Callable[[], Any]) -> Any:
+        key, store = f"slurm-ft/join/{next(self._agreements)}", self._view.store
+        if self._view.rank == rank:
+            store.set(key, json.dumps(decide()))
+        store.wait([key], AGREEMENT_TIMEOUT)
+        return json.loads(store.get(key))
+
+    def _on_all_ranks(self, condition: bool) -> bool:
+        results = [self._from_rank(rank, lambda: condition) for rank in range(self._view.ranks_per_replica)]
+        return all(results)
+
+    def leading_peer(self) -> PeerStatus | None:
+        """Returns the status of a training peer, the same in all ranks."""
+
+        def ask() -> dict[str, Any] | None:
+            peer = next(self._directory.training_peers(), None)
+            return vars(peer) if peer else None
+
+        fields = self._from_rank(0, ask)
+        self.peer_interval = fields["interval_seconds"] if fields else 0.0
+        return PeerStatus(**fields) if fields else None
+
+    def needs_warm_up(self) -> bool:
+        """Returns whether to discard one training step, so that peers do not wait for its compilation."""
+        peer = self.leading_peer()
+        return peer is not None and (self._is_behind(peer) or self.peer_interval >= MIN_OVERLAP)
+
+    def _is_behind(self, peer: PeerStatus) -> bool:
+        return bool(peer.step > self._owner.current_step())
+
+    def _can_prefetch(self) -> bool:
+        """The ranks of a donor make their offers independently, so reading the state must not be a collective."""
+        if self._view.transport is not self._transport or self._view.ranks_per_replica == 1:
+            return self._view.transport is self._transport
+        from torch.distributed.tensor.debug import CommDebugMode
+
+        with CommDebugMode() as collectives:
+            self._view.full_state_dict()
+        return self._on_all_ranks(not collectives.get_total_counts())
+
+    def before_first_quorum(self) -> None:
+        """For per-step training: starts to fetch the state, so that it arrives during the peers' next pass."""
+        peer = self.leading_peer()
+        if peer is None or not self._is_behind(peer) or self.peer_interval < MIN_OVERLAP or not self._can_prefetch():
+            return
+        prefetch = self._start_prefetch()
+        if self._owner.computes_before_quorum:  # an earlier request would get the quorum of the pass that is under way
+            self._wait_until(lambda donor: prefetch.begun == donor.step > peer.step or donor.step > peer.step + 1)
+
+    def after_first_step(self, interval: Interval) -> None:
+        """For DiLoCo and LocalSGD: aligns the interval with the peers', and fetches the state between sync steps."""
+        peer = self.leading_peer()
+        if peer is None:
+            return
+        lag = interval.steps_left - 1 - max(peer.steps_left, 0)
+        if self._is_behind(peer):
+            interval.sync.skip_to_sync()  # the heal discards this replica's work
+        elif lag * peer.step_seconds > MAX_LAG and not _all_replicas_required():
+            interval.sync.local_step += lag
+        if interval.steps_left > 1 or self.peer_interval < MIN_OVERLAP:
+            return
+        if self._is_behind(peer) and self._can_prefetch() and self._fetch_local_state(interval):
+            self._transport.has_local_state = True
+            self._owner.receive_in_place()
+            prefetch, first = self._start_prefetch(), max((donor.step for donor in self._poll()), default=0)
+            # If a whole interval is too short for the shared state, the peers wait once for the remainder.
+            self._wait_until(lambda donor: _is_due(donor) and (prefetch.completed == donor.step or donor.step > first))
+        else:
+            self._wait_until(_is_due)
+
+    def _poll(self, **request: Any) -> list[PeerStatus]:
+        """Returns the statuses of the donors, and chooses new donors if none is left."""
+        peers = [peer for peer in self._directory.ask_all(self._donors, **request) if peer.training]
+        peers = peers or list(itertools.islice(self._directory.training_peers(), MAX_DONORS))
+        self._donors = [peer.replica for peer in peers]
+        return peers
+
+    def _wait_until(self, condition: Callable[[PeerStatus], bool]) -> bool:
+        """Waits for a donor that meets the condition. Returns False if the peers are gone or need this replica now."""
+        if channel := progress.channel():
+            channel.send("waits")  # a peer that stalls from now on counts as hung
+        while peers := self._poll():
+            if any(map(condition, peers)):
+                return True
+            if any(map(_is_blocked, peers)):
+                break
+            time.sleep(POLL_INTERVAL)
+        return False
+
+    def _start_prefetch(self) -> Prefetch:
+        self._owner.before_prefetch()
+        own = self._transport.into() if self._transport.into else None
+        self._prefetch = Prefetch(self._directory, [peer.replica for peer in self._poll()], own)
+        return self._prefetch
+
+    def on_quorum(self, heal: bool) -> None:
+        """Arranges for the prefetch to end before the heal. It continues while the process group is configured."""
+        if self._prefetch and heal:
+            self._transport.before_receive = self._prefetch.finish
+        elif self._prefetch:
+            self._prefetch.finish(cancel=True)
+            self._prefetch = self._transport.before_receive = None
+
+    def _fetch_local_state(self, interval: Interval) -> bool:
+        """Loads one peer's snapshot of one training step into all ranks. Returns whether that succeeded."""
+        self._owner.before_prefetch()
+        for _ in range(SNAPSHOT_TRIES):
+            choice = self._from_rank(0, self._choose_snapshot)
+            if choice is None:
+                return False
+            if self._on_all_ranks(self._fetch_snapshot(interval, *choice)):
+                return True
+        logger.warning("got no snapshot of a peer's optimizer state; the peers will wait for the whole transfer")
+        return False
+
+    def _choose_snapshot(self) -> tuple[int, int] | None:
+        peers = self._poll()
+        if not peers or any(map(_is_blocked, peers)):
+            return None
+        donor = min(peers, key=lambda peer: peer.steps_left)  # the one that is ahead can spare the time for the copy
+        return donor.replica, donor.training_steps + 1 + math.ceil(NOTICE / max(donor.step_seconds, 0.001))
+
+    def _fetch_snapshot(self, interval: Interval, replica: int, training_steps: int) -> bool:
+        donor: PeerStatus | None = None
+
+        def decided(_: PeerStatus) -> bool:
+            nonlocal donor
+            donor = self._directory.ask(replica, snapshot=training_steps)
+            return donor is None or not donor.training or donor.training_steps >= training_steps
+
+        if not self._wait_until(decided) or donor is None or not donor.snapshots.get(str(training_steps)):
+            return False
+        own = interval.snapshot_tensors()
+        try:
+            received = self._transport.prefetch([donor.address], snapshot_name(training_steps), 0, own)
+        except (TransportError, TimeoutError) as error:
+            logger.warning("cannot fetch the snapshot of replica %d: %s", replica, error)
+            return False
+        finally:
+            self._transport.forget_chunks()
+        if {name: value.shape for name, value in received.items()} != {name: own[name].shape for name in own}:
+            return False  # some parameters had no gradient in the first step, and have no optimizer state yet
+        for name, tensor in own.items():
+            tensor.copy_(received[name])  # does nothing for those that were received in place
+        return True
+
+
+def _all_replicas_required() -> bool:
+    """With --min-replicas equal to --replicas, the user prefers waiting to a result that depends on failures."""
+    return os.environ.get(env.MIN_REPLICAS, "") == os.environ.get(env.NUM_REPLICA_GROUPS)
+
+
+def _is_due(peer: PeerStatus) -> bool:
+    """Returns whether a peer is about to request a quorum. The join timeout counts from the first request, so an
+    earlier one would leave the healthy replicas less time. A sync step for a requested checkpoint is left to the
+    peers, so that it does not wait for a transfer."""
+    if peer.saving:
+        return False
+    return peer.waiting_seconds > 0 or (peer.steps_left > 0 and (peer.steps_left - 1) * peer.step_seconds <= NOTICE)
+
+
+def _is_blocked(peer: PeerStatus) -> bool:
+    """Returns whether a peer seems to get no quorum without this replica."""
+    minimum = int(os.environ.get(env.MIN_REPLICAS) or 1)
+    if peer.waiting_seconds > 0 and minimum > 1:
+        status = lighthouse.fetch_status(lighthouse.configured_url())
+        if status is not None and len(status.replicas) < minimum:
+            return True
+    return peer.waiting_seconds > max(peer.interval_seconds, MAX_LAG)

@@ -1,0 +1,155 @@
+"""The side of a training rank: reports its status, and offers its state while a peer is joining."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import os
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable
+from math import inf
+from statistics import median_low
+from typing import TYPE_CHECKING, Any, cast
+
+from slurm_ft.node.oom import available_memory
+from slurm_ft.train.patches.torchft_internals import ManagerView
+from slurm_ft.train.replicas import survivors
+from slurm_ft.train.replicas.healing.catch_up.directory import Directory, PeerStatus
+from slurm_ft.train.state.skeleton import serialize
+
+if TYPE_CHECKING:
+    from slurm_ft.train.replicas.manager import Manager
+
+logger = logging.getLogger(__name__)
+
+STATE = "state"
+"""The name of the offer that joining peers prefetch."""
+SNAPSHOT_MEMORY = 0.7
+"""The share of a node's available memory that the snapshots of its ranks may take."""
+
+
+def snapshot_name(training_steps: int | str) -> str:
+    return f"snapshot {training_steps}"
+
+
+class Provider:
+    """Answers status requests in the transport's threads. The training thread calls the public methods, at points where
+    the state is consistent."""
+
+    def __init__(self, manager: Manager, directory: Directory) -> None:
+        self._owner = cast("Manager", weakref.proxy(manager))  # a dropped Manager must stop its heartbeats
+        self._directory, self._transport = directory, directory.transport
+        self.summary: Any = None
+        self.started = False
+        self._being_healed = False
+        self._training_steps = 0
+        self._stepped_at = time.monotonic()
+        self._step_times: deque[float] = deque(maxlen=9)
+        self._wanted_at = -inf
+        self._offered: int | None = None
+        self._requested: dict[int, float] = {}  # when each snapshot was last asked for, by training step
+        self._snapshots: dict[str, bool] = {}
+        self._memory = 0
+        self._transport.answer_queries(self._status)
+        directory.publish()
+
+    @property
+    def step_seconds(self) -> float:
+        return median_low(list(self._step_times) or [0.0])
+
+    @property
+    def interval_seconds(self) -> float:
+        interval = self._owner.interval
+        return self.step_seconds * (interval.sync.interval if interval else 1)
+
+    def _status(self, request: dict[str, Any]) -> dict[str, Any]:
+        now = time.monotonic()
+        if request.get("prefetch"):
+            self._wanted_at = now
+        if (training_steps := request.get("snapshot")) is not None:
+            if training_steps not in self._requested:  # measure before any rank of this node has allocated its share
+                self._memory = available_memory()
+            self._requested[training_steps] = now
+        try:
+            manager, waiting_since = self._owner, survivors.waiting_since()
+            status = PeerStatus(
+                replica=self._directory.replica,
+                address=self._transport.metadata(),
+                training=self.started and not manager.catching_up,
+                voted=manager.syncs > 0,
+                step=manager.current_step(),
+                training_steps=self._training_steps,
+                step_seconds=self.step_seconds,
+                interval_seconds=self.interval_seconds,
+                steps_left=manager.interval.steps_left if manager.interval else 1,
+                waiting_seconds=0.0 if waiting_since is None else time.monotonic() - waiting_since,
+                offered=self._offered,
+                snapshots=dict(self._snapshots),
+                saving=manager.saving,
+                healing=self._being_healed,
+                receiving=self._transport.receiving,
+                summary=serialize(self.summary) if request.get("summary") and self.summary is not None else "",
+            )
+        except ReferenceError:
+            return {}
+        return dataclasses.asdict(status)
+
+    def count_step(self) -> None:
+        """Records the end of a training step, and takes a snapshot if a peer has asked for one of this step."""
+        now, upcoming = time.monotonic(), self._training_steps + 1
+        self._step_times.append(now - self._stepped_at)
+        self._stepped_at, self.started = now, True
+        for training_steps, asked_at in list(self._requested.items()):
+            if not self._is_wanted(snapshot_name(training_steps), asked_at):
+                self._transport.withdraw(snapshot_name(training_steps))
+                self._snapshots.pop(str(training_steps), None)
+                del self._requested[training_steps]
+        if upcoming in self._requested:
+            self._snapshots[str(upcoming)] = self._take_snapshot(upcoming)
+        self._training_steps = upcoming
+
+    def _is_wanted(self, offer: str, asked_at: float) -> bool:
+        return time.monotonic() - max(asked_at, self._transport.offer_read_at(offer)) < self._transport.stall
+
+    def _take_snapshot(self, training_steps: int) -> bool:
+        assert self._owner.interval is not None
+        tensors = self._owner.interval.snapshot_tensors()
+        # Other joiners may have asked too. torchft also clones the shared weights for the offer and for the heal.
+        needed = len(self._requested) * sum(tensor.nbytes for tensor in tensors.values())
+        needed = (needed + 2 * self._owner.interval.shared_bytes) * int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
+        if needed > SNAPSHOT_MEMORY * self._memory:
+            logger.warning("no snapshot for a joining peer: it needs %.1f GB of host memory", needed / 1e9)
+            return False
+        return self._try_offer(
+            snapshot_name(training_steps),
+            0,
+            lambda: {name: value.to("cpu", copy=True) for name, value in tensors.items()},
+        )
+
+    def _try_offer(self, name: str, step: int, state: Callable[[], Any]) -> bool:
+        try:
+            self._transport.offer(name, step, state())
+        except Exception as error:  # such as running out of memory; helping a peer must not end a healthy rank
+            logger.warning("cannot offer the %s to a joining peer: %s", name, error)
+            return False
+        return True
+
+    def offer(self) -> None:
+        """Serves the state in place until the next vote, if a peer wants it."""
+        if self._offered is None and self._wanted_at > -inf and not self._owner.catching_up:
+            step, state = self._owner.current_step(), ManagerView(self._owner).full_state_dict
+            if self._is_wanted(STATE, self._wanted_at) and self._try_offer(STATE, step, state):
+                self._offered = step
+            else:
+                self._wanted_at = -inf
+
+    def on_quorum(self, heal: bool) -> None:
+        self._being_healed = heal
+
+    def on_vote(self) -> None:
+        self._being_healed = False
+        if self._offered is not None:
+            self._offered = None
+            self._transport.withdraw(STATE)

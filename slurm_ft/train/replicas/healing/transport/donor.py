@@ -1,0 +1,252 @@
+"""Serves the state of one sync step to peers that hold the run's key."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any
+
+from slurm_ft.native.errors import NativeError
+from slurm_ft.train.replicas.healing.transport import wire
+from slurm_ft.train.replicas.healing.transport.fabric import Sender, Target
+from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError
+from slurm_ft.train.state.chunks import ChunkedTensors, digest
+from slurm_ft.train.state.skeleton import Skeleton
+
+logger = logging.getLogger(__name__)
+
+MAX_UNAUTHENTICATED = 64
+"""The limit on connections that have not authenticated yet. Further ones are closed at once."""
+
+
+@dataclass
+class ServedState:
+    """A state that the donor is serving. Checksums are cached, so that several receivers share the cost."""
+
+    step: int
+    skeleton: Skeleton
+    data: ChunkedTensors
+    shared: ServedState | None = None
+    """The same state without its local tensors."""
+    digests: dict[int, bytes] = field(default_factory=dict)
+    senders: dict[str, Sender] = field(default_factory=dict)
+    opening: threading.Lock = field(default_factory=threading.Lock)
+
+    def sender(self, provider: str, host: str) -> Sender:
+        """Returns the libfabric sender for `provider`, and opens it on first use. Raises NativeError."""
+        with self.opening:
+            if provider not in self.senders:
+                self.senders[provider] = Sender(provider, host, self.data)
+            return self.senders[provider]
+
+    def close(self) -> None:
+        for sender in self.senders.values():
+            sender.close()
+        if self.shared is not None:
+            self.shared.close()
+
+    def digest(self, chunk: int, buffers: list[memoryview]) -> bytes:
+        cached = self.digests.get(chunk)
+        if cached is None:
+            cached = self.digests[chunk] = digest(buffers)
+        return cached
+
+
+def _disconnect(connection: wire.Connection) -> None:
+    with contextlib.suppress(OSError):
+        connection.stream.shutdown(socket.SHUT_RDWR)
+
+
+class Donor:
+    """Listens on an ephemeral port on all interfaces until `close`, with one thread per connection.
+
+    Between `allow` and `disallow` it reads the tensors in place. `disallow` disconnects receivers that make no progress
+    for `stall` seconds, so a hung receiver delays its donor by at most that long. An offer is served
+    beside that state, and never delays the donor.
+    """
+
+    def __init__(self, key: bytes, timeout: float, stall: float, host: str) -> None:
+        self._key, self._timeout, self._stall, self._host = key, timeout, stall, host
+        self._changed = threading.Condition()
+        self._served: ServedState | None = None
+        self._offers: dict[str, ServedState] = {}
+        self._readers: dict[wire.Connection, str] = {}  # the offer that each one reads, or "" for `_served`
+        self._read_at: dict[str, float] = {}
+        self.on_query: Callable[[dict[str, Any]], dict[str, Any]] = lambda _: {}
+        self._unauthenticated = 0
+        self._closed = False
+        family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
+        self._server = socket.create_server(
+            ("", 0), family=family, backlog=128, dualstack_ipv6=family == socket.AF_INET6
+        )
+        self.port = int(self._server.getsockname()[1])
+        threading.Thread(target=self._accept, name="slurm-ft donor", daemon=True).start()
+
+    def allow(self, served: ServedState) -> None:
+        with self._changed:
+            self._served = served
+            self._changed.notify_all()
+
+    def disallow(self) -> None:
+        """Stops serving. Returns when all receivers have finished or were disconnected."""
+        with self._changed:
+            served, self._served = self._served, None
+            while readers := self._readers_of(""):
+                oldest = min(readers, key=lambda connection: connection.active_at)
+                if time.monotonic() - oldest.active_at > self._stall:
+                    logger.warning("disconnecting a peer that has fetched no data for %g s", self._stall)
+                    _disconnect(oldest)
+                self._changed.wait(max(oldest.active_at + self._stall - time.monotonic(), 0.1))
+        if served is not None:
+            served.close()
+
+    def _readers_of(self, offer: str) -> list[wire.Connection]:
+        return [connection for connection, name in self._readers.items() if name == offer]
+
+    def offer(self, name: str, served: ServedState) -> None:
+        with self._changed:
+            self._offers[name] = served
+            self._changed.notify_all()
+
+    def withdraw(self, name: str) -> None:
+        """Stops serving an offer, and disconnects its receivers."""
+        with self._changed:
+            served = self._offers.pop(name, None)
+            for connection in self._readers_of(name):
+                _disconnect(connection)
+            self._changed.wait_for(lambda: not self._readers_of(name))
+        if served is not None:
+            served.close()
+
+    def offer_read_at(self, name: str) -> float:
+        """Returns when a peer last read the offer `name` (time.monotonic())."""
+        with self._changed:
+            return time.monotonic() if self._readers_of(name) else self._read_at.get(name, -inf)
+
+    def close(self) -> None:
+        self._closed = True
+        # A blocked accept() is woken by shutdown, not by close.
+        with contextlib.suppress(OSError):
+            self._server.shutdown(socket.SHUT_RDWR)
+        self._server.close()
+        for name in list(self._offers):
+            self.withdraw(name)
+        with self._changed:
+            served, self._served = self._served, None
+            self._changed.notify_all()
+        if served is not None:
+            served.close()
+
+    def _accept(self) -> None:
+        while not self._closed:
+            try:
+                stream, _ = self._server.accept()
+            except OSError:
+                if self._closed:
+                    return
+                time.sleep(0.05)  # probably out of file descriptors; retry
+                continue
+            with self._changed:
+                accepted = self._unauthenticated < MAX_UNAUTHENTICATED
+                self._unauthenticated += accepted
+            if accepted:
+                threading.Thread(target=self._serve, args=(stream,), name="slurm-ft donor", daemon=True).start()
+            else:
+                stream.close()
+
+    def _serve(self, stream: socket.socket) -> None:
+        with stream:
+            connection = wire.Connection(stream, time.monotonic() + wire.HANDSHAKE_SECONDS, self._stall)
+            try:
+                try:
+                    wire.server_handshake(connection, self._key)
+                    connection.deadline = inf
+                    request = connection.receive_message()
+                finally:
+                    with self._changed:
+                        self._unauthenticated -= 1
+                self._handle_request(connection, request)
+            except (Refused, IndexError) as error:
+                logger.warning("rejected a peer: %s", error)
+            except (TransportError, TimeoutError, OSError) as error:
+                logger.debug("a peer's connection ended: %s", error)
+
+    def _handle_request(self, connection: wire.Connection, request: dict[str, Any]) -> None:
+        if "query" in request:
+            connection.send_message(self.on_query(request["query"]))
+            return
+        try:
+            step, seconds = int(request["step"]), float(request["seconds"])
+        except (KeyError, TypeError, ValueError):
+            raise Refused(f"malformed request: {str(request)[:100]}") from None
+        served = self._wait_for_state(connection, str(request.get("offer", "")), step, min(seconds, self._timeout))
+        if not isinstance(served, ServedState):
+            connection.send_message({"ok": False, "why": served})
+            return
+        if request.get("shared") and served.shared is not None:
+            served = served.shared
+        try:
+            response = {"ok": True, "skeleton": served.skeleton, "chunk_bytes": served.data.chunk_bytes}
+            connection.send_message(response if request.get("skeleton") else {"ok": True})
+            self._send_chunks(connection, served)
+        finally:
+            with self._changed:
+                self._read_at[self._readers.pop(connection)] = time.monotonic()
+                self._changed.notify_all()
+
+    def _wait_for_state(self, connection: wire.Connection, offer: str, step: int, seconds: float) -> ServedState | str:
+        """Waits up to `seconds` for the state of `step`. Returns the state, or an error message."""
+        deadline = time.monotonic() + seconds
+        with self._changed:
+            while (served := self._offers.get(offer) if offer else self._served) is None:
+                remaining = deadline - time.monotonic()
+                if self._closed or remaining <= 0:
+                    return f"the donor did not reach sync step {step} in time"
+                self._changed.wait(remaining)
+            if served.step != step:
+                return f"the donor is at sync step {served.step}, not {step}"
+            self._readers[connection], connection.active_at = offer, time.monotonic()
+            return served
+
+    def _send_chunks(self, connection: wire.Connection, served: ServedState) -> None:
+        target: Target | None = None
+        while True:
+            try:
+                chunk, receiver_checksum = wire.GET.unpack(connection.receive(wire.GET.size))
+            except PeerGone:
+                return  # the receiver has finished or died
+            if chunk == wire.INVITE:
+                target = self._connect_fabric(connection.receive_message(), served)
+                continue
+            buffers = served.data.buffers(chunk)
+            # The tensors of an offer may change, such as buffers in a forward pass.
+            checksum = digest(buffers) if self._readers[connection] else served.digest(chunk, buffers)
+            if receiver_checksum == checksum:
+                connection.send([wire.CHUNK.pack(wire.SAME, 0, checksum)])
+            elif target is not None and self._put(target, chunk):
+                connection.send([wire.CHUNK.pack(wire.PUT, 0, checksum)])
+            else:
+                target = None
+                size = sum(map(len, buffers))
+                connection.send([wire.CHUNK.pack(wire.SENT, size, checksum), *buffers])
+
+    def _connect_fabric(self, invitation: dict[str, Any], served: ServedState) -> Target | None:
+        try:
+            return served.sender(str(invitation.get("provider")), self._host).connect(invitation)
+        except NativeError as error:
+            logger.warning("cannot use libfabric; sending the state over TCP: %s", error)
+            return None
+
+    def _put(self, target: Target, chunk: int) -> bool:
+        try:
+            target.put(chunk, self._stall / 2)  # leaves time to fall back to TCP before the receiver gives up
+        except NativeError as error:
+            logger.warning("a libfabric write failed; sending the rest of the state over TCP: %s", error)
+            return False
+        return True

@@ -1,0 +1,253 @@
+"""Implements torchft's CheckpointTransport interface with a `Donor` for sending and a `Fetch` for receiving."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import socket
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from torchft.checkpointing.transport import CheckpointTransport
+
+from slurm_ft import env
+from slurm_ft.errors import UsageError
+from slurm_ft.train.replicas import survivors
+from slurm_ft.train.replicas.healing.transport.donor import Donor, ServedState
+from slurm_ft.train.replicas.healing.transport.fabric import expose_memory
+from slurm_ft.train.replicas.healing.transport.receiver import Address, Fetch, PartialState, connect
+from slurm_ft.train.replicas.healing.transport.wire import TransportError, transport_key
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.address import url_host
+from slurm_ft.train.state.chunks import CHUNK_BYTES, ChunkedTensors
+from slurm_ft.train.state.skeleton import flatten
+
+T = TypeVar("T")
+SCHEME = "slurm-ft"
+CONNECTIONS = max(2, min(4, len(os.sched_getaffinity(0))))
+"""Two connections were fastest over loopback on 2 cores. A real network needs several streams to reach its
+bandwidth."""
+STALL_SECONDS = 10.0
+QUERY_SECONDS = 3.0
+
+
+def parse_address(metadata: str) -> tuple[str, int]:
+    """Returns the host and port of `slurm-ft://HOST:PORT`. Raises TransportError for anything else."""
+    scheme, _, rest = metadata.partition("://")
+    host, _, port = rest.rpartition(":")
+    if scheme != SCHEME or not host or not port.isdecimal() or not 0 < int(port) < 65536:
+        raise TransportError(f"the donor uses another transport: {metadata[:80]!r}")
+    return host.removeprefix("[").removesuffix("]"), int(port)
+
+
+@dataclass
+class _Totals:
+    """The transfers that make up one heal, including prefetches."""
+
+    bytes: int = 0
+    put: int = 0
+    seconds: float = 0.0
+    donors: set[Address] = field(default_factory=set)
+
+
+class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
+    """Sends this rank's state to healing peers, and receives theirs. Pass it as a Manager's `checkpoint_transport`.
+
+    Args:
+        timeout: How long a receiver may wait for this rank to reach the requested step.
+        host: The name or address at which peers reach this node. Defaults to the hostname.
+        key: The shared secret. Defaults to a key derived from the run's secret.
+        connections: The number of parallel connections for receiving.
+        stall: Seconds without data after which a connection counts as broken. Defaults to the run's setting.
+        into: A function that returns this rank's state. Tensors with matching path, shape and dtype are received in
+            place.
+        chunk_bytes: The size of the chunks that this rank sends.
+        way: The former name of `backend`.
+        backend: How this rank receives tensors: `auto`, `tcp`, `fabric` or `fabric:PROVIDER`. Defaults to
+            SLURM_FT_STATE_TRANSPORT.
+
+    Attributes:
+        torn: Whether a failed in-place transfer has partly overwritten this rank's state. `slurm_ft.train.ft.Manager`
+            does not commit until a transfer succeeds.
+        asked_while_torn: Whether a peer has requested this rank's state while it was torn.
+        bytes_received: The tensor bytes received in the last transfer.
+        bytes_put: The part of `bytes_received` that arrived over libfabric.
+        local_tensors: A function that returns the tensors which differ between replicas (catch_up/interval.py).
+        has_local_state: Whether this rank already has those, so that a heal leaves them out.
+        trusted: Whether to load any pickled value from an authenticated donor, rather than safe types only.
+        before_receive: A function that the next `recv_checkpoint` calls first.
+        overlap: Seconds for which the peers compute after a quorum, before they wait for this rank's transfer.
+
+    Raises:
+        UsageError: There is no secret, or the backend is unknown.
+    """
+
+    def __init__(
+        self,
+        timeout: timedelta,
+        host: str | None = None,
+        key: bytes | None = None,
+        connections: int = CONNECTIONS,
+        stall: float = STALL_SECONDS,
+        into: Callable[[], Any] | None = None,
+        chunk_bytes: int = CHUNK_BYTES,
+        way: str | None = None,
+        *,
+        backend: str | None = None,
+    ) -> None:
+        self._backend = backend or way or os.environ.get(env.STATE_TRANSPORT) or "auto"
+        if not env.STATE_TRANSPORTS.fullmatch(self._backend):
+            raise UsageError(f"unknown state transport `{self._backend}`", env.STATE_TRANSPORT_HINT)
+        self._key = transport_key(os.environ) if key is None else key
+        host = host or os.environ.get(env.STATE_ADDRESS) or socket.gethostname()
+        self._node, self._host = host, url_host(host)
+        if stall is STALL_SECONDS:
+            stall = survivors.default_timeouts().get("transfer", stall)
+        self._connections, self.stall, self._chunk_bytes = connections, stall, chunk_bytes
+        self.local_tensors: Callable[[], list[Any]] = list
+        self.has_local_state = self.trusted = False
+        self.before_receive: Callable[[], None] | None = None
+        self.overlap = 0.0
+        self._running: Fetch | None = None
+        self._totals = _Totals()
+        self.into = into
+        self.torn = False
+        self.asked_while_torn = False
+        self.bytes_received = self.bytes_put = 0
+        self._partial: PartialState | None = None
+        self._donor = Donor(self._key, timeout.total_seconds(), stall, host)
+
+    def metadata(self) -> str:
+        """Returns the address that receivers pass to `recv_checkpoint`."""
+        return f"{SCHEME}://{self._host}:{self._donor.port}"
+
+    def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: T, timeout: timedelta) -> None:
+        """Serves a state until `disallow_checkpoint`. Its tensors are read in place and must not change until then.
+
+        Args:
+            dst_ranks: Unused: any peer with the key may fetch the state.
+            step: The sync step of the state.
+            state_dict: The state.
+            timeout: Unused: this method does not wait.
+
+        Raises:
+            TransportError: A failed transfer has partly overwritten this rank's state.
+        """
+        if self.torn:
+            self.asked_while_torn = True
+            raise TransportError("cannot send this rank's state: a failed transfer has partly overwritten it")
+        served = self._serve(step, state_dict, [])
+        if local := self.local_tensors():
+            served.shared = self._serve(step, state_dict, local)
+        self._donor.allow(served)
+
+    def _serve(self, step: int, state: Any, omit: list[Any]) -> ServedState:
+        skeleton, tensors = flatten(state, omit)
+        return ServedState(step, skeleton, ChunkedTensors(tensors, self._chunk_bytes))
+
+    def disallow_checkpoint(self) -> None:
+        """Stops serving the state, and waits until no peer is reading it."""
+        self._donor.disallow()
+
+    def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
+        """Fetches a state from a donor.
+
+        Args:
+            src_rank: Unused.
+            metadata: The donor's `metadata()`.
+            step: The sync step to fetch.
+            timeout: How long to wait for the donor to reach `step`. The transfer itself ends only if it stalls.
+
+        Returns:
+            The donor's state.
+
+        Raises:
+            TimeoutError: The donor did not respond within `timeout`.
+            TransportError: The donor is unreachable, has another step or secret, or sent a state that cannot be
+                decoded.
+        """
+        began = time.monotonic()
+        first, self.before_receive = self.before_receive, None
+        if first is not None:
+            first()
+        own = self.into() if self.into is not None else None
+        request = {"step": step, "shared": self.has_local_state}
+        state: T = self._fetch([metadata], request, timeout.total_seconds(), own)
+        self.torn, self.asked_while_torn, self._partial = False, False, None
+        self._report(max(time.monotonic() - began - self.overlap, 0.0))
+        return state
+
+    def _fetch(self, donors: Sequence[str], request: dict[str, Any], wait: float, own: Any) -> Any:
+        began, addresses = time.monotonic(), [parse_address(donor) for donor in donors]
+        expose = functools.partial(expose_memory, self._backend, self._node)
+        fetch = self._running = Fetch(addresses, self._key, request, began + wait, self.stall, self._partial, expose)
+        try:
+            return fetch.run(own, self._connections, self.trusted)
+        finally:
+            self.torn = self.torn or (own is not None and fetch.wrote)
+            self._partial, self._running = fetch.partial, None
+            self.bytes_received, self.bytes_put = fetch.bytes_received, fetch.bytes_put
+            self._totals.bytes += fetch.bytes_received
+            self._totals.put += fetch.bytes_put
+            self._totals.seconds += time.monotonic() - began
+            self._totals.donors |= fetch.sources
+
+    def _report(self, paused: float) -> None:
+        totals, self._totals = self._totals, _Totals()
+        if channel := progress.channel():
+            channel.send(
+                "transfer",
+                bytes=totals.bytes,
+                seconds=totals.seconds,
+                paused=paused,
+                transport="fabric" if totals.put else "tcp",
+                donors=len(totals.donors),
+                address=self._node,
+            )
+
+    @property
+    def receiving(self) -> bool:
+        """Whether a transfer to this rank is under way. One that stalls ends by itself."""
+        fetch = self._running
+        return fetch is not None and fetch.started
+
+    # -- outside the quorum (slurm_ft/train/catch_up)
+
+    def offer(self, name: str, step: int, state: Any) -> None:
+        """Serves a state in place, without its local tensors, until `withdraw(name)`."""
+        self._donor.offer(name, self._serve(step, state, self.local_tensors()))
+
+    def withdraw(self, name: str) -> None:
+        """Stops serving the offer `name`, and disconnects the peers that read it."""
+        self._donor.withdraw(name)
+
+    def offer_read_at(self, name: str) -> float:
+        """Returns when a peer last read the offer `name` (time.monotonic())."""
+        return self._donor.offer_read_at(name)
+
+    def prefetch(self, donors: Sequence[str], name: str, step: int, own: Any) -> Any:
+        """Fetches and returns an offer, into the tensors of `own`. The next transfer keeps the chunks that match."""
+        return self._fetch(donors, {"step": step, "offer": name}, QUERY_SECONDS, own)
+
+    def forget_chunks(self) -> None:
+        """Keeps the next transfer from reusing the memory of the last one, which was of another state."""
+        self._partial = None
+
+    def answer_queries(self, handler: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+        """Sets the function that responds to a peer's `query`. It runs in another thread."""
+        self._donor.on_query = handler
+
+    def query(self, peer: str, request: dict[str, Any]) -> dict[str, Any]:
+        """Sends a request to the peer with this `metadata()`, and returns its response."""
+        address, deadline = parse_address(peer), time.monotonic() + self.stall
+        with contextlib.closing(connect(address, self._key, deadline, QUERY_SECONDS)) as connection:
+            connection.send_message({"query": request})
+            return connection.receive_message()
+
+    def shutdown(self, wait: bool = True) -> None:
+        """Closes the listening port. Open connections end when their receivers disconnect. `wait` is ignored."""
+        self._donor.close()

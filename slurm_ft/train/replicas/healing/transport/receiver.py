@@ -1,0 +1,258 @@
+"""Fetches a state from one or more donors over several connections.
+
+Each connection has a thread that takes missing chunks from a shared queue and pipelines its requests. A chunk counts
+once its checksum matches. If a connection breaks, the thread returns its chunks to the queue and reconnects.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any
+
+from slurm_ft.train.replicas.healing.transport import wire
+from slurm_ft.train.replicas.healing.transport.fabric import ExposedMemory
+from slurm_ft.train.replicas.healing.transport.wire import PeerGone, Refused, TransportError
+from slurm_ft.train.state.chunks import ChunkedTensors, digest
+from slurm_ft.train.state.skeleton import Skeleton, unflatten
+
+PIPELINE_DEPTH = 16
+"""Outstanding requests per connection. They keep the donor busy while the receiving thread waits for a CPU."""
+MAX_TRIES = 3
+"""Consecutive connections without a received chunk after which the donor counts as lost."""
+RETRY_DELAY = 0.1
+Address = tuple[str, int]
+
+
+def layout(tensors: list[Any]) -> list[tuple[Any, ...]]:
+    """Returns a value that is equal for states whose chunks correspond."""
+    return [(tensor.dtype, tensor.shape, tensor.device) for tensor in tensors]
+
+
+def connect(donor: Address, key: bytes, deadline: float, stall: float) -> wire.Connection:
+    """Returns an authenticated connection. Raises PeerGone, Refused, or TimeoutError at `deadline`."""
+    remaining = deadline - time.monotonic()
+    if remaining <= 0:
+        raise TimeoutError("connecting to the donor timed out")
+    try:
+        stream = socket.create_connection(donor, timeout=min(remaining, stall))
+    except OSError as error:
+        raise PeerGone(f"the donor cannot be reached: {error}") from None
+    connection = wire.Connection(stream, min(deadline, time.monotonic() + wire.HANDSHAKE_SECONDS), stall)
+    try:
+        wire.client_handshake(connection, key)
+    except BaseException as error:
+        connection.close()
+        if isinstance(error, TimeoutError) and time.monotonic() < deadline:
+            raise PeerGone("the handshake with the donor timed out") from None
+        raise
+    connection.deadline = inf
+    return connection
+
+
+@dataclass
+class PartialState:
+    """The target tensors of a transfer, and the chunks that have arrived so far."""
+
+    layout: Any
+    data: ChunkedTensors
+    tensors: list[Any]
+    chunks: set[int] = field(default_factory=set)
+    unverified: set[int] = field(default_factory=set)
+    """Chunks from earlier transfers. They are kept if their checksums match the donor's."""
+
+
+class Fetch:
+    """Receives one state, striped over `donors`. The first one describes the state; the others are optional.
+
+    `request` selects the state (see wire.py). The donor must have it by `deadline`; after that, only `stall` seconds
+    without data end the transfer.
+
+    `partial` is what an earlier transfer has received. `expose` optionally opens the target tensors to
+    libfabric writes.
+    """
+
+    def __init__(
+        self,
+        donors: Sequence[Address],
+        key: bytes,
+        request: Mapping[str, Any],
+        deadline: float,
+        stall: float,
+        partial: PartialState | None,
+        expose: Callable[[ChunkedTensors], ExposedMemory | None] | None = None,
+    ) -> None:
+        self._donors, self._key, self._request = donors, key, request
+        self.sources: set[Address] = set()
+        """The donors that have delivered chunks."""
+        self.started = self._ending = False
+        self._depth = PIPELINE_DEPTH
+        self._deadline, self._stall = deadline, stall
+        self._expose = expose
+        self._exposed: ExposedMemory | None = None
+        self._opening = threading.Lock()
+        self.partial = partial
+        self.bytes_received = self.bytes_put = 0
+        self.wrote = False
+        self._lock = threading.Lock()
+        self._missing: deque[int] = deque()
+        self._checksums: dict[int, bytes] = {}
+        self._failure: Exception | None = None
+        self._refusal: Refused | None = None
+
+    def _connect(self, donor: Address, first: bool) -> tuple[wire.Connection, dict[str, Any]]:
+        """Only the `first` connection gets the skeleton, and waits for the donor to reach the step."""
+        deadline = self._deadline if first else inf
+        connection = connect(donor, self._key, deadline, self._stall)
+        try:
+            seconds = max(deadline - time.monotonic(), 0.0) if first else 0.0
+            connection.send_message({**self._request, "seconds": seconds, "skeleton": first})
+            connection.stall = seconds + self._stall
+            response = connection.receive_message()
+            connection.stall = self._stall
+        except BaseException:
+            connection.close()
+            raise
+        if not response.get("ok"):
+            connection.close()
+            raise Refused(str(response.get("why", "the donor refused")))
+        return connection, response
+
+    def run(self, own: Any, connections: int, trusted: bool = False) -> Any:
+        """Returns the state. Afterward `partial` holds the chunks that have arrived, even after an error."""
+        connection, response = self._connect_first()
+        self.started = True
+        with contextlib.ExitStack() as stack:
+            stack.callback(connection.close)
+            state, arrived = self._allocate(response["skeleton"], int(response["chunk_bytes"]), own, trusted)
+            stack.callback(self._close_exposed)
+            count = min(max(connections, len(self._donors)), max(len(self._missing), 1))
+            self._depth = max(1, min(PIPELINE_DEPTH, len(self._missing) // (2 * count)))
+            donors = [self._donors[number % len(self._donors)] for number in range(1, count)]
+            workers = [threading.Thread(target=self._run_connection, args=(donor,), daemon=True) for donor in donors]
+            for worker in workers:
+                worker.start()
+            self._run_connection(self._donors[0], connection)
+            self._ending = True
+            for worker in workers:
+                worker.join()
+            self._run_connection(self._donors[0])  # chunks that a lost donor has left
+        if len(arrived.chunks) < arrived.data.chunks:
+            raise self._failure or self._refusal or PeerGone("lost the connection to the donor")
+        return state
+
+    def _connect_first(self) -> tuple[wire.Connection, dict[str, Any]]:
+        for attempt in range(MAX_TRIES):
+            try:
+                return self._connect(self._donors[0], first=True)
+            except PeerGone:
+                if attempt == MAX_TRIES - 1:
+                    raise
+                time.sleep(RETRY_DELAY)
+        raise AssertionError
+
+    def _allocate(self, skeleton: Skeleton, chunk_bytes: int, own: Any, trusted: bool) -> tuple[Any, PartialState]:
+        if chunk_bytes < 1:
+            raise TransportError(f"the donor sent an invalid chunk size: {chunk_bytes}")
+        state, tensors = unflatten(skeleton, own, trusted)
+        shape, partial, unverified = layout(tensors), self.partial, set[int]()
+        if partial is not None and partial.layout == shape and partial.data.chunk_bytes == chunk_bytes:
+            for old, new in zip(partial.tensors, tensors, strict=True):
+                if old.data_ptr() != new.data_ptr():
+                    new.set_(old)  # reuse the storage with the received chunks
+            unverified = partial.chunks | partial.unverified
+        self.partial = PartialState(shape, ChunkedTensors(tensors, chunk_bytes), tensors, unverified=unverified)
+        self._missing = deque(range(self.partial.data.chunks))
+        return state, self.partial
+
+    def _run_connection(self, donor: Address, connection: wire.Connection | None = None) -> None:
+        failures, optional = 0, donor != self._donors[0]
+        try:
+            while self._missing and self._failure is None:
+                try:
+                    if connection is None:
+                        connection, _ = self._connect(donor, first=False)
+                    self._offer_fabric(connection)
+                    if self._receive_chunks(connection):
+                        failures = 0
+                        self.sources.add(donor)
+                except TransportError as error:
+                    failures += 1
+                    # An optional donor may not have made its offer yet.
+                    if self._ending if optional else failures >= MAX_TRIES or not isinstance(error, PeerGone):
+                        raise
+                    time.sleep(RETRY_DELAY)
+                finally:
+                    if connection is not None:
+                        connection.close()
+                    connection = None
+        except Refused as error:  # the donor accepts no new connections, but the open ones may finish
+            self._refusal = error
+        except Exception as error:
+            self._failure = self._failure or (None if optional else error)
+
+    def _offer_fabric(self, connection: wire.Connection) -> None:
+        with self._opening:
+            if self._expose is not None and self.partial is not None:
+                self._exposed, self._expose = self._expose(self.partial.data), None
+        if self._exposed is not None:
+            self.wrote = True  # the donor may write at any time from now on
+            connection.send([wire.GET.pack(wire.INVITE, wire.NO_CHECKSUM)])
+            connection.send_message(self._exposed.invitation())
+
+    def _close_exposed(self) -> None:
+        if self._exposed is not None:
+            self._exposed.close()
+
+    def _receive_chunks(self, connection: wire.Connection) -> int:
+        """Receives missing chunks over one connection, and returns their number. Raises PeerGone if it breaks before
+        the first."""
+        assert self.partial is not None
+        data, requested, received = self.partial.data, deque[int](), 0
+        try:
+            while self._failure is None:
+                while len(requested) < self._depth and self._missing:
+                    with contextlib.suppress(IndexError):  # another thread was faster
+                        requested.append(chunk := self._missing.popleft())
+                        if chunk in self.partial.unverified:
+                            self._checksums[chunk] = digest(data.buffers(chunk))
+                        connection.send([wire.GET.pack(chunk, self._checksums.get(chunk, wire.NO_CHECKSUM))])
+                if not requested:
+                    break
+                self._take_chunk(connection, data, requested[0])
+                self.partial.chunks.add(requested.popleft())
+                received += 1
+            return received
+        except PeerGone:
+            if received:
+                return received
+            raise
+        finally:
+            self._missing.extendleft(reversed(requested))
+
+    def _take_chunk(self, connection: wire.Connection, data: ChunkedTensors, chunk: int) -> None:
+        kind, size, checksum = wire.CHUNK.unpack(connection.receive(wire.CHUNK.size))
+        if kind == wire.SAME and self._checksums.get(chunk) == checksum:
+            return
+        put = kind == wire.PUT and self._exposed is not None
+        buffers = data.buffers(chunk) if put else data.receive_buffers(chunk)
+        expected_size = sum(map(len, buffers))
+        if not put and (kind != wire.SENT or size != expected_size):
+            raise Refused(f"the donor's response for chunk {chunk} is malformed")
+        self._checksums.pop(chunk, None)
+        self.wrote = True
+        if not put:
+            connection.receive_into(buffers)
+        if digest(buffers) != checksum:
+            raise PeerGone(f"chunk {chunk} has a wrong checksum")
+        if not put:
+            data.flush(chunk)
+        with self._lock:
+            self.bytes_received += expected_size
+            self.bytes_put += expected_size if put else 0

@@ -1,0 +1,61 @@
+"""The protocol between a donor, which listens, and a receiver.
+
+    both       prove that they hold the run's key (slurm_ft/wire/peer_stream.py)
+    receiver   {"step": N, "seconds": T}
+    donor      {"ok": true, "skeleton": ...} or {"ok": false, "why": "error message"}
+    receiver   any number of pipelined GETs: chunk number, checksum of the receiver's copy or zeros
+    donor      one CHUNK per GET, in order: SAME, SENT or PUT, size, checksum; after SENT, the bytes
+
+The request may name an "offer" (a state that is served outside the quorum), or ask only for the "shared" part of the
+state. A request {"query": ...} gets one JSON response instead (slurm_ft/train/catch_up).
+
+To use libfabric (fabric.py), the receiver first sends a GET for the chunk INVITE and {"provider": ..., "address": ...,
+"places": ...}, where `places` lists its memory regions. The donor then writes chunks remotely and responds with PUT.
+
+Both sides parse only JSON and fixed-size headers. skeleton.py describes how a state is encoded.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Mapping
+from pathlib import Path
+
+from slurm_ft import env
+from slurm_ft.errors import UsageError
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.wire.peer_stream import HANDSHAKE_SECONDS as HANDSHAKE_SECONDS
+from slurm_ft.wire.peer_stream import Connection as Connection
+from slurm_ft.wire.peer_stream import PeerGone as PeerGone
+from slurm_ft.wire.peer_stream import Refused as Refused
+from slurm_ft.wire.peer_stream import TransportError as TransportError
+from slurm_ft.wire.peer_stream import client_handshake as client_handshake
+from slurm_ft.wire.peer_stream import derived_key
+from slurm_ft.wire.peer_stream import server_handshake as server_handshake
+
+PURPOSE = b"slurm-ft checkpoint transport, version 1"
+
+
+def transport_key(environ: Mapping[str, str] = os.environ) -> bytes:
+    """Returns the 32-byte key for state transfers. Raises UsageError if there is no secret.
+
+    The key is derived from the file in SLURM_FT_TRANSPORT_KEY, or else from the run folder's private `secret/`
+    directory.
+    """
+    key_file = environ.get(env.TRANSPORT_KEY)
+    if key_file:
+        return derived_key(Path(key_file), PURPOSE)
+    if environ.get(env.RUN):
+        return derived_key(RunPaths(environ[env.RUN]).transport_secret, PURPOSE)
+    raise UsageError(
+        "the checkpoint transport has no secret: this rank was not started by slurm-ft",
+        f"set {env.TRANSPORT_KEY} to a file of mode 0600 with 32 random bytes, the same for all replicas",
+    )
+
+
+GET = struct.Struct("<Q16s")
+CHUNK = struct.Struct("<BQ16s")
+SAME, SENT, PUT = 0, 1, 2
+INVITE = (1 << 64) - 1
+NO_CHECKSUM = bytes(16)

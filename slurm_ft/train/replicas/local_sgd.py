@@ -1,0 +1,179 @@
+"""Subclasses of torchft's DiLoCo and LocalSGD that retry a failed sync step and heal early after a restart.
+
+A sync step fails when a peer dies during it. torchft's DiLoCo then rolls back, and every survivor loses a whole sync
+interval. These classes request a new quorum at once and synchronize the same work with the remaining replicas. With
+`fragment_sync_delay`, the retry includes the training steps since the first all-reduce began. After MAX_TRIES failures
+they behave like torchft.
+
+A peer may have committed the sync step that failed here, if it had all its data before the death. Committing the same
+step without that peer would make the two diverge unnoticed. So until the next commit, a quorum must contain every live
+member of the failed ones, and replicas that are behind then heal. LocalSGD with an asynchronous quorum skips this
+check: it averages whole weights, so differences do not last.
+
+A restarted replica without state synchronizes, and thereby heals, after one training step. With torchft's classes, its
+peers would wait while it trains an interval that the heal discards. It fetches its state between two sync steps of its
+peers (catch_up/), and is left out of the average that heals it.
+
+A program that slurm-ft starts also gets these classes when it imports from torchft.local_sgd.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from typing import Any
+
+import torch
+import torch.distributed
+from torchft import local_sgd as upstream  # this form works while torchft.local_sgd is still being imported
+
+from slurm_ft import env
+from slurm_ft.errors import UsageError
+from slurm_ft.train.patches import torchft as torchft_patches
+from slurm_ft.train.patches.torchft_internals import FragmentView, ManagerView, SyncView, fragments
+from slurm_ft.train.replicas.healing.catch_up.interval import Interval
+from slurm_ft.train.replicas.manager import Manager
+from slurm_ft.train.runtime.progress import report_retry
+from slurm_ft.train.state.shards import local
+
+__all__ = ["DiLoCo", "LocalSGD"]
+
+logger = logging.getLogger(__name__)
+
+MAX_TRIES = 3
+
+
+def retry_failed_syncs(sync: Any) -> None:
+    """Makes a DiLoCo or LocalSGD retry failed sync steps, without the early sync step after a restart.
+
+    Call it before entering the context. Raises TypeError unless the Manager is a `slurm_ft.train.ft.Manager`.
+    """
+    manager = SyncView(sync).manager
+    if not isinstance(manager, Manager):
+        raise TypeError(f"{type(sync).__name__} needs a slurm_ft.train.ft.Manager, not {type(manager)!r}")
+    manager.train_in_intervals(Interval(sync))
+    torchft_patches.set_sync_hook(sync, _RetryingHook(sync).after_step)
+
+
+def _sync_early_after_restart(sync: Any) -> None:
+    """Makes a restarted replica synchronize after its first training step, unless it has loaded a state by then.
+
+    All ranks of the replica make the same decision.
+    """
+    if int(os.environ.get(env.ATTEMPT) or 1) == 1:
+        return
+    view = SyncView(sync)
+    hook, first_step = view.step_hook, True
+
+    def after_step(*hook_args: Any) -> None:
+        nonlocal first_step
+        if first_step and view.local_step == 0 and view.manager.current_step() == 0:
+            view.skip_to_sync()
+        first_step = False
+        hook(*hook_args)
+
+    torchft_patches.set_sync_hook(sync, after_step)
+
+
+def _check_process_group(sync: Any) -> None:
+    """Raises UsageError if the replica has several ranks and no process group. torchft only connects equal ranks of
+    different replicas."""
+    ranks = ManagerView(SyncView(sync).manager).ranks_per_replica
+    if ranks > 1 and not torch.distributed.is_initialized():
+        raise UsageError(
+            f"the {ranks} ranks of this replica do not share gradients, so each would train its own model: add "
+            "`torch.distributed.init_process_group()` and `model = torch.nn.parallel.DistributedDataParallel(model)` "
+            f"before creating the {type(sync).__name__}, or use one rank per replica (--ranks-per-node 1)"
+        )
+
+
+class DiLoCo(upstream.DiLoCo):  # type: ignore[misc]
+    """A DiLoCo that retries a failed sync step instead of discarding the interval's work.
+
+    Args:
+        *args: Passed to `torchft.local_sgd.DiLoCo`.
+        **kwargs: Passed to `torchft.local_sgd.DiLoCo`.
+
+    Raises:
+        TypeError: The manager is not a `slurm_ft.train.ft.Manager`.
+        UsageError: The replica has several ranks, and torch.distributed is not initialized.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        _check_process_group(self)
+        retry_failed_syncs(self)
+        _sync_early_after_restart(self)
+
+
+class LocalSGD(upstream.LocalSGD):  # type: ignore[misc]
+    """A LocalSGD that retries a failed sync step.
+
+    Args:
+        *args: Passed to `torchft.local_sgd.LocalSGD`.
+        **kwargs: Passed to `torchft.local_sgd.LocalSGD`.
+
+    Raises:
+        TypeError: The manager is not a `slurm_ft.train.ft.Manager`.
+        UsageError: The replica has several ranks, and torch.distributed is not initialized.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        _check_process_group(self)
+        retry_failed_syncs(self)
+        _sync_early_after_restart(self)
+
+
+class _RetryingHook:
+    """Runs the optimizer hook of a DiLoCo or LocalSGD, and repeats its sync step if that fails."""
+
+    def __init__(self, sync: Any) -> None:
+        self._sync = SyncView(sync)
+        # Skip earlier patches of this instance, so that retries do not nest.
+        self._hook = self._sync.original_step_hook
+        self._uncommitted: tuple[FragmentView, dict[str, torch.Tensor]] | None = None
+        torchft_patches.on_local_weights_discarded(sync, self._keep_uncommitted)
+
+    def after_step(self, *hook_args: Any) -> None:
+        with self._sync.manager.local_step():
+            self._step_with_retries(*hook_args)
+
+    def _step_with_retries(self, *hook_args: Any) -> None:
+        manager = self._sync.manager
+        view, syncs_before = ManagerView(manager), manager.syncs
+        self._hook(*hook_args)
+        failures, limit = view.commit_failures, view.max_retries
+        try:
+            for _ in range(MAX_TRIES - 1):
+                if manager.syncs == syncs_before or manager.committed:
+                    break
+                logger.warning("the sync step failed; retrying")
+                report_retry()
+                manager.required_members |= manager.members
+                view.max_retries = None  # the limit counts sync steps, not these retries
+                self._retry(*hook_args)
+        finally:
+            self._uncommitted, view.max_retries = None, limit
+        if manager.committed:
+            manager.required_members = frozenset()
+        elif manager.syncs > syncs_before:
+            manager.required_members |= manager.members
+            view.commit_failures = failures
+            if fragments(self._sync.target):  # DiLoCo has rolled back, and all replicas train the interval again
+                manager.contributes = True
+
+    def _keep_uncommitted(self, fragment: FragmentView, weights: dict[str, torch.Tensor]) -> None:
+        self._uncommitted = None if self._sync.manager.committed else (fragment, weights)
+
+    def _retry(self, *hook_args: Any) -> None:
+        if self._uncommitted is None:  # LocalSGD does not roll back
+            self._sync.target.sync()
+            return
+        fragment, weights = self._uncommitted
+        with torch.no_grad():
+            for name, parameter in fragment.module.named_parameters():
+                local(parameter.detach()).copy_(weights.pop(name))  # frees it before the retry makes a new copy
+        self._sync.skip_to_sync()
+        for _ in range(self._sync.delay + 1):  # from the start of the all-reduce to its commit
+            self._hook(*hook_args)

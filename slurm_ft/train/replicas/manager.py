@@ -1,0 +1,639 @@
+"""Subclasses of torchft's Manager and DistributedDataParallel that recover quickly from a dead peer.
+
+    from slurm_ft.train.ft import DistributedDataParallel, Manager
+
+Both take torchft's arguments. A program that slurm-ft starts also gets them when it imports from torchft.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from datetime import timedelta
+from math import inf
+from typing import Any
+
+import torch
+import torch.distributed
+import torchft
+from torch.distributed.tensor import DTensor
+
+from slurm_ft import env
+from slurm_ft.errors import UsageError
+from slurm_ft.train.patches import torchft as torchft_patches
+from slurm_ft.train.patches.deferred_server import DeferredServer
+from slurm_ft.train.patches.torchft_bases import DistributedDataParallelBase, ManagerBase
+from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
+from slurm_ft.train.recovery.saver import STEPS_AHEAD, local_saver
+from slurm_ft.train.replicas import fencing, lighthouse, survivors
+from slurm_ft.train.replicas.healing.catch_up.directory import Directory
+from slurm_ft.train.replicas.healing.catch_up.interval import Interval
+from slurm_ft.train.replicas.healing.catch_up.joiner import Joiner, peers_are_training
+from slurm_ft.train.replicas.healing.catch_up.provider import Provider
+from slurm_ft.train.replicas.healing.single_donor import SingleDonorClient
+from slurm_ft.train.replicas.healing.transport import PeerTransport
+from slurm_ft.train.replicas.nonfinite import GradientGuard, IntervalGuard
+from slurm_ft.train.replicas.reductions import Reductions
+from slurm_ft.train.replicas.watchdog import NO_TIMEOUT, Watchdog
+from slurm_ft.train.runtime import pause, protection, utilization
+from slurm_ft.train.runtime.address import own_address, state_address, url_host
+from slurm_ft.train.runtime.progress import report_phase, report_vote_error
+from slurm_ft.train.state.skeleton import deserialize
+
+__all__ = ["DistributedDataParallel", "Manager", "PeerTransport", "own_address"]
+
+DISCOVERY_TIMEOUT = 3.0
+"""Seconds within which a restarted Lighthouse receives a heartbeat from every live replica."""
+POLL_INTERVAL = 0.1
+QUORUM_INTERVALS = 4
+"""A rank waits for a quorum for at least this many sync intervals."""
+
+_has_directory = False
+"""A rank has one entry in the directory, which belongs to its first Manager."""
+
+
+class TornStateError(RuntimeError):
+    """A transfer has partly overwritten this rank's state, and no peer is left to complete it."""
+
+
+def _open_directory(transport: Any) -> Directory | None:
+    """Returns the directory of this rank's peers, or None outside a run. `transport` is the program's choice."""
+    global _has_directory
+    if _has_directory or env.SOCKET not in os.environ or not os.environ.get(env.RUN):
+        return None
+    _has_directory = True
+    if not isinstance(transport, PeerTransport):
+        try:
+            transport = PeerTransport(NO_TIMEOUT, host=state_address(os.environ))
+        except UsageError:  # the run's secret is not visible here
+            return None
+        transport.trusted = True  # it may stand in for torchft's default transport, which loads any pickle
+    return Directory(transport, os.environ)
+
+
+def _replica_id_seed(environ: Mapping[str, str]) -> str:
+    """Returns a string that stays the same when this replica restarts on this node, or "" without an agent."""
+    return "#".join(environ.get(name, "") for name in (env.RUN, env.REPLICA, env.HOST)) if env.SOCKET in environ else ""
+
+
+class _RecordingClient(ClientProxy):
+    """Remembers the last quorum, which torchft's Manager discards."""
+
+    quorum: Any = None
+    listeners: tuple[Callable[[bool], None], ...] = ()
+    """Functions that learn of each quorum whether it heals this rank."""
+
+    def request_quorum(self, *args: Any, **kwargs: Any) -> Any:
+        self.quorum = super().request_quorum(*args, **kwargs)
+        for listener in self.listeners:
+            listener(self.quorum.heal)
+        return self.quorum
+
+
+def _timestamp() -> Any:
+    """Returns a timestamp. On an accelerator it is an event in the stream, because kernels run asynchronously."""
+    if not torch.accelerator.is_available():
+        return time.monotonic()
+    try:
+        event = torch.Event(torch.accelerator.current_accelerator(), enable_timing=True)
+        event.record()
+    except RuntimeError:  # this accelerator has no timing events, which must not stop training
+        return None
+    return event
+
+
+def _elapsed(begin: Any, end: Any) -> float:
+    """Returns the seconds between two results of `_timestamp`."""
+    return float(end - begin if isinstance(begin, float) else begin.elapsed_time(end) / 1000)
+
+
+class Manager(ManagerBase):
+    """A torchft Manager that aborts its process group at the first error and keeps its ID across restarts.
+
+    torchft leaves a broken group only at the next quorum. Until then, a rank that is not a ring neighbor of the dead
+    one waits for a healthy peer that has given up. Closing the sockets at once spreads the error in milliseconds.
+
+    torchft also gives each start of a replica a new ID, so the Lighthouse delays the next quorum until the old
+    heartbeat expires. An agent starts ranks only after their predecessors have exited, so they can safely reuse the ID.
+
+    A replica that starts while its peers train stays unknown to the Lighthouse until it has completed a training step,
+    so nobody waits for its compilation. If the loop requests the quorum first, that step is a warm-up that does not
+    commit. The process group's timeout counts only the time without progress.
+
+    Args:
+        *args: Passed to `torchft.Manager`.
+        **kwargs: Passed to `torchft.Manager`.
+
+    Attributes:
+        heals: How often this rank has loaded a peer's state.
+        syncs: The number of commit votes so far, including failed ones.
+        committed: The result of the last vote.
+        required_members: IDs of replicas that may have committed a sync step that failed here. While one of them is
+            alive, a quorum without it does not commit.
+        computes_before_quorum: Set it if the loop calls `start_quorum` after the backward pass. It needs no warm-up.
+        warming_up: Whether the current training step is a warm-up.
+        catching_up: Whether this replica started while its peers trained, and does not have their state yet.
+        interval: The DiLoCo or LocalSGD that uses this Manager, if any.
+        contributes: False while this replica has no finite work of its own for the average.
+        checks_gradients: Whether a step is rejected if a replica has passed NaN or infinity to `allreduce`. Clear it in
+            all replicas if the loop handles that itself.
+    """
+
+    _fence: fencing.FencedClient | None = None
+
+    _directory: Directory | None = None
+    _provider: Provider | None = None
+    _joiner: Joiner | None = None
+    _watchdog: Watchdog | None = None
+    _guard: IntervalGuard | None = None
+    _server = DeferredServer()
+    _weight: float | None = None
+    _fatal: RuntimeError | None = None
+    _outdated_weights = False
+
+    required_members: frozenset[str] = frozenset()
+    computes_before_quorum = warming_up = catching_up = False
+    interval: Interval | None = None
+    contributes = checks_gradients = True
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self.heals = 0
+        self.syncs = 0
+        self.committed = False
+        self._aborted_groups: list[object] = []
+        self._may_heal = True
+        self._gradients = GradientGuard()
+        self._votes_before_save = 0
+        self._timer = utilization.WorkTimer(_timestamp, _elapsed)
+        seed = _replica_id_seed(os.environ)
+        if seed:
+            # torchft defaults to the hostname, which peers may be unable to resolve.
+            kwargs.setdefault("hostname", url_host(own_address(os.environ)))
+        given = inspect.signature(super(ManagerBase, self).__init__).bind_partial(*args, **kwargs).arguments
+        self._default_transport = given.get("checkpoint_transport") is None
+        directory = self._directory = _open_directory(given.get("checkpoint_transport"))
+        self._server = DeferredServer()
+        with torchft_patches.stable_replica_id(seed), contextlib.ExitStack() as stack:
+            if directory is not None:
+                stack.enter_context(self._server.intercept(lambda: peers_are_training(directory)))
+            super().__init__(*args, **kwargs)
+        view = self._view
+        # With a reused ID, the Lighthouse sees no change in membership, and peers would keep the process group that
+        # contains the dead process. Reporting a failed commit forces a new quorum ID.
+        view.commit_failures = self._synthetic_failures = 1 if seed else 0
+        if majority := os.environ.get(env.MAJORITY):
+            view.client = self._fence = fencing.FencedClient(view.client, int(majority), view.ranks_per_replica)
+        view.client = _RecordingClient(view.client)
+        if (watched := survivors.watched(self)) is not None and survivors.is_gloo(view.process_group):
+            watched.reductions = Reductions(view.process_group)
+        groups = torchft.ProcessGroupGloo, torchft.ProcessGroupNCCL
+        if watched is not None and isinstance(view.process_group, groups):
+            self._watchdog = Watchdog(self, watched)
+        torchft_patches.log_first_error_only(self)
+        if directory is not None:
+            pause.announce(pause.PEERS)
+            self.catching_up = self.joining
+            self._provider = Provider(self, directory)
+            self._joiner = Joiner(self, directory) if self.joining else None
+            view.client.listeners = tuple(part.on_quorum for part in (self._provider, self._joiner) if part)
+
+    @property
+    def _view(self) -> ManagerView:
+        return ManagerView(self)
+
+    @property
+    def last_quorum(self) -> Any:
+        """torchft's QuorumResult for the last quorum, or None before the first."""
+        return self._view.client.quorum
+
+    @property
+    def not_without(self) -> frozenset[str]:
+        """The former name of `required_members`."""
+        return self.required_members
+
+    @not_without.setter
+    def not_without(self, members: frozenset[str]) -> None:
+        self.required_members = members
+
+    def on_healed(self) -> None:
+        self.heals += 1
+        self.catching_up = False
+        if self.interval is not None:
+            self.contributes = False
+            self.interval.reset_weights()
+            self._outdated_weights = self.interval.averages_weights and getattr(
+                self._view.transport, "has_local_state", False
+            )
+        report_phase("healed", source="peer", step=self.current_step(), donor=self._donor)
+
+    @property
+    def lineage(self) -> int:
+        """The quorum that committed this state (see fencing.py). It is not in `state_dict()`, because quorum IDs mean
+        nothing in another job."""
+        return self._fence.lineage if self._fence else 0
+
+    def load_state_dict(self, state_dict: dict[str, int]) -> None:
+        super().load_state_dict(state_dict)
+        if self._fence:
+            from_peer = self._view.pending_state_dict is not None
+            self._fence.lineage = self._fence.quorum.lineage if from_peer else state_dict.get("lineage", 0)
+
+    def receive_in_place(self) -> None:
+        """Makes the `PeerTransport` receive a peer's state directly into this rank's tensors.
+
+        Call it once, before the first training step.
+        """
+        self._view.transport.into = self._view.full_state_dict
+
+    @property
+    def joining(self) -> bool:
+        """Whether this replica started while its peers trained, and has not contacted the Lighthouse yet."""
+        return self._server.pending
+
+    @property
+    def saving(self) -> bool:
+        """Whether the next sync step is one for a requested checkpoint, which joining peers should not delay."""
+        return False
+
+    @property
+    def step_seconds(self) -> float:
+        """The usual time of a training step, or 0 if it is unknown."""
+        return self._provider.step_seconds if self._provider else 0.0
+
+    def offer_state(self, summary: Any = None) -> None:
+        """Lets joining peers fetch this rank's state until the next vote. Call it after each optimizer step.
+
+        Args:
+            summary: A small value for their `peer_summary`. It must not change afterward.
+        """
+        if self._provider is not None:
+            self._provider.summary = summary
+            self._provider.offer()
+
+    def peer_summary(self) -> Any:
+        """Returns the summary that a training peer has last offered, or None."""
+        peers = self._directory.training_peers(summary=True) if self._directory else ()
+        return next((deserialize(peer.summary, "summary") for peer in peers if peer.summary), None)
+
+    def peer_step(self) -> int | None:
+        """Returns the sync step of the training that this replica is joining, or None. Call it in all ranks."""
+        peer = self._joiner.leading_peer() if self._joiner and self.joining else None
+        return peer.step if peer else None
+
+    def before_prefetch(self) -> None:
+        """Called before a transfer outside the quorum may overwrite this rank's state."""
+
+    def transfer_is_moving(self) -> bool:
+        """Returns whether the current quorum waits for a state transfer that makes progress."""
+        quorum = self.last_quorum
+        if self._directory is None or quorum is None:
+            return False
+        heals = quorum.max_world_size < quorum.replica_world_size or not quorum.max_step
+        return heals and self._directory.transfer_is_moving(self._view.ranks_per_replica)
+
+    def train_in_intervals(self, interval: Interval) -> None:
+        """Called by the DiLoCo or LocalSGD that uses this Manager."""
+        view = self._view
+        if self.interval is None and view.ranks_per_replica > 1:
+            view.client.inner = SingleDonorClient(view.client.inner, view.store, view.rank)
+        self.interval, self.computes_before_quorum = interval, True
+        protection.update(local_steps=True)
+        self._guard, self.checks_gradients = IntervalGuard(interval), False
+        if self._directory is not None:
+            transport = self._directory.transport
+            transport.local_tensors = interval.local_tensors
+            if self._default_transport and self._view.transport is not transport:  # HTTP cannot prefetch
+                self._view.transport.shutdown(wait=False)
+                self._view.transport = transport
+
+    @contextlib.contextmanager
+    def local_step(self) -> Iterator[None]:
+        """Encloses the optimizer hook of DiLoCo or LocalSGD, which ends a training step and may synchronize."""
+        self.allow_state_dict_read()
+        if self.interval is not None and self.interval.sync.local_step == 0:
+            self._pause_for_move()
+        if self._provider is not None:
+            self._provider.count_step()
+        if self._joiner and self.interval and self.joining:
+            self._joiner.after_first_step(self.interval)
+            self._server.start(self, NO_TIMEOUT)
+        yield
+        if self._directory is not None:
+            self._directory.transport.has_local_state = False  # a later heal needs a newer one
+        self.offer_state()
+
+    def _pause_for_move(self) -> None:
+        """Pauses between a committed sync step and the next quorum, if this replica is to move.
+
+        The vote itself would be too early: the script may still have a checkpoint or the final model to write. It is
+        enough that rank 0 pauses, because a replica joins a quorum only with all its ranks.
+        """
+        if pause.requested(pause.CHECKPOINT) and (saver := local_saver()):
+            saver.answer_if_written()
+        if (move := pause.requested(pause.PEERS)) and self._directory and self.committed and self._view.rank == 0:
+            with self._timer.waiting():
+                pause.hold(move, self.current_step() - 1)
+
+    def _join(self) -> None:
+        """Contacts the Lighthouse, or first starts a warm-up step in which all-reduces do nothing."""
+        assert self._joiner is not None
+        first = self._view.quorum_future is None
+        if self._may_heal and first and not self.computes_before_quorum and self._joiner.needs_warm_up():
+            self.warming_up, self._view.participants = True, 1
+            self._view.quorum_future = Future[None]()
+            self._view.quorum_future.set_result(None)
+            super().report_error(RuntimeError("this training step is a warm-up"))
+            return
+        if self._may_heal and self.interval is None:
+            self._joiner.before_first_quorum()
+        self._server.start(self, NO_TIMEOUT)
+
+    def shutdown(self, wait: bool = True) -> None:
+        """Leaves the training. Takes the arguments of `torchft.Manager.shutdown`."""
+        super().shutdown(wait)
+        if self._directory is not None:
+            self._directory.transport.shutdown(wait)
+
+    def report_error(self, e: Exception) -> None:
+        """Records the error `e`, so that the current sync step does not commit, and aborts the process group."""
+        first = self.errored() is None
+        super().report_error(e)  # stores the traceback as text
+        # gloo closes its sockets when the last Work is freed, and the traceback's frames reference one.
+        e.__traceback__ = None
+        if first:
+            report_vote_error(e)
+            self._abort_group()
+
+    def reject(self, reason: str) -> None:
+        """Votes against this sync step. The process group stays open, because peers may still be receiving."""
+        if self.errored() is None:
+            super().report_error(error := RuntimeError(reason))
+            report_vote_error(error)
+
+    def _abort_group(self) -> None:
+        if (watched := survivors.watched(self)) is not None and watched.reductions is not None:
+            watched.abort()  # also destroys the group in another thread, in case it hangs
+        elif isinstance(threading.current_thread(), threading._DummyThread):
+            # This is one of the group's own threads, which its destructor joins. Keep the group alive until the next
+            # quorum, so that another thread destroys it.
+            self._aborted_groups.append(inner_group(self._view.process_group))
+        try:
+            self._view.process_group.abort()
+        except Exception as failure:
+            self._view.logger.warn(f"cannot abort the process group: {failure}")
+
+    @property
+    def members(self) -> frozenset[str]:
+        """The replica IDs in the last quorum."""
+        quorum = self.last_quorum
+        return frozenset(quorum.replica_ids if quorum is not None else ())
+
+    @property
+    def _donor(self) -> str | None:
+        """The ID of the peer from which the last quorum healed this rank, if any."""
+        rank = getattr(self.last_quorum, "recover_src_replica_rank", None)
+        return None if rank is None else str(self.last_quorum.replica_ids[rank])
+
+    def start_quorum(self, allow_heal: bool = True, *args: Any, **kwargs: Any) -> None:
+        """Requests the quorum for the next sync step. Takes the arguments of `torchft.Manager.start_quorum`."""
+        self._aborted_groups.clear()
+        if self.interval is None:
+            self._pause_for_move()
+        self._gradients.reset()
+        if self._guard is not None:
+            self._guard.check()
+        self._may_heal, self.warming_up, self._weight = allow_heal, False, None
+        with self._timer.waiting():
+            if self.joining:
+                self._join()
+            if self.warming_up:
+                return
+            if self._watchdog is not None:
+                self._watchdog.reset()
+            if self._provider is not None and self._directory is not None:
+                self._provider.started = True
+                own, peers = self._provider.interval_seconds, self._joiner.peer_interval if self._joiner else 0.0
+                if not self.computes_before_quorum:
+                    self._provider.offer()
+                    self._directory.transport.overlap = peers or own
+                interval = max(own, peers)
+                if len(args) < 2 and QUORUM_INTERVALS * interval > self._view.timeouts["quorum_timeout"]:
+                    kwargs.setdefault("timeout", timedelta(seconds=QUORUM_INTERVALS * interval))
+            super().start_quorum(allow_heal, *args, **kwargs)
+        if not self._view.use_async_quorum and (absent := self._missing_members()):
+            # Fail before the first all-reduce, so that no member of this quorum can commit.
+            message = f"{', '.join(absent)} may have committed, and is not in this quorum"
+            self._view.logger.warn(message)
+            self.report_error(RuntimeError(message))
+
+    def waiting(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context whose duration straggler detection does not count as this rank's work."""
+        return self._timer.waiting()
+
+    def wait_quorum(self) -> None:
+        """Waits for the quorum that `start_quorum` has requested."""
+        with self._timer.waiting():
+            super().wait_quorum()
+
+    def allreduce(self, *args: Any, **kwargs: Any) -> Any:
+        """Starts an all-reduce across replicas and returns its Work. Takes the arguments of
+        `torchft.Manager.allreduce`."""
+        self._timer.pause()  # from here on, this rank waits for slower peers
+        self._check_state()
+        if self.interval is not None and len(args) == 1 and "reduce_op" not in kwargs:
+            self._weigh(args[0].detach())
+        if self.checks_gradients and self.errored() is None:
+            self._gradients.add(self.current_step(), *args, **kwargs)
+        return super().allreduce(*args, **kwargs)
+
+    def _sum(self, tensor: torch.Tensor) -> None:
+        super().allreduce(tensor, reduce_op=torch.distributed.ReduceOp.SUM).wait()
+
+    def _weigh(self, tensor: torch.Tensor) -> None:
+        """Scales this replica's term of an average, so that only replicas with work of their own count."""
+        if self._weight is None:
+            count = torch.tensor([float(self.contributes)], device=tensor.device)
+            self._sum(count)
+            contributors = count.item()
+            if not contributors and not (self.errored() or self._view.process_group.errored()):
+                if self._guard is not None:
+                    self._guard.require_finite_weights()
+                if self._outdated_weights:
+                    message = "this rank has only an old snapshot of the weights, and its donors are lost"
+                    self._give_up(TornStateError(message))
+            self._weight = self.contributes * self.num_participants() / contributors if contributors >= 1 else 1.0
+        if not self._weight:
+            tensor.zero_()
+        elif self._weight != 1:
+            tensor.mul_(self._weight)
+
+    def should_commit(self, timeout: timedelta | None = None) -> bool:
+        """Votes on the current sync step with the other ranks of this replica.
+
+        Args:
+            timeout: How long to wait for the other ranks. In a run, the default leaves a hung rank to the hang
+                detector, because the others cannot tell it from one that waits for a long transfer.
+
+        Returns:
+            Whether the sync step is committed, so that the optimizer may step.
+
+        Raises:
+            RuntimeError: This rank must restart. Either a failed transfer has partly overwritten its state and no peer
+                can heal it, or the other ranks of its replica were healed without it.
+            FloatingPointError: This rank's gradient was not finite 20 times in a row.
+        """
+        if self.warming_up:
+            self.warming_up = False
+            self.syncs += 1
+            return False
+        self._check_state()
+        if self._fatal is not None:
+            raise self._fatal
+        checked = self.checks_gradients and self.errored() is None
+        if checked and not self._gradients.accepts(self.is_participating(), self._sum):
+            self.reject("a replica has a non-finite gradient")
+        # The failure that __init__ reported does not count against max_retries.
+        self._view.commit_failures -= self._synthetic_failures
+        self._synthetic_failures = 0
+        heals = self.heals
+        with self._committing_for_save():
+            self.committed = bool(super().should_commit(timeout=timeout or (self._watchdog and NO_TIMEOUT)))
+        self.syncs += 1
+        self._after_vote()
+        self._report_utilization(typical=self.committed and self.heals == heals)
+        return self.committed
+
+    def _after_vote(self) -> None:
+        if self.committed:
+            self.contributes, self.catching_up, self._outdated_weights = True, False, False
+        if self._watchdog is not None:
+            self._watchdog.on_vote(self.committed)
+        if self._provider is not None:
+            self._provider.on_vote()
+            if self.interval is None:
+                self._provider.count_step()
+
+    @contextlib.contextmanager
+    def _committing_for_save(self) -> Iterator[None]:
+        """A quorum below the run's minimum forms only so that the survivors can save (core/decide.py). A program that
+        saves only after a commit may commit in it; one with `on_save` first gets the chance to save without."""
+        minimum = self._view.min_replica_size
+        saver = local_saver()
+        if saver and saver.waiting and len(self.members) < int(os.environ.get(env.MIN_REPLICAS) or 1):
+            self._votes_before_save += 1
+            if saver.callback is None or self._votes_before_save > STEPS_AHEAD + 1:
+                self._view.min_replica_size = 1
+        try:
+            yield
+        finally:
+            self._view.min_replica_size = minimum
+
+    def _report_utilization(self, typical: bool) -> None:
+        """Reports this rank's compute time since the last vote. torchft has already synchronized the accelerator."""
+        if utilization.meter is not None:
+            # An accelerator without timing events.
+            with contextlib.suppress(RuntimeError, AttributeError, TypeError):
+                work = self._timer.next()
+                utilization.meter.on_vote(work if typical else None)
+
+    def _check_state(self) -> None:
+        """Keeps a rank without a valid state out of the all-reduces, since its peers would commit the result."""
+        if self._view.quorum_future is not None:
+            self.wait_quorum()
+        transport = self._view.transport
+        if getattr(transport, "torn", False) and (transport.asked_while_torn or self.errored() is None):
+            self._give_up(
+                TornStateError("a transfer has partly overwritten this rank's state, and no peer can heal it")
+            )
+        try:
+            self._check_step()
+        except RuntimeError as error:
+            self._give_up(error)
+
+    def _give_up(self, error: RuntimeError) -> None:
+        """Fails the sync step for all its members, and makes the vote raise `error`, so that this rank restarts."""
+        self._fatal = self._fatal or error
+        self.report_error(error)
+
+    def _check_step(self) -> None:
+        """Raises if this rank missed its replica's heal, and blocks a commit that would restart training from step 0.
+
+        torchft requests the quorum with the step of whichever rank calls last. If that rank is up to date, a rank that
+        is behind never heals.
+        """
+        quorum, may_heal = self.last_quorum, self._may_heal
+        self._may_heal = False  # check once per quorum, because a commit advances the step
+        if quorum is None or not may_heal or self.errored() is not None:
+            return
+        if self.current_step() != quorum.max_step:
+            step, quorum_step = self.current_step(), quorum.max_step
+            raise RuntimeError(f"this rank is at sync step {step}, but its replica was healed to {quorum_step}")
+        if self._fence and quorum.lineage and self.lineage != quorum.lineage:
+            raise RuntimeError(f"this rank missed the healing of its replica at sync step {quorum.max_step}")
+        if not quorum.max_step and int(os.environ.get(env.ATTEMPT) or 1) > 1 and (others := self._live_outsiders()):
+            message = f"{', '.join(others)} may hold the trained state, and is not in this quorum"
+            self._view.logger.warn(message)
+            self.report_error(RuntimeError(message))
+
+    def _live_outsiders(self) -> list[str]:
+        """Returns the live replicas outside this quorum, which may hold the trained state.
+
+        A restarted Lighthouse is polled until it has heartbeats from this quorum. By then it has those of the other
+        replicas too.
+        """
+        deadline = time.monotonic() + DISCOVERY_TIMEOUT
+        while True:
+            status = lighthouse.fetch_status(lighthouse.configured_url()) or lighthouse.Status()
+            alive = {name for name, age in status.heartbeats.items() if age < lighthouse.MAX_HEARTBEAT_AGE}
+            if self.members <= alive or time.monotonic() > deadline:
+                return sorted(alive - self.members)
+            time.sleep(POLL_INTERVAL)
+
+    def _missing_members(self) -> list[str]:
+        """Returns the required members that are alive but not in this quorum.
+
+        If the Lighthouse does not respond, a member counts as alive unless the agent has reported it lost.
+        """
+        missing = sorted(self.required_members - self.members)
+        now = time.monotonic()
+        status = lighthouse.fetch_status(lighthouse.configured_url()) if missing else lighthouse.Status()
+        if status is None:
+            return [name for name in missing if name not in survivors.lost]
+        # A restarted replica reuses its ID, so only a heartbeat after its reported loss shows that it is alive.
+        ages = {name: status.heartbeats.get(name, inf) for name in missing}
+        return [
+            name
+            for name in missing
+            if ages[name] < min(lighthouse.MAX_HEARTBEAT_AGE, now - survivors.lost.get(name, -inf))
+        ]
+
+
+class DistributedDataParallel(DistributedDataParallelBase):
+    """torchft's DistributedDataParallel, which here survives the death of a peer during an all-reduce.
+
+    It averages gradients across replicas only, so each replica must be one rank with the whole model. For larger
+    replicas, use `ReplicatedOptimizer`.
+
+    Args:
+        manager: This rank's Manager.
+        module: The model.
+        **kwargs: Passed to torch's DistributedDataParallel.
+
+    Raises:
+        UsageError: The replica has several ranks, or the model is sharded.
+    """
+
+    def __init__(self, manager: torchft.Manager, module: torch.nn.Module, **kwargs: Any) -> None:
+        if ManagerView(manager).ranks_per_replica > 1 or any(isinstance(item, DTensor) for item in module.parameters()):
+            raise UsageError(
+                "slurm_ft.train.ft.DistributedDataParallel needs replicas of one rank with the whole model; several "
+                "ranks would train different models. Wrap the model in torch's DistributedDataParallel or fully_shard, "
+                "and use `optimizer = slurm_ft.train.ReplicatedOptimizer(model, optimizer)`. For an example, run "
+                "`slurm-ft templates copy train_ddp`"
+            )
+        super().__init__(manager, module, **kwargs)

@@ -1,0 +1,121 @@
+"""Makes the NCCL or RCCL process group between replicas survive the death of a member.
+
+torch ends the process after any NCCL error, and cannot abort a communicator that is still connecting: the first
+collective waits for it while holding the lock that `abort` needs. So the group is created without torch's error
+handling, and connects in a thread that can be left behind. torchft's timers and survivors.py do the aborting.
+
+Importing this module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent import futures
+from typing import Any
+
+from slurm_ft.train.patches import torchft as torchft_patches
+from slurm_ft.train.replicas.abort_relay import AbortRelay
+
+GROUP_ENVIRONMENT = {
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_DESYNC_DEBUG": "0",  # would turn error handling back on
+    # After an error, the watchdog and its monitor sleep for minutes to allow a dump. Freeing the group joins them.
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1",
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+}
+"""torch reads these when it creates a group. The groups within a replica keep the program's values."""
+
+SETUP_TIMEOUT = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
+DEFAULT_SETUP_SECONDS = 300
+"""torchft defaults to the timeout of one collective, which is too short to connect many nodes."""
+
+FIRST_COLLECTIVE_SECONDS = 30.0
+POLL_INTERVAL = 0.01
+
+_relays: dict[Any, AbortRelay] = {}
+"""The relay of each torchft process group's last quorum."""
+
+
+def install(module: Any, aborted: Callable[[], bool]) -> None:
+    """Patches torchft's ProcessGroupNCCL. `module` is torchft.process_group.
+
+    `aborted()` returns whether the group that the calling thread configures has lost a member.
+    """
+
+    def create(original: Any, owner: Any, store: Any, rank: int, size: int) -> Any:
+        group = _set_up(lambda: original(owner, store, rank, size), aborted)
+        if size > 1:
+            _relays[owner] = AbortRelay(store, size, owner.abort)
+        return group
+
+    os.environ.setdefault(SETUP_TIMEOUT, str(DEFAULT_SETUP_SECONDS))
+    torchft_patches.cancel_timers_on_error(module)
+    torchft_patches.wrap_nccl_group(module, create, _abort)
+
+
+def _abort(original: Any, owner: Any, errored: bool = True) -> None:
+    """torchft also calls this, without `errored`, before it creates the next group."""
+    if (relay := _relays.get(owner)) is None:
+        original(owner, errored)
+        return
+    with relay.lock:
+        relay.close(errored)
+        original(owner, errored)
+
+
+def _set_up(create: Callable[[], Any], aborted: Callable[[], bool]) -> Any:
+    """Returns the group from `create()` once it is connected."""
+    import torch
+
+    seconds = float(os.environ[SETUP_TIMEOUT])
+    deadline = time.monotonic() + seconds
+    result: futures.Future[Any] = futures.Future()
+    arguments = create, torch.cuda.current_device(), result
+    with _environment(GROUP_ENVIRONMENT):
+        threading.Thread(target=_connect, args=arguments, name="slurm-ft nccl setup", daemon=True).start()
+        while not futures.wait([result], POLL_INTERVAL).done:
+            if aborted() and result.cancel():
+                raise ConnectionAbortedError("a member of this quorum was lost")
+            if time.monotonic() > deadline and result.cancel():
+                raise TimeoutError(f"the replicas did not connect within {seconds:g} s ({SETUP_TIMEOUT})")
+    return result.result()
+
+
+def _connect(create: Callable[[], Any], device: int, result: futures.Future[Any]) -> None:
+    """Creates a group and completes one collective in it. Aborts the group if that fails or `result` is canceled."""
+    import torch
+
+    group = None
+    try:
+        torch.cuda.set_device(device)
+        group = create()
+        stream = torch.cuda.Stream()  # does not wait for the kernels of the training step
+        with torch.cuda.stream(stream):
+            group.allreduce([torch.zeros(1, device="cuda")], torch.distributed.AllreduceOptions()).wait()
+        deadline = time.monotonic() + FIRST_COLLECTIVE_SECONDS
+        while not stream.query() and not result.cancelled():
+            if time.monotonic() > deadline:
+                raise TimeoutError("the replicas have connected, but their first all-reduce does not complete")
+            time.sleep(POLL_INTERVAL)
+        result.set_result(group)
+    except Exception as error:
+        with contextlib.suppress(futures.InvalidStateError):
+            result.set_exception(error)
+        if group is not None:
+            group.abort()
+
+
+@contextlib.contextmanager
+def _environment(values: Mapping[str, str]) -> Iterator[None]:
+    before = {name: os.environ[name] for name in values if name in os.environ}
+    os.environ.update(values)
+    try:
+        yield
+    finally:
+        os.environ.update(before)
+        for name in values.keys() - before.keys():
+            os.environ.pop(name, None)

@@ -1,0 +1,81 @@
+"""Collectives on many tensors or small objects, across replicas and within one.
+
+A collective across replicas never raises. Its failure makes the next commit vote fail, and its result is garbage.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import TypeVar
+
+import torch
+import torch.distributed as dist
+
+from slurm_ft.train.replicas.manager import Manager
+
+T = TypeVar("T")
+BUCKET_BYTES = 32 << 20
+"""Small tensors share one collective up to this size, because each collective costs a round trip."""
+INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
+
+
+def buckets(tensors: Sequence[torch.Tensor], limit: int = BUCKET_BYTES) -> Iterator[list[int]]:
+    """Groups the indices of tensors with equal dtype into buckets of up to `limit` bytes. Skips empty shards."""
+    filling: dict[torch.dtype, tuple[list[int], int]] = {}
+    for index, tensor in enumerate(tensors):
+        if not tensor.numel():
+            continue
+        bucket, size = filling.get(tensor.dtype, ([], 0))
+        if bucket and size + tensor.nbytes > limit:
+            yield bucket
+            bucket, size = [], 0
+        bucket.append(index)
+        filling[tensor.dtype] = bucket, size + tensor.nbytes
+    yield from (bucket for bucket, _ in filling.values())
+
+
+def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    return torch.cat([tensor.reshape(-1) for tensor in tensors])
+
+
+def unflatten(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns views of `flat` with the shapes of the tensors `like`."""
+    parts = flat.split([tensor.numel() for tensor in like])
+    return [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
+
+
+def checksum(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns the sum of a tensor's bit patterns, on its device. Unlike a sum of floats, it is exact."""
+    words = tensor.contiguous().view(-1).view(INTEGERS.get(tensor.element_size(), torch.int32))
+    return torch.stack([part.sum() for part in words.split(BUCKET_BYTES // 4)]).sum()  # sum() copies to int64
+
+
+def sum_across(manager: Manager, tensor: torch.Tensor) -> torch.Tensor:
+    """Sums a tensor across replicas in place. A replica that this quorum heals adds zeros."""
+    manager.allreduce(tensor, reduce_op=dist.ReduceOp.SUM).wait()
+    return tensor
+
+
+def broadcast_across(
+    manager: Manager, tensors: Sequence[torch.Tensor], source: bool, device: torch.device
+) -> list[torch.Tensor]:
+    """Returns exact copies of the tensors of the one replica in which `source` is set."""
+    copies = list(tensors)
+    for bucket in buckets(tensors):
+        parts = [tensors[index].to(device) for index in bucket]
+        flat = flatten(parts) if source else flatten(parts).zero_()
+        sum_across(manager, flat.view(torch.uint8))
+        for index, copy in zip(bucket, unflatten(flat, parts), strict=True):
+            copies[index] = copy.to(tensors[index].device)
+    return copies
+
+
+def gather_within(value: T, device: torch.device) -> list[T]:
+    """Returns the values of all ranks of this replica."""
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return [value]
+    values = [value] * dist.get_world_size()
+    with torch.cuda.device(device) if device.type == "cuda" else contextlib.nullcontext():
+        dist.all_gather_object(values, value)
+    return values

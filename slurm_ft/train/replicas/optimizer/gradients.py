@@ -1,0 +1,206 @@
+"""Sums gradients across replicas, starting during the backward pass.
+
+Only copies are reduced, so a failed sync step leaves the local gradients intact. A bucket starts early when its
+gradients have been accumulated as often as in the previous step. That is a guess: the script may run another backward
+pass, or edit the gradients. A checksum detects both, and the replicas then reduce again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train.replicas.manager import Manager
+from slurm_ft.train.replicas.optimizer.collectives import BUCKET_BYTES, buckets, checksum, flatten
+from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
+from slurm_ft.train.state.finite import extremes
+from slurm_ft.train.state.shards import local_shard
+
+MIN_BUCKETS, MIN_BUCKET_BYTES = 16, 256 << 10
+"""The last bucket overlaps with nothing, so a small model gets smaller buckets."""
+
+
+@dataclass(eq=False)
+class _Bucket:
+    parameters: list[torch.Tensor]
+    sizes: list[int]
+
+
+@dataclass
+class _Reduction:
+    flat: torch.Tensor
+    finite: torch.Tensor
+    checksum: torch.Tensor | None
+    work: Any
+
+
+class GradientReducer:
+    """Reduces the gradients of `parameters`. All members of a quorum must have the same buckets in the same order."""
+
+    def __init__(self, manager: Manager, ddp: DataParallelRanks, device: torch.device) -> None:
+        self._manager, self._ddp, self._device = manager, ddp, device
+        self.parameters: list[torch.Tensor] = []
+        self._buckets: list[_Bucket] = []
+        self._order: list[_Bucket] = []
+        self._reductions: dict[_Bucket, _Reduction] = {}
+        self._hooked: set[torch.Tensor] = set()
+        self._lock = threading.Lock()  # with gloo, DDP reports from several threads
+        self._counts: Counter[torch.Tensor] = Counter()  # in the order of the latest gradients
+        self._expected: Counter[torch.Tensor] = Counter()
+        self._ready: dict[torch.Tensor, torch.Tensor] = {}
+        self._may_launch: weakref.WeakMethod[Callable[[bool], bool]] | None = None
+        # Hooks run on various streams, and torchft requires one stream for the start and the end of a collective.
+        self._runtime = torch.get_device_module(device)
+        self._stream = None if device.type == "cpu" else self._runtime.Stream(device)
+
+    def track(self, parameters: Sequence[torch.Tensor], reset: bool) -> None:
+        """Adds buckets for parameters that have become trainable. `reset` forgets what a new peer cannot know."""
+        if reset:
+            self.parameters, self._buckets, self._order = [], [], []
+        known = set(self.parameters)
+        added = [p for p in reversed(parameters) if p.requires_grad and p not in known]
+        shares = [self._ddp.share(parameter, parameter) for parameter in added]
+        limit = min(BUCKET_BYTES, max(MIN_BUCKET_BYTES, sum(share.nbytes for share in shares) // MIN_BUCKETS))
+        for indices in buckets(shares, limit):
+            self._buckets.append(_Bucket([added[i] for i in indices], [len(shares[i]) for i in indices]))
+            self._order.append(self._buckets[-1])
+        self.parameters += added
+
+    # -- during the backward pass
+
+    def watch(self, may_launch: Callable[[bool], bool] | None) -> None:
+        """Starts to count gradients. The method `may_launch(needed)` is called for each final one, and returns whether
+        a bucket may be reduced. With None, nothing starts early."""
+        self._counts = Counter()
+        self._may_launch = weakref.WeakMethod(may_launch) if may_launch else None
+        if may_launch:
+            self._register_hooks()
+
+    def _register_hooks(self) -> None:
+        reference = weakref.WeakMethod(self._on_gradient)  # the model must not keep the Manager alive
+
+        def hook(parameter: torch.Tensor, gradient: torch.Tensor | None = None) -> None:
+            if method := reference():
+                method(parameter, parameter.grad if gradient is None else gradient)
+
+        if not self._hooked:
+            self._ddp.on_averaged(hook)
+        for parameter in self.parameters:
+            if parameter.requires_grad and parameter not in self._hooked:
+                self._hooked.add(parameter)
+                if parameter not in self._ddp:
+                    parameter.register_post_accumulate_grad_hook(hook)
+
+    def _on_gradient(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        with self._lock:
+            self._counts[parameter] = self._counts.pop(parameter, 0) + 1
+            may_launch = self._may_launch() if self._may_launch else None
+            if may_launch is None or self._counts[parameter] != self._expected[parameter]:
+                return
+            self._ready[parameter] = gradient
+            self._follow_current_stream()
+            for bucket in self._order[len(self._reductions) :]:
+                complete = all(p in self._ready or not self._expected[p] for p in bucket.parameters)
+                if not may_launch(complete) or not complete:
+                    break
+                with self._own_stream():
+                    self._launch(bucket, self._flatten(bucket), early=True)
+
+    def _follow_current_stream(self) -> None:
+        if self._stream is not None:
+            self._stream.wait_stream(self._runtime.current_stream(self._device))
+
+    @contextlib.contextmanager
+    def _own_stream(self, join: bool = False) -> Iterator[None]:
+        with torch.no_grad(), contextlib.nullcontext() if self._stream is None else self._runtime.stream(self._stream):
+            yield
+        if join and self._stream is not None:
+            self._runtime.current_stream(self._device).wait_stream(self._stream)
+
+    def _flatten(self, bucket: _Bucket) -> torch.Tensor:
+        parts = []
+        for parameter, size in zip(bucket.parameters, bucket.sizes, strict=True):
+            gradient = self._ready.get(parameter, parameter.grad)
+            if gradient is None:
+                parts.append(local_shard(parameter).new_zeros(size, dtype=_gradient_dtype(parameter)))
+            elif gradient.is_sparse:
+                raise UsageError("ReplicatedOptimizer cannot average sparse gradients: use sparse=False in embeddings")
+            else:
+                parts.append(self._ddp.share(parameter, gradient))
+        return flatten(parts)
+
+    def _launch(self, bucket: _Bucket, flat: torch.Tensor, early: bool) -> None:
+        finite, mark = extremes(flat).isfinite().all(), checksum(flat) if early else None
+        work = self._manager.allreduce(flat, reduce_op=torch.distributed.ReduceOp.SUM)
+        self._reductions[bucket] = _Reduction(flat, finite, mark, work)
+
+    # -- after the backward pass
+
+    def stop_watching(self) -> None:
+        with self._lock:
+            self._may_launch, self._ready, self._expected = None, {}, self._counts.copy() or self._expected
+
+    def launch_rest(self) -> torch.Tensor:
+        """Starts the remaining buckets. Returns two flags on the device: whether this rank's gradients are non-finite,
+        and whether they changed after their bucket had started."""
+        self._follow_current_stream()
+        with self._own_stream(join=True):
+            early = list(self._reductions.items())
+            for bucket in self._order[len(early) :]:
+                self._launch(bucket, self._flatten(bucket), early=False)
+            true = torch.ones((), dtype=torch.bool, device=self._device)
+            finite = [reduction.finite for reduction in self._reductions.values()]
+            same = [checksum(self._flatten(bucket)) == reduction.checksum for bucket, reduction in early]
+            return ~torch.stack([torch.stack([true, *flags]).all() for flags in (finite, same)])
+
+    def wait(self) -> None:
+        with self._own_stream(join=True):
+            for reduction in self._reductions.values():
+                if reduction.work is not None:
+                    reduction.work.wait()
+                    reduction.work = None  # it would keep the connections of a failed group open
+
+    def discard(self) -> None:
+        self.wait()
+        self._reductions = {}
+
+    def arrivals(self) -> list[int]:
+        """Returns for each bucket how many gradients preceded its last one."""
+        positions = {parameter: position for position, parameter in enumerate(self._expected)}
+        return [max(positions.get(parameter, 0) for parameter in bucket.parameters) for bucket in self._buckets]
+
+    def reorder(self, arrivals: Sequence[float]) -> None:
+        """Orders the buckets by the quorum's `arrivals`. Their contents stay, and so does the order of summation."""
+        self._order = [self._buckets[index] for index in sorted(range(len(arrivals)), key=arrivals.__getitem__)]
+
+    def write(self, used: Sequence[float], divisor: float) -> None:
+        """Sets the gradients to the sums over `divisor`. Parameters that no replica has `used` get None."""
+        shares: dict[torch.Tensor, torch.Tensor] = {}
+        for bucket in self._buckets:
+            flat = self._reductions.pop(bucket).flat.div_(divisor)
+            shares.update(zip(bucket.parameters, flat.split(bucket.sizes), strict=True))
+        for parameter, count in zip(self.parameters, used, strict=True):
+            if not count:
+                parameter.grad = None
+            elif parameter.grad is None:
+                parameter.grad = zero_gradient(parameter)
+        for parameter, values in self._ddp.gather(shares):
+            if parameter.grad is not None:
+                gradient = local_shard(parameter.grad)
+                gradient.copy_(values.view(gradient.shape))
+
+
+def _gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
+    return getattr(parameter, "grad_dtype", None) or parameter.dtype
+
+
+def zero_gradient(parameter: torch.Tensor) -> torch.Tensor:
+    return torch.zeros_like(parameter, dtype=_gradient_dtype(parameter))

@@ -1,0 +1,301 @@
+"""An optimizer wrapper that makes all replicas train one model, with DDP or FSDP inside each replica.
+
+    from slurm_ft.train import GlobalBatchLoader, ReplicatedOptimizer
+
+    model = DistributedDataParallel(model)                 # or fully_shard(model)
+    optimizer = ReplicatedOptimizer(model, torch.optim.AdamW(model.parameters()))
+    loader = GlobalBatchLoader(data, 32, optimizer)
+
+In each training step, every rank joins a quorum, averages its gradients with the same rank of the other replicas, and
+votes, so that either all ranks of a replica apply the step or none does. A replica that is behind receives a peer's
+state. The implementation is in replication/.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import warnings
+import weakref
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torchft
+from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.distributed.tensor import DTensor
+from torch.nn.parallel import DistributedDataParallel
+
+from slurm_ft import env
+from slurm_ft.errors import UsageError
+from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
+from slurm_ft.train.recovery.pending_checkpoint import absolute
+from slurm_ft.train.recovery.saver import local_saver
+from slurm_ft.train.replicas import survivors
+from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
+from slurm_ft.train.replicas.manager import Manager
+from slurm_ft.train.replicas.optimizer.checkpoints import Checkpoints
+from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER, OptimizerList
+from slurm_ft.train.replicas.optimizer.state import TrainingState
+from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
+from slurm_ft.train.runtime.address import own_address, state_address
+from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.state.shards import State, Stateful
+
+GROUPS = {"cpu": torchft.ProcessGroupGloo, "cuda": torchft.ProcessGroupNCCL, "xpu": torchft.ProcessGroupXCCL}
+"""The process group class that connects the replicas, by device type."""
+LOOP_KEY = "slurm_ft"
+"""The key of the step, data position and loss scale in `state_dict()`. torch's optimizers ignore it."""
+
+_instances: weakref.WeakSet[ReplicatedOptimizer] = weakref.WeakSet()
+
+
+class ReplicatedOptimizer(UnscaledByScaler, torchft.Optimizer):  # type: ignore[misc]
+    """Wraps an optimizer so that all replicas step together, with averaged gradients.
+
+    Args:
+        model: The model, already on its device and wrapped in DDP or FSDP.
+        optimizer: An optimizer over the model's parameters, or a list of optimizers that step together.
+        extra: Other training state by name, such as a scheduler: objects with `state_dict` and `load_state_dict`.
+        manager: A torchft Manager. By default, one is created from the rank's environment variables.
+
+    Raises:
+        UsageError: The replica has several ranks but the model uses neither DDP nor FSDP, there is no Lighthouse, or
+            the process already has a ReplicatedOptimizer.
+    """
+
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+        extra: Mapping[str, Stateful] | None = None,
+        manager: Manager | None = None,
+    ) -> None:
+        _check_data_parallel(model)
+        _check_only_instance(manager)
+        optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
+        if not optimizers:
+            raise UsageError("the list of optimizers is empty: pass at least one")
+        state = TrainingState(model, optimizers, dict(extra or {}))
+        if manager is None:
+            manager = make_manager(state.device.type)
+            manager.receive_in_place()
+        super().__init__(manager, optimizers[0] if len(optimizers) == 1 else OptimizerList(optimizers))
+        self.model, self.sync = model, SyncStep(manager, state)
+        self._checkpoints = Checkpoints(manager, state)
+        _instances.add(self)
+        observe_grad_scalers(_before_scale, _before_unscale, _after_scaler_step)
+
+    def __getattr__(self, name: str) -> Any:
+        """Forwards to the wrapped optimizer, for torch's schedulers and hooks."""
+        if name == "optim":  # not set yet; avoid infinite recursion
+            raise AttributeError(name)
+        return getattr(self.optim, name)
+
+    @property
+    def extra(self) -> dict[str, Stateful]:
+        """Other training state by name, which is sent to restarted replicas and written to checkpoints."""
+        return self.sync.state.extra
+
+    @extra.setter
+    def extra(self, extra: dict[str, Stateful]) -> None:
+        self.sync.state.extra = extra
+
+    def current_step(self) -> int:
+        """Returns the number of committed training steps. Base the loop counter and the data position on it."""
+        return self.sync.current_step()
+
+    # -- training step
+
+    def _check_outside_loader(self, method: str) -> None:
+        if self.sync.state.buffers is not None:
+            raise UsageError(
+                f"{method}() was called before GlobalBatchLoader had yielded all micro-batches of the step: run only "
+                "the forward and backward pass inside `for batch in loader`, and call optimizer.step() after that loop"
+            )
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Resets the gradients, like `torch.optim.Optimizer.zero_grad`."""
+        self._check_outside_loader("zero_grad")
+        self.optim.zero_grad(set_to_none)
+
+    def step(self, closure: None = None) -> bool:
+        """Averages the gradients across replicas, and applies them if the step commits.
+
+        Args:
+            closure: Must be None.
+
+        Returns:
+            Whether the step committed. After False, as when a replica was lost, continue with the next batch.
+
+        Raises:
+            UsageError: A closure was passed, the backward pass came too late, or the replicas' learning rates differ.
+            FloatingPointError: This replica's gradient was not finite 20 times in a row.
+        """
+        if closure is not None:
+            raise UsageError("ReplicatedOptimizer does not support closures: call step() without one")
+        self._check_outside_loader("step")
+        if self.sync.outcome is None:
+            self.sync.average()
+        committed = bool(self.sync.outcome)
+        if self.sync.applies:
+            self.sync.check_averaged()
+            self.optim.step()
+        self.sync.finish()
+        return committed
+
+    def average_gradients(self) -> None:
+        """Averages the gradients across replicas ahead of `step`. Call it before gradient clipping, for example."""
+        self._check_outside_loader("average_gradients")
+        if self.sync.outcome is not None:
+            if self.sync.global_batch or self.sync.unscaled:  # the loader or unscale_() has averaged them
+                return
+            self.sync.finish()  # the script skipped step(), as it did in all replicas since their averages are equal
+        self.sync.average()
+
+    # -- checkpoints
+
+    def state_dict(self) -> State:
+        """Returns the wrapped optimizer's state with the step, data position and loss scale, for a script's own
+        checkpoints.
+
+        Raises:
+            UsageError: This replica has restarted, and has its peers' step but not their weights yet.
+        """
+        if (preview := self.sync.active_preview()) and preview.shown:
+            raise UsageError(
+                f"this restarted replica does not have the weights of step {preview.step} yet: write checkpoints "
+                "after optimizer.step() has returned True, or use optimizer.save()"
+            )
+        loop = self.sync.state.loop_state() | {"torchft": self.manager.state_dict()}
+        return {**self.optim.state_dict(), LOOP_KEY: json.dumps(loop)}
+
+    def load_state_dict(self, state_dict: State) -> None:
+        """Resumes from a script's own checkpoint.
+
+        Args:
+            state_dict: The result of `state_dict`. That of a plain optimizer lacks the step, which causes a warning.
+        """
+        self._undo_preview()
+        self.optim.load_state_dict({key: value for key, value in state_dict.items() if key != LOOP_KEY})
+        if LOOP_KEY in state_dict:
+            loop = json.loads(state_dict[LOOP_KEY])
+            self.manager.load_state_dict(loop["torchft"])
+            self.sync.state.load_loop_state(loop)
+        elif not self.manager.current_step():
+            message = "this state has no step, so current_step() and the data start at 0"
+            warnings.warn(f"{message}: save the ReplicatedOptimizer's state_dict(), or use its save()", stacklevel=2)
+
+    def _undo_preview(self) -> None:
+        if self.sync.preview:
+            self.sync.preview.undo()
+
+    def save(self, path: str | os.PathLike[str], *, blocking: bool = True, final: bool = False) -> str:
+        """Writes a checkpoint with torch.distributed.checkpoint.
+
+        Call it in all ranks, between two training steps. Only one replica writes, since all are equal. A state with NaN
+        or infinity is not written, and is reported as a failed checkpoint.
+
+        Args:
+            path: The checkpoint's directory or URL.
+            blocking: If False, returns once the state is copied to CPU memory, and writes it in the background.
+            final: Whether the checkpoint is the final result of the training.
+
+        Returns:
+            The absolute path of the checkpoint.
+        """
+        self.sync.state.roll_back(final=False)
+        folder, written = absolute(os.fspath(path)), Future[bool]()
+        if not self._is_writer(final):
+            written.set_result(False)
+        if saver := local_saver():
+            saver.track(self.current_step(), folder, written, final)
+        if written.done():
+            return folder
+        report_phase("checkpoint")
+        try:
+            self._checkpoints.write(folder, blocking, written)
+        except BaseException as failure:
+            written.set_exception(failure)
+            raise
+        report_phase("train")
+        return folder
+
+    def _is_writer(self, final: bool) -> bool:
+        if self.sync.active_preview():  # the peers have a newer state
+            return False
+        if final and self.manager.last_quorum is None:  # resumed at the last step, so no quorum has chosen one
+            return int(os.environ.get(env.REPLICA_GROUP_ID, "0")) == 0
+        return self.sync.is_first() and self.current_step() > 0
+
+    def load(self, path: str | os.PathLike[str]) -> None:
+        """Resumes from a checkpoint. Call it in all ranks, before the first training step.
+
+        Args:
+            path: A checkpoint that `save` has written, possibly with another number of ranks. One without optimizer
+                state causes a warning.
+        """
+        self._undo_preview()
+        self._checkpoints.load(os.fspath(path))
+
+
+def _before_scale(scaler: Any) -> None:
+    for optimizer in _instances:
+        if optimizer.sync.unscaled:  # the script skipped step(), for example because of the gradient's norm
+            optimizer.sync.finish()
+        if scaler.is_enabled():
+            optimizer.sync.state.loss_scale.before_scale(scaler)
+
+
+def _before_unscale(optimizer: Any) -> None:
+    """Averages first, so that the scalers of all replicas see the same overflow, and clipping sees the average."""
+    if isinstance(optimizer, ReplicatedOptimizer):
+        if optimizer.sync.outcome is None:
+            optimizer.average_gradients()
+        optimizer.sync.unscaled = True
+
+
+def _after_scaler_step(optimizer: Any) -> None:
+    if isinstance(optimizer, ReplicatedOptimizer) and optimizer.sync.outcome is not None:  # skipped for an overflow
+        optimizer.sync.finish()
+
+
+def _check_only_instance(manager: Manager | None) -> None:
+    """Raises UsageError for a second wrapper that would step alongside the first. Their quorums would mix."""
+    several = int(os.environ.get(env.NUM_REPLICA_GROUPS, "1")) > 1
+    if any(other.manager is manager or (several and not manager and not other.manager.syncs) for other in _instances):
+        raise UsageError(f"this process already has a ReplicatedOptimizer: {ONE_WRAPPER}")
+
+
+def _check_data_parallel(model: torch.nn.Module, environ: Mapping[str, str] = os.environ) -> None:
+    """Raises UsageError if this replica has several ranks and the model uses neither DDP nor FSDP."""
+    ranks = int(environ.get("WORLD_SIZE", "1"))
+    wrapped = any(isinstance(part, (DistributedDataParallel, FullyShardedDataParallel)) for part in model.modules())
+    if ranks > 1 and not wrapped and not any(isinstance(parameter, DTensor) for parameter in model.parameters()):
+        raise UsageError(
+            f"the {ranks} ranks of this replica do not share gradients, so each would train its own model: "
+            "add `model = torch.nn.parallel.DistributedDataParallel(model)` before creating the optimizer"
+        )
+
+
+def make_manager(device: str, environ: Mapping[str, str] = os.environ) -> Manager:
+    """Creates a Manager for the device type `device` from the rank's environment variables."""
+    if not environ.get(env.LIGHTHOUSE):
+        raise UsageError(
+            "there is no Lighthouse (TORCHFT_LIGHTHOUSE is unset): start the script with slurm-ft "
+            "(on one machine: slurm-ft submit --cluster local --replicas 2 -- python train.py)"
+        )
+    timeouts = survivors.default_timeouts(environ)
+    limit, group_limit = (timedelta(seconds=timeouts.get(name, 60.0)) for name in ("timeout", "process_group"))
+    return Manager(
+        pg=GROUPS[device](timeout=group_limit),
+        min_replica_size=int(environ.get(env.MIN_REPLICAS) or 1),
+        load_state_dict=None,
+        state_dict=None,
+        init_sync=False,  # see SyncStep._adopt_initial_weights
+        hostname=own_address(environ),
+        replica_id=f"replica_{environ.get(env.REPLICA_GROUP_ID, '0')}",
+        checkpoint_transport=PeerTransport(limit, host=state_address(environ)),
+    )

@@ -1,0 +1,276 @@
+"""The training state that must be equal in all replicas, as a peer receives it."""
+
+from __future__ import annotations
+
+import copy
+import os
+import weakref
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler
+
+from slurm_ft import env
+from slurm_ft.errors import UsageError
+from slurm_ft.train.patches.torch_internals import map_tensors
+from slurm_ft.train.replicas.optimizer.collectives import checksum
+from slurm_ft.train.replicas.optimizer.optimizers import ONE_WRAPPER
+from slurm_ft.train.replicas.optimizer.scaling import LossScale
+from slurm_ft.train.state.buffers import StepBuffers
+from slurm_ft.train.state.shards import (
+    State,
+    Stateful,
+    load_optimizer_state,
+    local_shard,
+    module_buffers,
+    optimizer_state,
+    parameters_of,
+)
+
+SCALARS = (bool, int, float, str, type(None))
+MAX_SMALL_VALUES = 1000
+"""An entry of `extra` with more values is too expensive to copy at every step."""
+
+
+class TrainingState:
+    """A model, its optimizers, the script's `extra` objects, the loss scale and the data position.
+
+    Attributes:
+        data: The loaders' positions at the last commit, as JSON values that are replaced and never modified.
+        samplers: The StepSamplers, whose positions also advance in steps that do not commit.
+        buffers: Set while a GlobalBatchLoader computes a step.
+    """
+
+    def __init__(
+        self, model: torch.nn.Module, optimizers: Sequence[torch.optim.Optimizer], extra: dict[str, Stateful]
+    ) -> None:
+        self.model, self.optimizers, self.extra = model, optimizers, extra
+        # FSDP swaps a module's parameters during a pass, and peers read the state then.
+        self._named = dict(model.named_parameters())
+        self.device = self.parameters()[0].device
+        self.loss_scale = LossScale()
+        self.data: State = {}
+        self.samplers: weakref.WeakSet[Any] = weakref.WeakSet()
+        self.buffers: StepBuffers | None = None
+        self._received: State = {}  # the `positions` of the peer that has healed this rank
+        self._small: dict[str, bool] = {}
+        self._rollback: State | None = None
+        self._reserved: list[dict[int, State]] = []
+
+    def parameters(self) -> list[torch.Tensor]:
+        return list(dict.fromkeys(p for optimizer in self.optimizers for p in parameters_of(optimizer)))
+
+    def _groups(self) -> list[State]:
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
+
+    def named_parameters(self) -> dict[str, torch.Tensor]:
+        """Includes those that only an optimizer has, such as a loss function's temperature."""
+        known = set(self._named.values())
+        others = (parameter for parameter in self.parameters() if parameter not in known)
+        return self._named | {f"<optimizer>.{number}": parameter for number, parameter in enumerate(others)}
+
+    def weights(self) -> State:
+        """Returns this rank's shards of the parameters and persistent buffers."""
+        with torch.no_grad():
+            tensors = self.named_parameters() | module_buffers(self.model)
+            shards = {name: local_shard(tensor) for name, tensor in tensors.items()}
+        return shards | (self.buffers.before if self.buffers else {})
+
+    def load_weights(self, weights: State) -> None:
+        own = self.weights()
+        if own.keys() != weights.keys():
+            names = ", ".join(sorted(own.keys() ^ weights.keys())[:5])
+            raise ValueError(f"the peer trains another model; the first differences: {names}")
+        for name, tensor in own.items():
+            tensor.copy_(weights[name])
+        if self.buffers:
+            self.buffers.assign(self.buffers.before)
+
+    def check_extra(self) -> None:
+        """Raises UsageError for objects in `extra` that would differ between ranks or replicas."""
+        replicas, ranks = (int(os.environ.get(name, "1")) for name in (env.NUM_REPLICA_GROUPS, "WORLD_SIZE"))
+        for name, part in self.extra.items():
+            if isinstance(part, torch.optim.Optimizer):
+                if replicas > 1 and not set(parameters_of(part)) <= set(self.parameters()):
+                    raise UsageError(f"the gradients of extra[{name!r}] are not averaged: {ONE_WRAPPER}")
+            elif isinstance(part, torch.utils.data.DataLoader):
+                streams = isinstance(part.dataset, torch.utils.data.IterableDataset)
+                if replicas > 1 or (streams and ranks > 1):
+                    raise UsageError(
+                        f"extra[{name!r}] would get another rank's data position after a restart: remove it from "
+                        "`extra`, and iterate over `slurm_ft.train.StreamLoader(loader, optimizer)`"
+                    )
+
+    def readable_during_pass(self) -> bool:
+        """Returns whether another thread may call `for_peer` during a backward pass. FSDP1 moves the parameters' data
+        then, and FSDP2 reshards in `state_dict()`, which an EMA that contains the model would call."""
+        modules = set(self.model.modules())
+        if any(isinstance(module, torch.distributed.fsdp.FullyShardedDataParallel) for module in modules):
+            return False
+        sharded = {module for module in modules if isinstance(module, torch.distributed.fsdp.FSDPModule)}
+        holders = [part for part in self.extra.values() if isinstance(part, torch.nn.Module)]
+        return all(sharded.isdisjoint(holder.modules()) for holder in holders)
+
+    # -- the whole state
+
+    def positions(self) -> State:
+        """Returns the samplers' positions behind the batches of the current step."""
+        return self._received | {key: value for sampler in self.samplers for key, value in sampler.position().items()}
+
+    def end_step(self, committed: bool) -> None:
+        if committed:
+            self.data = self.data | self.positions()
+        else:
+            self._mark_rollback()
+        self._received = {}
+        for sampler in self.samplers:
+            sampler.end_step()
+
+    def loop_state(self) -> State:
+        """Returns the JSON values that a checkpoint needs besides the script's own objects."""
+        return {"data": self.data, "scaler": self.loss_scale.state_dict()}
+
+    def load_loop_state(self, state: State) -> None:
+        self.data, self._rollback = state.get("data", {}), None
+        self.loss_scale.load_state_dict(state.get("scaler", {}))
+        for sampler in self.samplers:
+            sampler.seek(self._received)
+
+    def for_peer(self) -> State:
+        names = {parameter: name for name, parameter in self.named_parameters().items()}
+        optimizers = [optimizer_state(optimizer) for optimizer in self.optimizers]
+        for state, reserved in zip(optimizers, self._reserved, strict=False):
+            state["state"] = reserved
+        return {
+            "model": self.weights(),
+            "optimizers": optimizers,
+            "groups": [[[names[p] for p in group["params"]] for group in o.param_groups] for o in self.optimizers],
+            "trainable": [name for parameter, name in names.items() if parameter.requires_grad],
+            "extra": {name: part.state_dict() for name, part in self.extra.items()},
+            "loop": self.loop_state(),
+            "positions": self.positions(),
+        }
+
+    def load_from_peer(self, state: State) -> None:
+        self.load_weights(state["model"])
+        # The peer may have unfrozen layers at a step that this process never ran.
+        parameters, trainable = self.named_parameters(), set(state["trainable"])
+        for name, parameter in parameters.items():
+            parameter.requires_grad_(name in trainable)
+        for optimizer, groups, own in zip(self.optimizers, state["groups"], state["optimizers"], strict=True):
+            for names in groups[len(optimizer.param_groups) :]:
+                optimizer.add_param_group({"params": [parameters[name] for name in names]})
+            load_optimizer_state(optimizer, own)
+        for name, part in self.extra.items():
+            part.load_state_dict(state["extra"][name])
+        self._received = state["positions"]
+        self.load_loop_state(state["loop"])
+
+    def moments(self) -> list[dict[str, torch.dtype]]:
+        """Returns for each optimizer the names and dtypes of the state tensors that have their parameter's shape."""
+        result = []
+        for optimizer in self.optimizers:
+            samples = (
+                (p.shape, state) for p, state in optimizer.state.items() if state and torch.is_tensor(p) and p.ndim
+            )
+            shape, state = next(samples, (None, {}))
+            result.append({key: v.dtype for key, v in state.items() if torch.is_tensor(v) and v.shape == shape})
+        return result
+
+    def reserve(self, moments: Sequence[Mapping[str, torch.dtype]]) -> None:
+        """Allocates the state of optimizers that have not stepped, so that a peer's arrives in place. Without
+        `moments`, releases it."""
+        self._reserved = [
+            {
+                number: {key: torch.empty_like(local_shard(parameter), dtype=dtype) for key, dtype in dtypes.items()}
+                for number, parameter in enumerate(parameters_of(optimizer))
+                if parameter.requires_grad
+            }
+            for optimizer, dtypes in zip(self.optimizers, moments, strict=False)
+            if not any(other.state for other in self.optimizers)
+        ]
+
+    def digest(self) -> int:
+        """Returns a checksum of the parameters and `extra`. It waits for the device."""
+        values = list(_leaves([self.parameters(), [part.state_dict() for part in self.extra.values()]]))
+        tensors = [local_shard(value) for value in values if torch.is_tensor(value)]
+        sums = [
+            checksum(t).to(self.device) for t in tensors if type(t) is torch.Tensor and t.numel() and not t.is_sparse
+        ]
+        scalars = [value for value in values if isinstance(value, SCALARS)]
+        return zlib.crc32(repr([scalars, torch.stack(sums).tolist() if sums else []]).encode())
+
+    def learning_rate(self) -> float:
+        """Returns the sum of the learning rates, except those on a device."""
+        return float(sum(group["lr"] for group in self._groups() if isinstance(group.get("lr"), int | float)))
+
+    # -- parts of the state
+
+    def small_state(self) -> State:
+        """Returns a copy of the hyperparameters and of the entries of `extra` that hold only a few scalars."""
+        extra = {}
+        for name, part in self.extra.items():
+            if self._small.get(name, not isinstance(part, torch.amp.GradScaler)):  # its state is on the device
+                values = list(_leaves(state := part.state_dict()))
+                self._small[name] = len(values) <= MAX_SMALL_VALUES and all(type(v) in SCALARS for v in values)
+                if self._small[name]:
+                    extra[name] = copy.deepcopy(state)
+        groups = [{key: v for key, v in group.items() if type(v) in SCALARS} for group in self._groups()]
+        return {"extra": extra, "groups": groups}
+
+    def load_partial(self, state: State) -> None:
+        for name, value in state["extra"].items():
+            self.extra[name].load_state_dict(value)
+        for group, values in zip(self._groups(), state["groups"], strict=False):
+            for key, value in values.items():
+                group[key] = group[key].copy_(value) if torch.is_tensor(group.get(key)) else value
+
+    def _mark_rollback(self) -> None:
+        """Remembers schedulers and weight averages after a failed step, because the script may advance them anyway.
+
+        Other entries of `extra` may count batches, so they stay as the script leaves them.
+        """
+        extra = {}
+        for name, part in self.extra.items():
+            state = part.state_dict()
+            if _is_scheduler(part) or any(torch.is_tensor(v) and v.is_floating_point() for v in _leaves(state)):
+                extra[name] = _park(state)
+        scheduled = self._groups() if any(map(_is_scheduler, self.extra.values())) else []
+        groups = [{key: value for key, value in group.items() if key != "params"} for group in scheduled]
+        self._rollback = {"extra": extra, "groups": copy.deepcopy(groups)}
+        self.loss_scale.ignore_next_update()
+
+    def roll_back(self, final: bool = True) -> None:
+        """Undoes what the script has advanced since a failed step. If not `final`, it may still advance more."""
+        if self._rollback:
+            extra = {name: restore() for name, restore in self._rollback["extra"].items()}
+            self.load_partial(self._rollback | {"extra": extra})
+        if final:
+            self._rollback = None
+
+
+def _park(state: State) -> Callable[[], State]:
+    """Copies a state to host memory, since the device may have no room. Returns a function that copies it back."""
+    devices = {}
+
+    def to_host(tensor: torch.Tensor) -> torch.Tensor:
+        parked = tensor.detach().to("cpu", copy=True)
+        devices[parked] = tensor.device
+        return parked
+
+    copied = map_tensors(to_host, state)
+    return lambda: map_tensors(lambda tensor: tensor.to(devices[tensor], copy=True), copied)
+
+
+def _is_scheduler(part: Stateful) -> bool:
+    return isinstance(part, LRScheduler) or hasattr(part, "optimizer")
+
+
+def _leaves(value: Any) -> Iterator[Any]:
+    if isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _leaves(item)
+    else:
+        yield value

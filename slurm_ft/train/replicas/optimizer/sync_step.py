@@ -1,0 +1,398 @@
+"""The protocol by which replicas commit a training step: `join` a quorum, `reduce` the gradients, and `vote`.
+
+Along with the gradients, each rank exchanges a `Row` with the same rank of the other replicas. All of them judge the
+same rows, so they reject a step together. Errors, however, reach single ranks. So whatever leads to a collective within
+the replica depends only on the quorum, the vote or `in_any_rank`.
+
+A quorum is steady if its members have committed the previous step together. Only then do they know each other's
+buckets, and reduce during the backward pass.
+
+A replica jumps if a heal changes its step in the middle of the script's loop. The script may still hold the old step in
+a variable, and derive an EMA decay or a learning rate from it. So the replica contributes no gradient to that step, and
+compares its state with its peers' in the next one. If they differ, it is healed again, now without a jump.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from slurm_ft.errors import UsageError
+from slurm_ft.train.patches.torchft_internals import ManagerView
+from slurm_ft.train.replicas.manager import Manager
+from slurm_ft.train.replicas.nonfinite import MAX_NONFINITE, report_nonfinite, warn_nonfinite
+from slurm_ft.train.replicas.optimizer.collectives import broadcast_across, gather_within, sum_across
+from slurm_ft.train.replicas.optimizer.ddp import DataParallelRanks
+from slurm_ft.train.replicas.optimizer.gradients import GradientReducer, zero_gradient
+from slurm_ft.train.replicas.optimizer.preview import Preview
+from slurm_ft.train.replicas.optimizer.state import TrainingState
+from slurm_ft.train.runtime import progress
+from slurm_ft.train.state.finite import all_finite
+from slurm_ft.train.state.shards import State
+
+KEY = "replicated"
+QUORUM_PATIENCE, CPU_QUORUM_PATIENCE = 0.25, 0.02
+"""Seconds for which the backward pass waits for the quorum. After that it continues, and buckets start later. An
+accelerator works off its queue meanwhile, but a CPU idles."""
+OVERLAP_PAUSE = 100
+"""Steps without overlap after the script has changed gradients that were already being reduced."""
+
+
+class Row(NamedTuple):
+    """What a member reports in a sync step. The row of a member that is being healed is all zeros."""
+
+    nonfinite: float = 0
+    edited: float = 0  # its gradients changed after their reduction had started
+    batches: float = 0  # how many gradients it has summed
+    age: float = 0  # 1 + its commits since it was started or healed; 0 if it has jumped
+    unverified: float = 0
+    digest: float = 0
+    learning_rate: float = 0
+    attachment: float = 0  # in bytes
+
+
+class SyncStep:
+    """This rank's side of the protocol.
+
+    Attributes:
+        outcome: None until the vote, and then whether the step committed, until `finish`.
+        applies: Whether the optimizer is to apply the gradients.
+        steady: Whether the current quorum is steady.
+        jumped: Whether this replica has jumped in this iteration of the script's loop.
+        nonfinite: Whether this replica's gradient was non-finite at the last vote, without a loss scale to blame.
+        rejected: Whether that was so for any replica.
+        culprit: Whether this rank is to be blamed for it.
+        global_batch: Whether a GlobalBatchLoader runs the protocol.
+        unscaled: Whether the script has called a GradScaler's `unscale_` in this step.
+        stream: The StreamLoader, if there is one.
+    """
+
+    def __init__(self, manager: Manager, state: TrainingState) -> None:
+        self.manager, self.state, self._view = manager, state, ManagerView(manager)
+        self.ddp = DataParallelRanks(state.model)
+        self._reducer = GradientReducer(manager, self.ddp, state.device)
+        self.outcome: bool | None = None
+        self.applies = self.steady = self.jumped = self.nonfinite = self.rejected = self.culprit = False
+        self.global_batch = self.unscaled = False
+        self.stream: Any = None
+        self.preview: Preview | None = None
+        self._step: int | None = None  # what the script sees from the quorum request until `finish`
+        self._requested = self._waited = self._healed = self._unverified = self._stale = self._can_overlap = False
+        self._committed_in: int | None = None  # the quorum of the last vote, if it succeeded
+        self._steady_steps = self._commits = self._overlap_from = self._nonfinite_steps = 0
+        self._exact: bool | None = None
+        self._first: bool | None = None
+        self._rows: list[Row] = []
+        self._used: list[float] = []
+        self._summary: State | None = None
+        manager.computes_before_quorum, manager.checks_gradients = True, False
+        manager.register_state_dict_fn(KEY, self._load_peer_state, state.for_peer)
+        if manager.joining and (summary := gather_within(manager.peer_summary(), state.device)[0]):
+            self.preview = Preview(state, summary)
+
+    def active_preview(self) -> Preview | None:
+        return self.preview if self.preview and self.preview.step > self.manager.current_step() else None
+
+    def current_step(self) -> int:
+        if preview := self.active_preview():
+            preview.show()
+            return preview.step
+        return int(self.manager.current_step()) if self._step is None else self._step
+
+    def data(self) -> State:
+        """Returns the loaders' positions at `current_step`."""
+        return (self.active_preview() or self.state).data
+
+    def announce(self, global_batch: bool) -> None:
+        self.global_batch, exact = global_batch, global_batch or self.stream is not None
+        if exact != self._exact:
+            self._exact = exact
+            progress.report_exact_data(exact)
+
+    @property
+    def member(self) -> tuple[int, int]:
+        """This replica's index in the quorum, and the quorum's size."""
+        return self.manager.last_quorum.replica_rank, self.manager.last_quorum.replica_world_size
+
+    def is_first(self) -> bool:
+        """Returns whether this is the first up-to-date replica of the quorum. One that has just jumped is not."""
+        return bool(self.manager.participating_rank() == 0) if self._first is None else self._first
+
+    @property
+    def failed(self) -> bool:
+        return self.manager.errored() is not None or self._view.process_group.errored() is not None
+
+    def in_any_rank(self, *flags: bool) -> list[bool]:
+        """Returns for each flag whether any rank of this replica has set it. This is a collective."""
+        return [any(values) for values in zip(*gather_within(flags, self.state.device), strict=True)]
+
+    def failed_in_any_rank(self) -> bool:
+        [failed] = self.in_any_rank(self.failed)
+        if failed and self.manager.errored() is None:  # release the peers of this rank too
+            self.manager.report_error(RuntimeError("a rank of this replica has lost a peer"))
+        return failed
+
+    # -- the quorum
+
+    def expect_backward(self, last: bool = True) -> None:
+        """Lets the coming backward pass request the quorum and start the reduction, if it is the `last` one."""
+        allowed = last and self._can_overlap and self._committed_in is not None and not self._requested
+        self._reducer.watch(self._may_launch if allowed and self._commits >= self._overlap_from else None)
+
+    def _may_launch(self, needed: bool) -> bool:
+        self._request()
+        future = self._view.quorum_future
+        if needed and not self._waited:
+            self._waited, on_cpu = True, self.state.device.type == "cpu"
+            with self.manager.waiting():
+                concurrent.futures.wait([future], CPU_QUORUM_PATIENCE if on_cpu else QUORUM_PATIENCE)
+        return future.done() and future.exception() is None and self._is_steady()
+
+    def _request(self) -> None:
+        if self._requested:
+            return
+        self._step = self.current_step()
+        self._requested, self._waited, self._healed = True, False, False
+        if self.preview:
+            self.preview.undo()
+            if not self.manager.current_step():  # so it cannot become a donor
+                self.state.reserve(self.preview.moments)
+            self.preview = None
+        self.state.roll_back()
+        self.manager.start_quorum()
+
+    def _is_steady(self) -> bool:
+        quorum = self.manager.last_quorum
+        return bool(quorum.quorum_id == self._committed_in and quorum.max_world_size == quorum.replica_world_size)
+
+    def _load_peer_state(self, state: State) -> None:
+        if not self._healed:  # torchft passes it again at the vote
+            self.state.load_from_peer(state)
+            self._healed, self._commits, self._overlap_from = True, 0, 0
+
+    def join(self) -> bool:
+        """Waits for the quorum and heals this rank if it is behind. Returns whether its gradients are still valid."""
+        self._reducer.stop_watching()
+        self.state.check_extra()
+        self._request()
+        self.manager.wait_quorum()
+        self.steady = self._is_steady()
+        self._steady_steps = self._steady_steps + 1 if self.steady else 0
+        self.nonfinite = self.rejected = self.applies = False
+        valid = self.steady or self._enter_new_quorum()
+        self._reducer.track(self.state.parameters(), reset=not self.steady)
+        if not valid:
+            self.clear_gradients()
+        return valid
+
+    def _enter_new_quorum(self) -> bool:
+        if (pending := self._view.pending_state_dict) is not None:
+            self._load_peer_state(pending["user"][KEY])
+        self.state.reserve(())
+        self._can_overlap = self._view.use_async_quorum and self.state.readable_during_pass()
+        healed, jumped = self.in_any_rank(self._healed, self._step != self.manager.current_step())
+        self._step = self.manager.current_step()
+        if jumped and not self._healed:  # the previewed peers are gone
+            self.state.load_loop_state(self.state.loop_state())
+        replaced = not self.manager.last_quorum.max_step and self.member[1] > 1 and self._adopt_initial_weights()
+        self.jumped |= jumped
+        self._unverified |= jumped or replaced  # an EMA may have copied the replaced weights
+        return not (healed or jumped or replaced)
+
+    def _adopt_initial_weights(self) -> bool:
+        """Takes the first replica's weights. Returns whether this replica had other parameters.
+
+        torchft's `init_sync` gives rank i the weights of replica i, so the ranks of one replica would start with
+        different models.
+        """
+        own, source = self.state.weights(), self.manager.participating_rank() == 0
+        copies = broadcast_across(self.manager, list(own.values()), source, self.state.device)
+        first = dict(zip(own, copies, strict=True))
+        same = all(torch.equal(own[name], first[name]) for name in self.state.named_parameters())
+        if self.failed_in_any_rank():
+            return False
+        self.state.load_weights(first)
+        return self.in_any_rank(not same)[0]
+
+    def clear_gradients(self) -> None:
+        for parameter in self.state.parameters():
+            parameter.grad = None
+
+    # -- the reduction
+
+    def table(self, row: Sequence[float]) -> torch.Tensor:
+        """Returns zeros for each member, and `row` for this one. Summing it across replicas gathers the rows."""
+        index, members = self.member
+        table = torch.zeros(members, len(row), dtype=torch.float64)
+        table[index] = torch.tensor(row, dtype=torch.float64)
+        return table.to(self.state.device)
+
+    def reduce(self, batches: int, attachment: int = 0, flags: torch.Tensor | None = None) -> list[float]:
+        """Sums the gradients across replicas, and rejects the step if they must not be applied.
+
+        Args:
+            batches: How many gradients this replica has summed.
+            attachment: The size of what this rank will pass to `exchange`.
+            flags: A vector on the device to sum along with the gradients.
+
+        Returns:
+            The sum of `flags`.
+        """
+        row = Row(
+            batches=batches,
+            age=0 if self.jumped else 1 + self._commits,
+            unverified=self._unverified and self.manager.current_step() > 0,
+            digest=self.state.digest() if self._steady_steps <= 1 and self.member[1] > 1 else 0,
+            learning_rate=self.state.learning_rate(),
+            attachment=attachment,
+        )
+        sums = self._sum(row, flags)
+        if not self.failed and any(other.edited for other in self._rows):
+            self._overlap_from = self._commits + OVERLAP_PAUSE
+            self._reducer.discard()
+            sums = self._sum(row, flags)
+        if not self.failed:
+            self._check_states()
+            self._check_gradients()
+        self.applies = not self.failed
+        return sums
+
+    def _sum(self, row: Row, flags: torch.Tensor | None) -> list[float]:
+        found = self._reducer.launch_rest()
+        table = self.table(row)
+        table[self.member[0], : len(found)] = found
+        used = [parameter.grad is not None for parameter in self._reducer.parameters]
+        parts = [table.view(-1), table.new_tensor(used), table.new_tensor(self._reducer.arrivals())]
+        parts.append(table.new_zeros(0) if flags is None else flags.double())
+        work = self.manager.allreduce(total := torch.cat(parts), reduce_op=torch.distributed.ReduceOp.SUM)
+        self._reducer.wait()  # first, so that the completed buckets are handled while the last ones travel
+        work.wait()
+        rows, counts, arrivals, sums = total.cpu().split([len(part) for part in parts])
+        self._rows, self._used = [Row(*values) for values in rows.view(table.shape).tolist()], counts.tolist()
+        self._reducer.reorder(arrivals.tolist())
+        return list(sums.tolist())
+
+    @property
+    def batches(self) -> float:
+        """How many gradients the quorum has summed."""
+        return sum(row.batches for row in self._rows)
+
+    def _check_states(self) -> None:
+        own = self._rows[self.member[0]]
+        trusted = [row for row in self._rows if row.age and not row.unverified]
+        states = {(row.digest, row.learning_rate) for row in trusted}
+        unverified = [row for row in self._rows if row.age and row.unverified]
+        differing = [row for row in unverified if states and (row.digest, row.learning_rate) not in states]
+        if own in unverified:
+            self._unverified, self._stale = False, own in differing
+        if differing:
+            self.manager.reject("a restarted replica differs from its peers, and is healed again")
+        oldest = max(trusted, key=lambda row: row.age, default=own)
+        if own in trusted and not math.isclose(own.learning_rate, oldest.learning_rate):
+            raise UsageError(
+                f"the learning rate at step {self._step} is {own.learning_rate:g} here and {oldest.learning_rate:g} in "
+                'another replica: register the scheduler with `optimizer.extra["schedule"] = scheduler`, or compute '
+                "the rate from `optimizer.current_step()`. A scheduler's metric must be equal in all replicas"
+            )
+
+    def _check_gradients(self) -> None:
+        nonfinite = [row.nonfinite for row in self._rows if row.batches]
+        if not nonfinite:
+            self.manager.reject("no replica has a gradient for this step")
+        elif any(nonfinite) and not self.state.loss_scale.explains_overflow(all(nonfinite)):
+            self.rejected, self.nonfinite = True, bool(self._rows[self.member[0]].nonfinite)
+            self.manager.reject("a replica has a non-finite gradient")
+
+    def exchange(self, attachment: bytes) -> list[bytes]:
+        """Returns the attachments of all members that have one. Call it after `reduce`."""
+        sizes = [] if self.failed else [int(row.attachment) for row in self._rows]
+        if not any(sizes):
+            return []
+        flat = torch.zeros(sum(sizes), dtype=torch.uint8)
+        if sizes[self.member[0]]:
+            flat.split(sizes)[self.member[0]].copy_(torch.frombuffer(bytearray(attachment), dtype=torch.uint8))
+        flat = sum_across(self.manager, flat.to(self.state.device)).cpu()
+        return [part.numpy().tobytes() for part in flat.split(sizes) if len(part)]
+
+    # -- the vote
+
+    def vote(self) -> bool:
+        """Returns whether the step commits. If so, the gradients are now the average; if not, they are unchanged."""
+        committed = bool(self.manager.should_commit())
+        self._requested = False
+        self._committed_in = self.manager.last_quorum.quorum_id if committed else None
+        self.applies &= committed
+        self._first = None
+        if self.applies:
+            self._first = self.member[0] == next(index for index, row in enumerate(self._rows) if row.age)
+            self._reducer.write(self._used, self.batches)
+            if self._rows[self.member[0]].batches:
+                self._nonfinite_steps = 0
+        self._reducer.discard()
+        if committed:
+            self._commits += 1
+            position = {"step": self._step, "data": self.state.data, "moments": self.state.moments()}
+            self._summary = position | self.state.small_state()
+        else:
+            self._after_failed_vote()
+        self.ddp.own_extremes.clear()
+        return committed
+
+    def _after_failed_vote(self) -> None:
+        seen, origin = self.nonfinite, not all_finite(self.ddp.own_extremes)
+        damaged = self.rejected and not all_finite(self.state.weights(), allow_inf=True)
+        flags = self.in_any_rank(seen, self.rejected, origin, self._stale or damaged)
+        self.nonfinite, self.rejected, located, stale = flags
+        self.culprit, self._stale = self.nonfinite and (origin if located else seen), False
+        if stale:  # without its lineage, this state counts as older than the peers' (fencing.py)
+            self.manager.load_state_dict(self.manager.state_dict())
+        if self.culprit:
+            warn_nonfinite(self._step)
+        self._nonfinite_steps += self.nonfinite
+        if self._nonfinite_steps >= MAX_NONFINITE:
+            raise FloatingPointError(f"the last {MAX_NONFINITE} gradients were not finite, up to step {self._step}")
+
+    def report_nonfinite(self) -> None:
+        report_nonfinite(self._step)
+
+    def conclude(self, committed: bool) -> None:
+        """Hands the step back to the script, which goes on to clip and apply the gradients."""
+        self.outcome = committed
+        self.state.end_step(committed)
+        if not self.applies:  # a GradScaler needs gradients, and must find no overflow in them
+            self.clear_gradients()
+            for parameter in self._reducer.parameters:
+                parameter.grad = zero_gradient(parameter)
+
+    def average(self) -> None:
+        """Runs the protocol once, for gradients of the script's own batches."""
+        self.announce(global_batch=False)
+        valid = self.join()
+        attachment = self.stream.attachment() if self.stream and valid else b""
+        self.reduce(valid, len(attachment))
+        attachments = self.exchange(attachment)
+        committed = self.vote()
+        if not committed and self.culprit:
+            self.report_nonfinite()
+        if self.stream:
+            self.stream.end_step(attachments if committed else [], rewind=not ((committed and valid) or self.nonfinite))
+        self.conclude(committed)
+
+    def check_averaged(self) -> None:
+        """Raises UsageError if all gradients were computed after the reduction."""
+        if not any(self._used) and any(parameter.grad is not None for parameter in self._reducer.parameters):
+            place = "inside `for batch in loader`" if self.global_batch else "before average_gradients()"
+            raise UsageError(f"the gradients of this step were not averaged across replicas: call backward() {place}")
+
+    def finish(self) -> None:
+        """Ends the step after the optimizer has applied it, or the script has skipped that."""
+        if self.outcome:
+            self.manager.offer_state(self._summary)
+        if not self.applies:
+            self.clear_gradients()
+        self.outcome, self._step, self.jumped, self.unscaled = None, None, False, False
+        self.expect_backward(last=not self.global_batch)

@@ -1,0 +1,285 @@
+"""Aborts collectives with a lost replica, in any program that uses torchft's Manager.
+
+When a process dies, the kernel closes its connections and its peers notice at once. When a node dies or is partitioned,
+the connections stay open, and the survivors wait for the process group timeout. The controller detects the loss sooner,
+and notifies the ranks through their agents. `abort_member` then shuts down the connections of each process group whose
+quorum contains that replica, which makes gloo fail its operations. (gloo's own `abort` would wait for the hung
+operations.) torchft does the rest: the sync step does not commit, and the next quorum creates a new group.
+
+The command never hits that new group. A replica's ID changes with each start, or with each node under slurm-ft's
+Manager, and the controller sends the command before it starts the next attempt. A new quorum waits until a running
+abort is done.
+
+Like hooks.py, this module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
+from typing import Any
+
+from slurm_ft.train.patches import torchft as torchft_patches
+from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
+from slurm_ft.train.runtime import protection
+from slurm_ft.train.runtime.connections import bytes_moved, open_connections, shut_down
+
+TIMEOUT_VARIABLES = {
+    "timeout": "TORCHFT_TIMEOUT_SEC",
+    "quorum_timeout": "TORCHFT_QUORUM_TIMEOUT_SEC",
+    "connect_timeout": "TORCHFT_CONNECT_TIMEOUT_SEC",
+}
+POLL_INTERVAL = 0.05
+"""Seconds between polls while a process group is being configured."""
+
+CONNECT_TIMEOUT = 2.0
+"""The timeout in seconds for one try to connect to a store. torch may take three times as long."""
+
+TIMEOUTS = "SLURM_FT_TIMEOUTS"
+
+SLOW_QUORUM = 1.0
+"""Seconds that a rank waits for a quorum before it notifies its agent."""
+
+Report = Callable[..., None]
+
+
+def default_timeouts(environ: Mapping[str, str] = os.environ) -> dict[str, float]:
+    """Returns the run's default timeouts in seconds, by torchft's argument names. Empty outside a run."""
+    return dict(json.loads(environ.get(TIMEOUTS) or "{}"))
+
+
+class WatchedManager:
+    """Tracks the quorum members of one Manager and the connections of its process group."""
+
+    def __init__(self, group: Any) -> None:
+        self.members: frozenset[str] = frozenset()
+        self.aborted = False  # a member of the current quorum is lost, so its group cannot form
+        self.requested_at: float | None = None  # time.monotonic() of the pending quorum request
+        self.reductions: Any = None  # set by slurm-ft's Manager only; see reductions.py
+        self._group = group
+        self._lock = threading.Lock()
+        self._preexisting: frozenset[str] | None = None  # during configure(): the connections that existed before
+        self._connections: frozenset[str] = frozenset()
+
+    def on_quorum(self, members: Iterable[str]) -> None:
+        """Records a new quorum. Blocks while an abort of the previous one is running."""
+        with self._lock:
+            self.members, self.aborted = frozenset(members), False
+            for member in self.members:
+                lost.pop(member, None)
+
+    def configure(self, configure: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Calls the process group's `configure`, and records the connections that it opens."""
+        with self._lock:
+            self._preexisting, self._connections = frozenset(open_connections()), frozenset()
+            if self.reductions is not None:
+                self.reductions.begin()
+        _configuring.watched = self
+        try:
+            return configure(*args, **kwargs)
+        finally:
+            _configuring.watched = None
+            with self._lock:
+                self._connections, self._preexisting = frozenset(open_connections()) - self._preexisting, None
+                if self.aborted and not is_gloo(self._group):  # the group may have formed just before the abort
+                    self._abort_locked()
+
+    def abort_member(self, member: str) -> bool:
+        """Aborts the process group if `member` is in the current quorum. Returns whether it is."""
+        with self._lock:
+            if member not in self.members:
+                return False
+            self.members -= {member}
+            self.aborted = True
+            quorum = self.members
+            self._abort_locked()
+        while True:  # a running configure() may open more connections and block on them
+            with self._lock:
+                if self._preexisting is None or self.members is not quorum or not is_gloo(self._group):
+                    return True
+                shut_down(frozenset(open_connections()) - self._preexisting)
+            threading.Event().wait(POLL_INTERVAL)
+
+    def traffic(self) -> int:
+        """Returns the bytes that have moved over the process group's TCP connections."""
+        return bytes_moved(self._connections)
+
+    def abort(self) -> None:
+        """Aborts the current process group unconditionally."""
+        with self._lock:
+            self._abort_locked()
+
+    def _abort_locked(self) -> None:
+        if self._preexisting is not None:
+            return
+        if is_gloo(self._group):
+            shut_down(self._connections)
+            if self.reductions is not None:
+                self.reductions.abort()
+        else:  # NCCL closes its own connections. Breaking them first would report an error to torch's watchdog.
+            self._group.abort()
+
+
+def is_gloo(group: Any) -> bool:
+    """Returns whether `group` is, or wraps, torchft's in-process gloo group."""
+    while group is not None:
+        if any(kind.__name__ == "ProcessGroupGloo" for kind in type(group).__mro__):
+            return True
+        group = inner_group(group)
+    return False
+
+
+class _SurvivorClient(ClientProxy):
+    """Passes each quorum to a WatchedManager before the Manager sees it."""
+
+    def __init__(self, client: Any, watched: WatchedManager) -> None:
+        super().__init__(client)
+        self._watched = watched
+
+    def request_quorum(self, *args: Any, **kwargs: Any) -> Any:
+        self._watched.requested_at = time.monotonic()
+        try:
+            quorum = super().request_quorum(*args, **kwargs)
+        finally:
+            self._watched.requested_at = None
+        self._watched.on_quorum(quorum.replica_ids)
+        return quorum
+
+
+_configuring = threading.local()
+"""Its `watched` attribute is the WatchedManager whose process group this thread is configuring."""
+
+_managers: weakref.WeakKeyDictionary[Any, WatchedManager] = weakref.WeakKeyDictionary()
+
+
+def configure_aborted() -> bool:
+    """Returns whether the process group that this thread is configuring has lost a member."""
+    watched = getattr(_configuring, "watched", None)
+    return watched is not None and bool(watched.aborted)
+
+
+def watched(manager: Any) -> WatchedManager | None:
+    """Returns the tracker of a Manager, or None if it has none."""
+    return _managers.get(manager)
+
+
+lost: dict[str, float] = {}
+"""When the agent reported each replica ID as lost (time.monotonic()). An ID is removed when it rejoins a quorum."""
+
+
+def abort_member(member: str) -> int:
+    """Aborts every process group whose quorum contains `member`, and returns their number."""
+    lost[member] = time.monotonic()
+    return sum(watched.abort_member(member) for watched in list(_managers.values()))
+
+
+def abort_all() -> int:
+    """Aborts the process groups of all Managers, for fault injection. Returns their number."""
+    watched = list(_managers.values())
+    for item in watched:
+        item.abort()
+    return len(watched)
+
+
+def catching_up() -> bool:
+    """Returns whether this replica has joined a running training, and does not have its state yet."""
+    return any(getattr(manager, "catching_up", False) for manager in list(_managers))
+
+
+def waiting_since() -> float | None:
+    """Returns when this rank made its pending quorum request (time.monotonic()), or None if there is none."""
+    return min(filter(None, (watched.requested_at for watched in list(_managers.values()))), default=None)
+
+
+def _report_slow_quorums(report: Report) -> None:
+    """Notifies the agent once per slow quorum, which suggests that another replica hangs."""
+    reported = set[float]()
+    while True:
+        time.sleep(SLOW_QUORUM / 2)
+        waiting = {watched.requested_at for watched in list(_managers.values()) if watched.requested_at is not None}
+        if any(time.monotonic() - requested_at > SLOW_QUORUM for requested_at in waiting - reported):
+            report("waits")
+            reported = waiting
+
+
+def install(module: Any, timeouts: Mapping[str, float], report: Report) -> None:
+    """Tracks every Manager that is created from now on. `module` is torchft.manager.
+
+    `timeouts` are defaults in seconds; the program's arguments and torchft's environment variables override them.
+    `report(kind, **fields)` receives each Manager's replica ID and effective timeouts.
+    """
+
+    def arguments() -> dict[str, timedelta]:
+        unset = [name for name, variable in TIMEOUT_VARIABLES.items() if variable not in os.environ]
+        return {name: timedelta(seconds=timeouts[name]) for name in unset if name in timeouts}
+
+    torchft_patches.hook_manager_init(module, arguments, lambda manager: _watch(manager, report))
+    threading.Thread(target=_report_slow_quorums, args=(report,), name="slurm-ft quorums", daemon=True).start()
+
+
+def install_store(module: Any) -> None:
+    """Makes torchft connect to a quorum's store in short tries. `module` is torchft.process_group.
+
+    The replica that serves the store may be the lost one. torch's client retries a dead store beyond its timeout and
+    cannot be interrupted. So a client is created only when the port accepts connections and the group is not aborted.
+    """
+
+    def create_store_client(original: Any, store_addr: str, timeout: timedelta) -> Any:
+        watched = getattr(_configuring, "watched", None)
+        deadline = time.monotonic() + timeout.total_seconds()
+        while True:
+            _wait_for_listener(store_addr, deadline, watched)
+            remaining = max(deadline - time.monotonic(), POLL_INTERVAL)
+            try:
+                store = original(store_addr, timeout=timedelta(seconds=min(CONNECT_TIMEOUT, remaining)))
+            except RuntimeError:  # the base class of torch's network errors
+                if time.monotonic() >= deadline:
+                    raise
+            else:
+                store.set_timeout(timeout)
+                return store
+
+    torchft_patches.wrap_store_client(module, create_store_client)
+
+
+def _wait_for_listener(address: str, deadline: float, watched: WatchedManager | None) -> None:
+    """Waits until `host:port/prefix` accepts connections.
+
+    Raises:
+        ConnectionAbortedError: The process group that needs the store was aborted.
+        OSError: No connection succeeded before `deadline` (time.monotonic()).
+    """
+    host, _, port = address.partition("/")[0].rpartition(":")
+    while True:
+        if watched is not None and watched.aborted:
+            raise ConnectionAbortedError("a member of this quorum was lost")
+        try:
+            socket.create_connection((host.strip("[]"), int(port)), timeout=CONNECT_TIMEOUT).close()
+        except OSError:
+            if time.monotonic() >= deadline:
+                raise
+            threading.Event().wait(POLL_INTERVAL)
+        else:
+            return
+
+
+def has_manager() -> bool:
+    """Returns whether this process has created a torchft Manager."""
+    return bool(_managers)
+
+
+def _watch(manager: Any, report: Report) -> None:
+    view = ManagerView(manager)
+    watched = WatchedManager(view.process_group)
+    torchft_patches.wrap_configure(view.process_group, watched.configure)
+    view.client = _SurvivorClient(view.client, watched)
+    _managers[manager] = watched
+    report("member", id=view.replica_id, timeouts=view.timeouts)
+    protection.update(peers=True)
+    protection.update(min_replicas=view.min_replica_size)  # a private attribute, which may be missing

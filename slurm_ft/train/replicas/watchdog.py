@@ -1,0 +1,174 @@
+"""Ends a collective between replicas when it makes no progress, rather than after a fixed time.
+
+A dead peer needs no timeout: its agent reports it (survivors.py). So the process group's timeout only has to catch a
+hung one, and here it counts the time without progress. Progress is a collective that completes, data on gloo's
+connections, or a state transfer that the quorum waits for. The limit also grows with the step time and with the waits
+of recent commits, and doubles each time it expires.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from slurm_ft.train.patches.torchft import replace_timeouts
+from slurm_ft.train.patches.torchft_internals import ManagerView
+from slurm_ft.train.replicas import survivors
+from slurm_ft.train.runtime import progress
+
+if TYPE_CHECKING:
+    from slurm_ft.train.replicas.manager import Manager
+
+NO_TIMEOUT = timedelta(days=1)
+"""Replaces a timeout of torchft whose job the watchdog or the controller's hang detector does."""
+FACTOR = 3.0
+"""A collective may wait this many step times, or this many times as long as recent ones did."""
+FIRST_STEP_FACTOR = 10.0
+"""Multiplies the timeout until this rank has committed with every member, because a new one may be compiling."""
+POLL_INTERVAL = 0.5
+MIN_BYTES = 4096
+"""Less traffic per poll, such as heartbeats, is not progress."""
+
+
+class StallLimit:
+    """The seconds for which collectives may make no progress."""
+
+    def __init__(self, timeout: float) -> None:
+        self._base = timeout
+        self._waits: deque[float] = deque(maxlen=32)  # the longest stall before each recent commit
+        self._longest = self._expired = 0.0
+        self._known: set[str] = set()
+        self._new: set[str] = set()
+
+    def on_members(self, members: Iterable[str]) -> None:
+        """Takes the replica IDs of the current quorum. Their random suffix is ignored, because a replica that has
+        restarted compiles before it joins."""
+        self._new = {member.rpartition(":")[0] or member for member in members} - self._known
+
+    @property
+    def _may_compile(self) -> bool:
+        return bool(self._new or not self._waits)
+
+    def seconds(self, step_seconds: float) -> float:
+        usual = FACTOR * max(step_seconds, *self._waits) if self._waits else 0.0
+        return max(FIRST_STEP_FACTOR * self._base if self._may_compile else self._base, usual, 2 * self._expired)
+
+    def is_exceeded(self, stalled: float, step_seconds: float) -> bool:
+        self._longest = max(self._longest, stalled)
+        if exceeded := stalled > self.seconds(step_seconds):
+            self._expired = stalled
+        return exceeded
+
+    def on_vote(self, committed: bool) -> None:
+        if committed:
+            self._waits.append(0.0 if self._may_compile else self._longest)
+            self._known, self._new, self._expired = self._known | self._new, set(), 0.0
+        self._longest = 0.0
+
+
+def _has_run(event: Any, work: Any) -> bool:
+    """`work` keeps the collective's tensors allocated until then."""
+    return bool(event.query())
+
+
+class Watchdog:
+    """Watches the collectives of a Manager's gloo or NCCL process group, in a thread that ends with the Manager."""
+
+    def __init__(self, manager: Manager, watched: survivors.WatchedManager) -> None:
+        view = ManagerView(manager)
+        self._owner, self._watched = weakref.ref(manager), watched
+        self._timeout_seconds = survivors.default_timeouts().get("collective") or view.timeouts["process_group"]
+        self.limit = StallLimit(self._timeout_seconds)
+        self._gloo = survivors.is_gloo(view.process_group)
+        self._lock = threading.Lock()
+        self._pending: deque[Callable[[], bool]] = deque()  # whether each collective has completed, oldest first
+        self._launching = False
+        self._moved_at = self._asked_at = time.monotonic()
+        self._traffic = 0
+        self._side_stream: Any = None
+        replace_timeouts(view.process_group, self._gloo, NO_TIMEOUT, self._launch, self._track)
+        device = None if self._gloo else torch.accelerator.current_device_index()
+        threading.Thread(target=self._run, args=(device,), name="slurm-ft watchdog", daemon=True).start()
+
+    @contextlib.contextmanager
+    def _launch(self) -> Iterator[None]:
+        """NCCL may block the host while it connects to a peer."""
+        if not self._is_busy():
+            self._moved_at = time.monotonic()
+        self._launching = True
+        try:
+            yield
+        finally:
+            self._launching = False
+
+    def _track(self, work: Any) -> None:
+        if work is None:
+            return
+        if self._gloo:  # a reference to its Work would keep the connections of an aborted group open
+            self._pending.append(work.get_future().done)
+            return
+        # After a network error, NCCL's Work counts as completed although its kernel still blocks the stream.
+        self._side_stream = self._side_stream or torch.cuda.Stream()
+        with torch.cuda.stream(self._side_stream):
+            work.wait()
+        self._pending.append(functools.partial(_has_run, self._side_stream.record_event(), work))
+
+    def _is_busy(self) -> bool:
+        with self._lock:
+            while self._pending and self._pending[0]():
+                self._pending.popleft()
+                self._moved_at = time.monotonic()
+            return self._launching or bool(self._pending)
+
+    def on_vote(self, committed: bool) -> None:
+        self.limit.on_members(self._watched.members)
+        self.limit.on_vote(committed)
+        self.reset()
+
+    def reset(self) -> None:
+        """Forgets the collectives so far. Those of an aborted group may never complete."""
+        with self._lock:
+            self._pending.clear()
+
+    def _run(self, device: int | None) -> None:
+        if device is not None:
+            torch.accelerator.set_device_index(device)
+        while self._check():
+            time.sleep(POLL_INTERVAL)
+
+    def _check(self) -> bool:
+        """Fails the sync step if its collectives have stalled. Returns whether the Manager still exists."""
+        if (manager := self._owner()) is None:
+            return False
+        if manager.errored() is None and self._is_busy() and time.monotonic() - self._moved_at > POLL_INTERVAL:
+            if self._data_flows() or self._state_flows(manager):
+                self._moved_at = time.monotonic()
+            stalled = time.monotonic() - self._moved_at
+            self.limit.on_members(self._watched.members)
+            if self.limit.is_exceeded(stalled, manager.step_seconds):
+                message = f"timed out: a collective between replicas made no progress for {stalled:.0f} s"
+                ManagerView(manager).logger.warn(message)
+                manager.report_error(TimeoutError(message))
+        return True
+
+    def _data_flows(self) -> bool:
+        before, self._traffic = self._traffic, self._watched.traffic()
+        return self._traffic - before > MIN_BYTES
+
+    def _state_flows(self, manager: Manager) -> bool:
+        if time.monotonic() - max(self._moved_at, self._asked_at) < self._timeout_seconds / 3:
+            return False
+        self._asked_at = time.monotonic()
+        moving = manager.transfer_is_moving()
+        if moving and (channel := progress.channel()):
+            channel.send("waits")  # or the hang detector would blame this replica
+        return moving

@@ -1,0 +1,88 @@
+"""Finds the rank among the Python processes of a command. Needs only the standard library.
+
+A command may start many: an environment manager, a preprocessing step, the training, its subprocesses. Each runs
+through the bootstrap (agent/hook/sitecustomize.py), whose hooks are passive. The one that starts to train *claims* the
+rank. It then gets the agent's commands and signals, and the processes that it starts are left alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, MutableMapping
+
+PORT_OFFSET = 100
+"""Even, because Linux gives bind(0) every second port, and beyond the ports of a script's successive launchers."""
+
+wrapped = False
+"""Whether another program has started this process. Otherwise the agent or a launcher has."""
+before_store_use: list[Callable[[], None]] = []
+"""Called before slurm-ft connects to the replica's store, which a wrapped rank 0 serves only on demand."""
+on_success: list[Callable[[], None]] = []
+"""Called by the bootstrap when the program has succeeded."""
+_is_rank = False
+_error_file_is_stale = False
+
+
+def begin(is_wrapped: bool) -> None:
+    """Prepares this process before its program runs."""
+    global wrapped, _is_rank, _error_file_is_stale
+    wrapped = is_wrapped
+    _is_rank = not is_wrapped
+    _error_file_is_stale = is_wrapped and os.path.exists(os.environ.get("TORCHELASTIC_ERROR_FILE", ""))
+    if is_wrapped:
+        avoid_taken_port(os.environ)
+    elif "SLURM_FT_ATTACH" in os.environ:  # the program may turn out to be a wrapper, or exec itself
+        from slurm_ft.node.rank_command import HOOK_DIR  # like hooks.py, this module loads without the rest of slurm-ft
+
+        if HOOK_DIR not in os.environ.get("PYTHONPATH", "").split(":"):
+            os.environ["PYTHONPATH"] = ":".join(filter(None, [HOOK_DIR, os.environ.get("PYTHONPATH")]))
+
+
+def claim() -> None:
+    """Marks this process as the rank."""
+    global _is_rank
+    _is_rank = True
+    remove_stale_error_file()
+    if "SLURM_FT_ATTACH" not in os.environ:
+        return
+    from slurm_ft.node.rank_command import without_launcher_hook
+
+    cleaned = without_launcher_hook(os.environ)
+    for name in os.environ.keys() - cleaned.keys():
+        del os.environ[name]
+    os.environ.update({name: value for name, value in cleaned.items() if os.environ.get(name) != value})
+
+
+def can_fail_rank() -> bool:
+    """Returns whether a crash of this process is the rank's. A wrapper may tolerate that of a helper."""
+    return _is_rank
+
+
+def remove_stale_error_file() -> None:
+    """Deletes the traceback of an earlier process of this command, whose failure the wrapper has ignored."""
+    global _error_file_is_stale
+    if _error_file_is_stale:
+        _error_file_is_stale = False
+        with contextlib.suppress(OSError, KeyError):
+            os.unlink(os.environ["TORCHELASTIC_ERROR_FILE"])
+
+
+def mark_port_taken() -> None:
+    """Tells the processes that this one starts that it uses MASTER_PORT itself, as `trl sft` does before torchrun."""
+    if "SLURM_FT_ATTACH" in os.environ:
+        os.environ["SLURM_FT_PORT_TAKEN"] = os.environ.get("MASTER_PORT", "")
+
+
+def on_rendezvous() -> None:
+    """Notes that this process joins the other ranks, which will wait for it."""
+    global _is_rank
+    _is_rank = True
+    mark_port_taken()
+
+
+def avoid_taken_port(environ: MutableMapping[str, str]) -> None:
+    """Moves the rendezvous off a parent's port. The parents of all ranks have met there, so all ranks move."""
+    taken = environ.get("SLURM_FT_PORT_TAKEN", "")
+    if taken.isdecimal() and taken == environ.get("MASTER_PORT"):
+        environ["MASTER_PORT"] = str(int(taken) + PORT_OFFSET)

@@ -1,0 +1,22 @@
+"""Decides whether this process protects a training without being asked to. Needs only the standard library."""
+
+from __future__ import annotations
+
+import os
+
+from slurm_ft.train.runtime import progress
+
+replica_size = 0
+"""WORLD_SIZE as the agent set it. Lightning changes the variable when it starts processes of its own."""
+script_keeps_state = False
+"""Whether the script has called `keep`."""
+
+
+def enabled() -> bool:
+    supported = "SLURM_FT_JIT_DIR" in os.environ  # agents of earlier releases do not set it
+    return supported and os.environ.get("SLURM_FT_ADAPTERS") != "0" and progress.channel() is not None
+
+
+def applies(world_size: int) -> bool:
+    """Returns whether a training over this many processes is protected. They must be the ranks of the replica."""
+    return world_size == replica_size and enabled()

@@ -1,0 +1,150 @@
+"""Starts a node's ranks from inside the user's launcher process, on behalf of the agent (agent/launched.py).
+
+The ranks are children of the launcher, so they inherit whatever a wrapper script has set up: the Python environment,
+the working directory, resource limits or a container. This module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import time
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+from slurm_ft import env
+from slurm_ft.node.rank_command import (
+    needs_launcher_hook,
+    rank_argv,
+    rank_identity,
+    with_launcher_hook,
+    without_launcher_hook,
+)
+from slurm_ft.train.patches import launchers
+from slurm_ft.train.patches.launchers import Launch
+from slurm_ft.train.runtime.attachment import PORT_OFFSET
+from slurm_ft.util.processes import die_with_parent
+
+if TYPE_CHECKING:
+    from slurm_ft.wire.protocol import LaunchedRank, LauncherPacket, LaunchReply
+
+MAX_REPLY_BYTES = 1 << 20
+POLL_INTERVAL = 0.02
+FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+
+
+def patch(module: ModuleType) -> None:
+    """Patches a launcher's module that has just been imported."""
+    if module.__name__ == "deepspeed.launcher":
+        # `python -m deepspeed.launcher.runner` is about to run an unpatched copy of that module.
+        sys.exit(importlib.import_module("deepspeed.launcher.runner").main())
+    patches = {
+        "torch": launchers.patch_torchrun,
+        "accelerate": launchers.patch_accelerate,
+        "deepspeed": launchers.patch_deepspeed,
+    }
+    patches[module.__name__.partition(".")[0]](module, run)
+
+
+def run(launch: Launch) -> None:
+    """Runs the ranks and returns once all have succeeded.
+
+    After a failure it waits for the agent to stop the whole command, so that a wrapper script does not continue as if
+    training had finished.
+    """
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
+        agent.connect("\0" + os.environ["SLURM_FT_TASK"].partition("@")[2])
+        _send(
+            agent,
+            {
+                "type": "launch",
+                "task": int(os.environ["SLURM_FT_TASK"].partition("@")[0]),
+                "attempt": int(os.environ["SLURM_FT_ATTEMPT"]),
+                "pid": os.getpid(),
+                "name": launch.name,
+                "processes": launch.processes,
+                "nodes": launch.nodes,
+                "ignored": list(launch.ignored),
+            },
+        )
+        reply: LaunchReply = _receive(agent)
+        if cpus := {cpu for rank in reply["ranks"] for cpu in rank["cpus"]}:
+            os.sched_setaffinity(0, cpus)  # the command was pinned as if it were the node's first rank
+        redirected = not _is_stdout(reply["log"])
+        processes = {}
+        for rank in reply["ranks"]:
+            process = processes[rank["rank"]] = _spawn(launch, rank, redirected)
+            _send(agent, {"type": "spawned", "rank": rank["rank"], "pid": process.pid})
+        _wait(agent, processes)
+        _receive(agent)
+
+
+def _send(agent: socket.socket, packet: LauncherPacket) -> None:
+    agent.send(json.dumps(packet).encode())
+
+
+def _receive(agent: socket.socket) -> Any:
+    packet = agent.recv(MAX_REPLY_BYTES)
+    if not packet:
+        sys.exit("slurm-ft: the agent has closed the launcher's connection")
+    return json.loads(packet)
+
+
+def _is_stdout(path: str) -> bool:
+    try:
+        return os.path.samestat(os.fstat(1), os.stat(path))
+    except OSError:
+        return False
+
+
+def _spawn(launch: Launch, rank: LaunchedRank, redirected: bool) -> subprocess.Popen[bytes]:
+    """Starts a rank. If the user has `redirected` the launcher's output, the rank's output goes there too."""
+    environment = without_launcher_hook(os.environ)
+    environment.update({name: new for name, (old, new) in rank["defaults"].items() if environment.get(name) == old})
+    environment.update(rank["identity"])
+    if env.PORT_TAKEN in os.environ:  # the launchers have met there themselves
+        environment["MASTER_PORT"] = str(int(environment["MASTER_PORT"]) + PORT_OFFSET)
+    worker = launch.worker(environment)
+    environment = dict(worker.environment)
+    if needs_launcher_hook(worker.argv):  # a console script or a shell, with --no-python
+        environment = {**with_launcher_hook(environment), env.ATTACH: rank_identity(environment)}
+    with contextlib.ExitStack() as stack:
+        log = None
+        with contextlib.suppress(OSError):
+            log = None if redirected else stack.enter_context(open(rank["log"], "ab"))
+        prepare = die_with_parent(os.getpid(), cpus=() if worker.prefix else rank["cpus"])
+        argv = [*worker.prefix, *rank_argv(worker.argv, sys.executable)]
+        return subprocess.Popen(
+            argv, env=environment, stdout=log, stderr=log, start_new_session=True, preexec_fn=prepare
+        )
+
+
+def _wait(agent: socket.socket, processes: dict[int, subprocess.Popen[bytes]]) -> None:
+    """Reports each rank's exit, and forwards termination signals in the meantime."""
+
+    def forward(signum: int, frame: object) -> None:
+        for process in processes.values() if signum in FORWARDED_SIGNALS else ():
+            os.kill(process.pid, signum)
+
+    # Slurm sends SIGUSR1 and SIGUSR2 to the ranks directly. They must not kill the launcher.
+    handlers = {n: signal.signal(n, forward) for n in (*FORWARDED_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)}
+    while processes:
+        if select.select([agent], [], [], POLL_INTERVAL)[0]:
+            _receive(agent)  # exits if the agent has died, which kills the ranks
+        for number, process in list(processes.items()):
+            if os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+                continue
+            del processes[number]
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)  # data loader workers
+            if not processes:  # the agent may answer the last exit with SIGTERM
+                for signum, handler in handlers.items():
+                    signal.signal(signum, handler)
+            _send(agent, {"type": "exited", "rank": number, "code": process.wait(), "at": time.monotonic()})

@@ -1,0 +1,269 @@
+"""Reports a rank's progress to the agent on its node.
+
+    report(step=step, loss=loss, tokens=tokens_so_far)
+
+Each rank has one connection to its agent: an abstract Unix SEQPACKET socket named by SLURM_FT_SOCKET. Each packet is
+one JSON object. If the socket is full, packets are queued and sent with the next one, so a busy agent never blocks a
+training step. The agent sends injected faults (`slurm-ft inject`) and the commands in COMMANDS.
+
+Like hooks.py, this module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import json
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any
+
+STACKS_SIGNAL = signal.SIGRTMIN + 5
+"""Makes a rank write the stacks of all its threads to its log. Programs use SIGUSR1 and SIGUSR2 themselves."""
+PACKET_BYTES = 60_000
+MAX_TEXT_LENGTH = 4096
+"""Equals PATH_MAX, so no path is truncated. A text of this length fits in a packet however JSON escapes it."""
+MAX_QUEUED_PACKETS = 10_000
+COMMANDS: dict[str, Callable[[Mapping[str, Any]], None]] = {}
+"""Handlers for the agent's commands, by packet type. Each call runs in a new thread."""
+TRAINING_PACKETS = frozenset({"stepped", "optimizer_steps", "member", "can_save", "jit", "keeper", "checkpoint"})
+"""Besides those with a step, the packets that show that their process is the rank (attachment.py)."""
+
+
+def _to_scalar(value: Any) -> Any:
+    """Converts a torch or numpy scalar to a Python number, and anything else to a string."""
+    try:
+        return value.item()
+    except Exception:
+        return _truncated(str(value))
+
+
+def _truncated(value: Any) -> Any:
+    """Shortens a long string. util/truncation.py is out of reach: a rank may have another slurm-ft."""
+    if not isinstance(value, str) or len(value) <= MAX_TEXT_LENGTH:
+        return value
+    marker = f" [truncated from {len(value)} characters]"
+    return value[: MAX_TEXT_LENGTH - len(marker)] + marker
+
+
+class Channel:
+    """This rank's connection to its agent. It never raises, because monitoring must not stop training."""
+
+    def __init__(self, name: str) -> None:
+        self._queue: deque[bytes] = deque(maxlen=MAX_QUEUED_PACKETS)
+        self._lock = threading.Lock()
+        self._socket: socket.socket | None = None
+        self._on_training: list[Callable[[], None]] = []
+        with contextlib.suppress(OSError):
+            connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
+            connection.connect("\0" + name.removeprefix("@"))
+            self._socket = connection
+            threading.Thread(target=self._listen, args=(connection,), name="slurm-ft", daemon=True).start()
+            self.send("hello", rank=int(os.environ.get("RANK", "0")), pid=os.getpid())
+
+    def call_on_training(self, callback: Callable[[], None]) -> None:
+        """Calls `callback()` once, before the first packet that shows that this process trains."""
+        self._on_training = [callback]
+
+    def send(self, kind: str, **fields: Any) -> None:
+        """Sends a packet of type `kind`, with the sender's time.monotonic() as `m`. Long text is truncated."""
+        if self._socket is None:
+            return
+        if self._on_training and (kind in TRAINING_PACKETS or fields.get("step") is not None):
+            with contextlib.suppress(IndexError):  # another thread was faster
+                self._on_training.pop()()
+        fields = {name: _truncated(value) for name, value in fields.items()}
+        packet = json.dumps({"type": kind, "m": time.monotonic(), **fields}, default=_to_scalar).encode()
+        with self._lock:
+            if self._socket is None or len(packet) > PACKET_BYTES:  # the agent could not parse a truncated packet
+                return
+            self._queue.append(packet)
+            self._send_queued()
+
+    def _send_queued(self) -> None:
+        try:
+            while self._queue and self._socket is not None:
+                self._socket.send(self._queue[0], socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                self._queue.popleft()
+        except BlockingIOError:
+            pass
+        except OSError:
+            self._socket = None
+
+    def flush(self, timeout: float = 10.0) -> None:
+        """Waits until the queued packets are sent. For packets that may be the last ones of this process."""
+        deadline = time.monotonic() + timeout
+        while self._queue and self._socket is not None and time.monotonic() < deadline:
+            time.sleep(0.01)
+            with self._lock:
+                self._send_queued()
+
+    def _listen(self, connection: socket.socket) -> None:
+        with contextlib.suppress(OSError, ValueError):
+            while packet := connection.recv(PACKET_BYTES):
+                command = json.loads(packet)
+                handler = COMMANDS.get(str(command.get("type")))
+                if handler is not None:  # use a thread, so that a slow handler does not delay later commands
+                    threading.Thread(target=handler, args=(command,), name="slurm-ft command", daemon=True).start()
+                else:
+                    _faults().execute(command)
+
+
+def _faults() -> Any:
+    """Returns the fault injection module. It is loaded by path, because its package needs a newer Python than ranks
+    do."""
+    name = "slurm_ft.faults.in_rank"
+    if name not in sys.modules:
+        package = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+        spec = importlib.util.spec_from_file_location(name, os.path.join(package, "faults", "in_rank.py"))
+        assert spec is not None and spec.loader is not None
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        sys.modules[name] = module
+    return sys.modules[name]
+
+
+_channel: Channel | None = None
+at_step: Callable[[int], None] | None = None
+"""A callback that `report(step)` runs in the training thread. `on_save` sets it."""
+on_step: Callable[[], None] | None = None
+"""Follows each reported training step and each commit. protection.py sets it."""
+on_crash: Callable[[], None] | None = None
+"""Starts a just-in-time checkpoint after an uncaught exception."""
+latest: dict[str, Any] = {}
+"""The `step` and `loss` that this rank has reported last."""
+
+
+def channel() -> Channel | None:
+    """Returns this process's channel, or None outside a slurm-ft rank."""
+    global _channel
+    name = os.environ.get("SLURM_FT_SOCKET")
+    if _channel is None and name:
+        _channel = Channel(name)
+    return _channel
+
+
+def _forget_after_fork() -> None:
+    global _channel, at_step, on_step, on_crash
+    _channel = at_step = on_step = on_crash = None
+    os.environ.pop("SLURM_FT_SOCKET", None)
+
+
+# Forked children, such as data loader workers, must not report as the rank.
+os.register_at_fork(after_in_child=_forget_after_fork)
+
+
+def report(
+    step: int | None = None,
+    loss: float | None = None,
+    tokens: int | None = None,
+    phase: str | None = None,
+    *,
+    total_steps: int | None = None,
+) -> None:
+    """Reports training progress to slurm-ft.
+
+    Omitted values keep their last reported value. The call is cheap, never raises, and does nothing outside a slurm-ft
+    rank. If a checkpoint is due, a call with `step` runs the `on_save` callback.
+
+    Args:
+        step: The training step. torchft's commits are attributed to the step that was reported last.
+        loss: The loss of that step.
+        tokens: The number of tokens that this replica has trained on so far.
+        phase: What the rank is doing; see `report_phase`.
+        total_steps: The step at which the training ends. With it, the views show the remaining time.
+    """
+    agent = channel()
+    if agent is not None:
+        previous_step = latest.get("step")
+        for name, value in (("step", step), ("loss", loss)):
+            if value is not None:
+                latest[name] = value if isinstance(value, (int, float)) else _to_scalar(value)
+        agent.send("progress", step=step, loss=loss, tokens=tokens, phase=phase, total_steps=total_steps)
+        if on_step is not None and latest.get("step") not in (previous_step, 0):
+            on_step()
+        if at_step is not None and step is not None:
+            at_step(step)
+
+
+def report_phase(phase: str, source: str | None = None, step: int | None = None, donor: str | None = None) -> None:
+    """Reports what this rank is doing.
+
+    Args:
+        phase: Any name. The report's timeline recognizes `imported`, `joined`, `healed` and `train`. Hang detection
+            allows for `eval`, `checkpoint`, `restore` and `finished`.
+        source: With `healed`, where the state came from: `live`, `snapshot`, `peer`, `jit` or `disk`.
+        step: With `healed`, the step of that state.
+        donor: With `healed`, the torchft replica ID of the peer that sent it.
+    """
+    agent = channel()
+    if agent is not None:
+        agent.send("progress", phase=phase, source=source, source_step=step, donor=donor)
+
+
+def report_retry() -> None:
+    """Reports that the next commit vote retries the failed one, so its training steps are not lost yet."""
+    agent = channel()
+    if agent is not None:
+        agent.send("again")
+
+
+def report_vote_error(error: BaseException) -> None:
+    """Reports why the next commit vote will fail. torchft's own records do not say."""
+    agent = channel()
+    if agent is not None:
+        first_line = str(error).strip().partition("\n")[0]
+        agent.send("torchft_error", error=f"{type(error).__name__}: {first_line}"[:500])
+
+
+def report_exact_data(exact: bool = True, skipped_step: int | None = None) -> None:
+    """Reports that this program commits every training step, and whether it trains all data despite failures.
+
+    Args:
+        exact: False if the batches of absent replicas and failed steps are skipped.
+        skipped_step: A training step whose global batch was skipped nevertheless, because its gradient is not finite.
+    """
+    agent = channel()
+    if agent is not None:
+        agent.send("data_mode", exact=exact, skipped_step=skipped_step)
+
+
+class TorchftHandler(logging.Handler):
+    """Sends torchft's structured records to the agent. Field names are those of torchft 0.2.0."""
+
+    KINDS = ("torchft_quorums", "torchft_commits", "torchft_errors")
+
+    def __init__(self, channel: Channel) -> None:
+        super().__init__(logging.INFO)
+        self._channel = channel
+
+    def emit(self, record: logging.LogRecord) -> None:
+        fields = record.__dict__
+        common = {"quorum_id": fields.get("quorum_id"), "torchft_id": fields.get("replica_id")}
+        if record.name == "torchft_quorums":
+            self._channel.send("quorum", step=fields.get("step"), **common)
+        elif record.name == "torchft_commits":
+            committed = bool(fields.get("commit_result"))
+            self._channel.send("commit", step=fields.get("step"), committed=committed, **common)
+            if committed and on_step is not None:
+                on_step()
+        else:
+            self._channel.send("torchft_error", error=str(fields.get("error", ""))[:500], **common)
+
+
+def observe_torchft(channel: Channel) -> None:
+    """Forwards each quorum, commit and error that torchft logs to the agent."""
+    handler = TorchftHandler(channel)
+    for name in handler.KINDS:
+        logger = logging.getLogger(name)
+        logger.setLevel(logging.INFO)
+        logger.addHandler(handler)
+        # The records have an empty message: without this they would print blank lines in the user's log.
+        logger.propagate = False

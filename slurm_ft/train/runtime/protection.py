@@ -1,0 +1,165 @@
+"""Tells the agent what protects this rank's training state. core/protection.py turns that into the run's statement.
+
+Front ends update the description whenever they like. It is sent with the next training step, so what holds only while
+a training is being set up never shows. Like hooks.py, this module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import sys
+import time
+from collections import Counter
+from collections.abc import Hashable
+from types import ModuleType
+from typing import Any, NamedTuple
+
+from slurm_ft.train.patches.import_hooks import after_import
+from slurm_ft.train.runtime import progress
+
+SETTLING_STEPS = 3
+"""Front ends check their hooks in the first two steps, and a script may register its callback after the first."""
+WARM_UP_STEPS = 50
+"""Optimizer steps that a program can take before it creates its front end, such as a torchft Manager."""
+WARM_UP_SECONDS = 120.0
+"""Limits that warm-up if steps are slow. It counts from SETTLING_STEPS on, and so excludes compilation."""
+
+
+class Protection(NamedTuple):
+    """What protects one training state. The field names are a wire format, which core/protection.py reads.
+
+    Attributes:
+        jit: The survivors of a failure write a just-in-time checkpoint.
+        live: The keeper holds the tensors.
+        snapshots: The keeper holds snapshots.
+        snapshot_steps: The most training steps between two snapshots, or 0 if that is not fixed.
+        peers: A torchft Manager heals this rank from other replicas.
+        min_replicas: The fewest replicas with which that Manager commits.
+        local_steps: Replicas train on their own between sync steps, as with DiLoCo.
+        resumes: The program takes part in slurm-ft's checkpoints, and so is known to load them.
+        own_checkpoints: It writes checkpoints without being asked.
+        own_interval: How often it does, such as "500 steps", if that is known.
+        reason: Why a better protection is off.
+        remedy: What the user can do about that.
+    """
+
+    jit: bool = False
+    live: bool = False
+    snapshots: bool = False
+    snapshot_steps: int = 0
+    peers: bool = False
+    min_replicas: int = 1
+    local_steps: bool = False
+    resumes: bool = False
+    own_checkpoints: bool = False
+    own_interval: str = ""
+    reason: str = ""
+    remedy: str = ""
+
+
+class Reporter:
+    """Counts the training steps of this process, and sends its description when that has changed."""
+
+    def __init__(self) -> None:
+        self._common: dict[str, Any] = {}
+        self._states: dict[Hashable, dict[str, Any]] = {}
+        self._sent: dict[str, Any] | None = None
+        self._is_current = False
+        self._restart_count()
+
+    def _restart_count(self) -> None:
+        self._reported_steps = 0
+        self._optimizer_steps: Counter[int] = Counter()
+        self._warm_up_ends = math.inf
+        self._settled = False
+
+    @property
+    def _has_front_end(self) -> bool:
+        return bool(self._common or self._states)
+
+    def update(self, owner: Hashable = None, **fields: Any) -> None:
+        """Sets fields of `Protection` for the state that `owner` keeps, or without an owner for the whole process."""
+        if not self._has_front_end:  # any steps so far were a warm-up, or another training
+            self._restart_count()
+        known = self._common if owner is None else self._states.setdefault(owner, {})
+        known.update(fields)
+        self._is_current = False
+
+    def withdraw(self, owner: Hashable) -> None:
+        """Forgets a state whose training has ended."""
+        if self._states.pop(owner, None) is not None:
+            self._restart_count()
+            self._is_current = False
+
+    def on_step(self) -> None:
+        """Follows a training step that the program has reported or committed."""
+        if not self._is_current:
+            self._reported_steps += 1
+            self._report()
+
+    def before_optimizer_step(self, optimizer: Any, args: Any, kwargs: Any) -> None:
+        if sys.modules["torch"].compiler.is_compiling() or self._is_current:  # stay out of torch.compile's trace
+            return
+        if self._has_front_end or not _is_tuning():
+            self._optimizer_steps[id(optimizer)] += 1
+            self._report()
+
+    def _report(self) -> None:
+        steps = max(self._reported_steps, max(self._optimizer_steps.values(), default=0) - 1)
+        if steps >= SETTLING_STEPS and not self._settled:
+            self._settled = self._has_front_end or self._reported_steps >= SETTLING_STEPS or self._is_warm(steps)
+        may_be_warming_up = steps < SETTLING_STEPS or "torchft" in sys.modules
+        is_due = steps > 0 if self._has_front_end else self._settled or not may_be_warming_up
+        channel = progress.channel()
+        if not is_due or channel is None:
+            return
+        states = [Protection(**{**self._common, **own})._asdict() for own in self._states.values() or [{}]]
+        fields = {"states": states, "world": _world_size(), "settled": self._settled}
+        if fields != self._sent:
+            self._sent = fields
+            channel.send("protection", **fields)
+        self._is_current = self._settled
+
+    def _is_warm(self, steps: int) -> bool:
+        now = time.monotonic()
+        self._warm_up_ends = min(self._warm_up_ends, now + WARM_UP_SECONDS)
+        return steps > WARM_UP_STEPS or now > self._warm_up_ends
+
+
+def _is_tuning() -> bool:
+    """Returns whether one of Lightning's tuners makes this step. Their trials precede the training."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if str(frame.f_globals.get("__name__")).startswith(("lightning.pytorch.tuner.", "pytorch_lightning.tuner.")):
+            return True
+        frame = frame.f_back
+    return False
+
+
+def _world_size() -> int:
+    group = sys.modules.get("torch.distributed")
+    return int(group.get_world_size()) if group and group.is_available() and group.is_initialized() else 1
+
+
+_reporter = Reporter()
+
+
+def update(owner: Hashable = None, **fields: Any) -> None:
+    """See `Reporter.update`."""
+    _reporter.update(owner, **fields)
+
+
+def withdraw(owner: Hashable) -> None:
+    """See `Reporter.withdraw`."""
+    _reporter.withdraw(owner)
+
+
+def watch() -> None:
+    """Starts to count training steps."""
+
+    def watch_optimizers(module: ModuleType) -> None:
+        module.register_optimizer_step_pre_hook(_reporter.before_optimizer_step)
+
+    progress.on_step = _reporter.on_step
+    after_import("torch.optim.optimizer", watch_optimizers)

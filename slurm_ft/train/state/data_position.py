@@ -1,0 +1,190 @@
+"""Records where a rank is in an epoch, and takes a data loader back there after a restart.
+
+A loader that has `state_dict` resumes from its own state. Any other is started with the epoch's RNG states, so that it
+shuffles as before, and then skips ahead. The last batch is fetched again and compared, so an inexact resume is noticed.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from slurm_ft.train.patches import data_loader
+from slurm_ft.train.patches.registry import warn
+from slurm_ft.train.state import tensor_bytes
+from slurm_ft.train.state.rng import load_random_states, random_states
+from slurm_ft.train.state.shards import State
+
+REREAD_SECONDS = 10.0
+"""Workers have their own RNGs, which only reading the epoch again can restore. It is done if it takes no longer."""
+
+
+class DataPosition:
+    def __init__(self) -> None:
+        self.epoch = 0
+        self.fetched = 0
+        self.restored: State = {}
+        """The loaded position, until `rewind` has taken the loaders there."""
+        self._loaders: Sequence[Any] = ()
+        self._start: State = {}
+        self._marks: list[State] = []  # before each of the last two fetches, because a loader may be one batch ahead
+        self._digest = 0
+        self._expected: int | None = None
+
+    def state_dict(self) -> State:
+        if self.restored or not self._start:
+            return self.restored
+        return {
+            "epoch": self.epoch,
+            "fetched": self.fetched,
+            "start": self._start,
+            "marks": self._marks,
+            "digest": self._digest,
+        }
+
+    def load_state_dict(self, state: State) -> None:
+        self.restored = state
+        self.epoch = state.get("epoch", 0)
+
+    def start_epoch(self, loaders: Sequence[Any], fetched: int = 0) -> None:
+        """Precedes `iter()` on the loaders."""
+        self._loaders, self.fetched, self._marks = loaders, fetched, []
+        self._start = {
+            "rng": random_states(),
+            "generators": [generator.get_state() for generator in data_loader.generators(loaders)],
+            "epochs": [data_loader.accelerate_epoch(loader) for loader in loaders],
+            "workers": [data_loader.has_workers(loader) for loader in loaders],
+        }
+
+    def fetch(self, next_batch: Callable[[], Any]) -> Any:
+        """Returns `next_batch()`, and records it."""
+        mark: State = {"fetched": self.fetched, "rng": random_states()}
+        if self.fetched and is_stateful(self._loaders):  # copied, because a loader may return objects that it changes
+            mark["loaders"] = tensor_bytes.pack(*tensor_bytes.split([each.state_dict() for each in self._loaders]))
+        batch = next_batch()
+        self.fetched, self._marks, self._digest = self.fetched + 1, [*self._marks[-1:], mark], _digest(batch)
+        if self._expected not in (None, self._digest):
+            warn(
+                "data_position",
+                "the data loader did not resume exactly: its random transforms or its order differ from before the "
+                "restart; see docs/frameworks.md#data",
+            )
+        self._expected = None
+        return batch
+
+    def track(self, iterator: Iterator[Any]) -> Iterator[Any]:
+        while True:
+            try:
+                yield self.fetch(iterator.__next__)
+            except StopIteration:
+                return
+
+    def rewind(self, loaders: Sequence[Any], start: Callable[[], Iterator[Any]], ahead: int = 0) -> Iterator[Any]:
+        """Returns an iterator whose next batch is the last one from before the restart. Changes the RNG states.
+
+        `start()` returns a new iterator over the loaders, which fetches `ahead` batches in advance.
+        """
+        state, self.restored = self.restored, {}
+        marks = state["marks"]
+
+        def reset() -> None:
+            load_random_states(state["start"]["rng"])
+            for generator, saved in zip(data_loader.generators(loaders), state["start"]["generators"], strict=False):
+                generator.set_state(saved)
+            for loader, epoch in zip(loaders, state["start"]["epochs"], strict=True):
+                if epoch is not None:
+                    loader.set_epoch(epoch)
+
+        def start_as_before() -> Iterator[Any]:
+            reset()
+            return start()
+
+        if "loaders" in marks[0] and len(marks) > ahead:
+            reset()
+            with data_loader.fixed_order(loaders, start):
+                for loader, saved in zip(loaders, tensor_bytes.unpack(marks[0]["loaders"]), strict=True):
+                    loader.load_state_dict(saved)
+                iterator, repeated = start(), marks[ahead:-1]
+        else:
+            iterator = skip(loaders, start_as_before, marks[0]["fetched"], state["start"]["workers"])
+            repeated = marks[:-1]
+        for mark in repeated:
+            load_random_states(mark["rng"])
+            next(iterator, None)
+        load_random_states(marks[-1]["rng"])
+        self._loaders, self._start, self._marks = loaders, state["start"], marks[:-1]
+        self.epoch, self.fetched, self._expected = state["epoch"], state["fetched"] - 1, state["digest"]
+        return iterator
+
+
+def is_stateful(loaders: Sequence[Any]) -> bool:
+    return all(hasattr(data_loader.unwrap(loader), "load_state_dict") for loader in loaders)
+
+
+def skip(
+    loaders: Sequence[Any], start: Callable[[], Iterator[Any]], batches: int, workers: Sequence[bool] = ()
+) -> Iterator[Any]:
+    """Returns `start()` after its first batches. `workers` says which loaders had persistent workers running."""
+    sampler = None
+    if len(loaders) == 1 and data_loader.is_indexed(loaders[0]) and not is_stateful(loaders):
+        loader = data_loader.unwrap(loaders[0])
+        sampler = _SkippingSampler(loader.batch_sampler, REREAD_SECONDS if loader.num_workers else 0.0)
+        data_loader.set_batch_sampler(loader, sampler)
+    elif batches:
+        print(f"slurm-ft: reading {batches} batches again, because the data loader cannot skip them", file=sys.stderr)
+    for loader, running in zip(loaders, workers, strict=False):
+        data_loader.set_workers(loader, running)  # starting them draws a random number, which changes the shuffle
+    if sampler is not None:
+        sampler.skip = batches - 1  # the loop below must receive one batch to learn how many were dropped
+    iterator, received = start(), 0
+    while received + (sampler.dropped if sampler is not None else 0) < batches:
+        next(iterator, None)
+        received += 1
+    return iterator
+
+
+class _SkippingSampler:
+    """A batch sampler that once drops its first `skip` batches, except those that can be loaded within `seconds`."""
+
+    def __init__(self, inner: Any, seconds: float) -> None:
+        self._inner, self._seconds = inner, seconds
+        self.skip = self.dropped = 0
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # copy and pickle look for these before __init__ has run
+            raise AttributeError(name)
+        return getattr(self._inner, name)
+
+    def __len__(self) -> int:
+        return len(self._inner)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._batches(iter(self._inner))
+
+    def _batches(self, inner: Iterator[Any]) -> Iterator[Any]:
+        skip, self.skip, started = self.skip, 0, time.monotonic()
+        for index, batch in enumerate(inner):
+            if index < skip and (self.dropped or self._too_slow(time.monotonic() - started, index / skip)):
+                self.dropped += 1
+            else:
+                yield batch
+
+    def _too_slow(self, elapsed: float, done: float) -> bool:
+        return elapsed >= self._seconds * max(done, 0.3)  # starting the workers takes part of the time
+
+
+def _digest(batch: Any) -> int:
+    return zlib.crc32(tensor_bytes.sample(tensor_bytes.spread(_tensors(batch))))
+
+
+def _tensors(value: Any) -> list[torch.Tensor]:
+    if isinstance(value, Mapping):  # sorted, because a collator may build it from a set
+        value = [value[key] for key in sorted(value, key=str)]
+    if isinstance(value, (list, tuple)):
+        return [tensor for item in value[:8] for tensor in _tensors(item)]
+    return [value] if type(value) is torch.Tensor and tensor_bytes.is_plain(value) and not value.is_nested else []

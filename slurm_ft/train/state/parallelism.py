@@ -1,0 +1,82 @@
+"""Looks through the wrappers of DDP, Accelerate, Lightning and DeepSpeed to find a training state and its layout."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from slurm_ft.train.patches import deepspeed
+from slurm_ft.train.patches.ddp import synchronized_parameters
+from slurm_ft.train.runtime import collectives, weights
+from slurm_ft.train.state.shards import Stateful, local, parameters_of
+from slurm_ft.train.state.sources import Sources
+from slurm_ft.train.state.tensor_bytes import is_plain
+
+
+def find_sources(
+    modules: Sequence[Any],
+    optimizers: Sequence[Any],
+    extra: Mapping[str, Stateful],
+    tensors: Callable[[], Mapping[str, torch.Tensor]] = dict,
+) -> Sources:
+    """Returns the sources of a training, including the state that its wrappers hold."""
+    parts, inner = dict(extra), []
+    engines = [module for module in modules if deepspeed.is_engine(module) and module.optimizer is not None]
+    for index, engine in enumerate(engines):
+        parts[f"deepspeed.{index}"] = deepspeed.EngineState(engine)
+    outer: Sequence[Any] = [deepspeed.EngineOptimizer(engine) for engine in engines] or optimizers
+    for index, optimizer in enumerate(outer):
+        inner.append(optimizer)
+        if _is_zero(optimizer):
+            inner.append(getattr(optimizer, "optimizer", optimizer).optim)
+        if hasattr(getattr(optimizer, "scaler", None), "state_dict"):  # Accelerate's GradScaler
+            parts[f"scaler.{index}"] = optimizer.scaler
+    known = {id(p) for module in modules for p in module.parameters()} | set(map(id, tensors().values()))
+    others = [p for optimizer in inner for p in parameters_of(optimizer) if id(p) not in known]
+    return Sources(modules, inner, lambda: {**tensors(), **{f"master.{n}": p for n, p in enumerate(others)}}, parts)
+
+
+def _is_zero(optimizer: Any) -> bool:
+    """Returns whether this is a ZeroRedundancyOptimizer, which may be inside Accelerate's wrapper."""
+    return hasattr(getattr(optimizer, "optimizer", optimizer), "consolidate_state_dict")
+
+
+def uses_deepspeed(sources: Sources) -> bool:
+    return any(map(deepspeed.is_engine, sources.modules))
+
+
+def is_sharded(sources: Sources) -> bool:
+    parameters = (parameter for module in sources.modules for parameter in module.parameters())
+    return uses_deepspeed(sources) or any(map(_is_zero, sources.optimizers)) or any(map(weights.is_shard, parameters))
+
+
+def unsupported(sources: Sources) -> str:
+    """Returns why the state cannot be copied as plain memory, or ""."""
+    for name, tensor in sources.initial_tensors().items():
+        if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta or not is_plain(local(tensor)):
+            return f"{name} is a lazy, offloaded, sparse or quantized tensor"
+    engines = filter(deepspeed.is_engine, sources.modules)
+    return next(filter(None, map(deepspeed.unsupported, engines)), "")
+
+
+def replicating_wrappers(sources: Sources) -> list[Any] | None:
+    """Returns the DistributedDataParallel wrappers of a state that is equal in all ranks, or None for any other."""
+    if is_sharded(sources) or not all(map(is_plain, sources.initial_tensors().values())):
+        return None
+    trained = {id(p) for optimizer in sources.optimizers for p in parameters_of(optimizer) if p.requires_grad}
+    wrappers = []
+    for wrapper in weights.live_ddp_wrappers():
+        covered = trained.intersection(map(id, synchronized_parameters(wrapper)))
+        if covered and wrapper.process_group.size() == collectives.world_size():
+            wrappers.append(wrapper)
+            trained -= covered
+    return wrappers if not trained or collectives.world_size() == 1 else None
+
+
+def accumulates(sources: Sources) -> bool:
+    """Returns whether Accelerate or DeepSpeed will ignore the next `step()`, because it accumulates gradients."""
+    engines = filter(deepspeed.is_engine, sources.modules)
+    states = (optimizer.gradient_state for optimizer in sources.optimizers if hasattr(optimizer, "gradient_state"))
+    return not (all(e.is_gradient_accumulation_boundary() for e in engines) and all(s.sync_gradients for s in states))

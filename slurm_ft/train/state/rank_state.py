@@ -1,0 +1,101 @@
+"""Captures the small state of a rank: RNG states, data position, buffers, hyperparameters and `extra`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+
+from slurm_ft.train.recovery.memory.mapping import InvalidState
+from slurm_ft.train.state import tensor_bytes
+from slurm_ft.train.state.rng import load_random_states, random_states
+from slurm_ft.train.state.sources import BUFFER, Sources
+
+Items = dict[str, bytes]
+RNG, GROUPS, DATA, ERROR = "rng", "groups", "data", "error"
+EXTRA, LARGE = "extra.", "large."
+"""Name prefixes for the state of an `extra` object, and for a sample of one that is too large to copy at each step."""
+MAX_BYTES = 1 << 20
+"""The limit for all buffers together, and for the floating-point tensors of one `extra` object. Anything beyond it
+counts as replicated, like the parameters."""
+
+
+class RankState:
+    def __init__(self, sources: Sources) -> None:
+        self._sources, self._device = sources, sources.device()
+        self._buffer_names: list[str] = []
+        total = 0
+        buffers = {name: t for name, t in sources.initial_tensors().items() if name.startswith(BUFFER)}
+        for name in sorted(buffers, key=lambda name: buffers[name].nbytes):
+            total += buffers[name].nbytes
+            if total <= MAX_BYTES and tensor_bytes.is_dense(buffers[name]):
+                self._buffer_names.append(name)
+
+    def _buffers(self) -> dict[str, torch.Tensor]:
+        """Looks the buffers up each time, because a module may assign new tensors to them."""
+        paths = {name: name.split(".", 2) for name in self._buffer_names}
+        return {name: self._sources.modules[int(index)].get_buffer(path) for name, (_, index, path) in paths.items()}
+
+    def capture(self) -> Items:
+        """Returns the state, or only ERROR: this rank must take part in the exchange even if that fails."""
+        try:
+            return self._capture_values() | self._capture_buffers()
+        except Exception as error:
+            return {ERROR: f"the training state cannot be serialized ({type(error).__name__}: {error})".encode()}
+
+    def _capture_values(self) -> Items:
+        sources = self._sources
+        values = {RNG: random_states(), GROUPS: sources.hyperparameters(), DATA: sources.position.state_dict()}
+        items = {name: tensor_bytes.pack(*tensor_bytes.split(value)) for name, value in values.items()}
+        for name, part in sources.extra.items():
+            data, tensors = tensor_bytes.split(part.state_dict())
+            if sum(tensor.nbytes for tensor in tensors if tensor.is_floating_point()) > MAX_BYTES:
+                items[LARGE + name] = tensor_bytes.sample([max(tensors, key=torch.numel)])
+            else:
+                items[EXTRA + name] = tensor_bytes.pack(data, tensors)
+        return items
+
+    def _capture_buffers(self) -> Items:
+        views = {name: tensor_bytes.as_bytes(buffer).to(self._device) for name, buffer in self._buffers().items()}
+        raw = torch.cat(list(views.values())).cpu().numpy().tobytes() if views else b""
+        items, offset = {}, 0
+        for name, view in views.items():
+            items[name], offset = raw[offset : offset + len(view)], offset + len(view)
+        return items
+
+    def large(self, items: Items) -> dict[str, Any]:
+        """Returns the current state of the `extra` objects that `items` omits."""
+        return {name: part.state_dict() for name, part in self._sources.extra.items() if LARGE + name in items}
+
+    def load(self, items: Items) -> None:
+        """Loads everything but the data position, which can be restored only once."""
+        self._sources.load_hyperparameters(tensor_bytes.unpack(items[GROUPS]))
+        for name, part in self._sources.extra.items():
+            if EXTRA + name in items:
+                part.load_state_dict(tensor_bytes.unpack(items[EXTRA + name]))
+        for name, buffer in self._buffers().items():
+            tensor_bytes.fill(buffer, items[name])
+        load_random_states(tensor_bytes.unpack(items[RNG]))
+
+
+def advance(ranks: Sequence[Items], rank: int, current: Mapping[str, bytes], strict: bool) -> list[Items]:
+    """Returns the current state of all ranks, given their state at the last exchange and the current one of `rank`.
+
+    Only an update lies in between. What it changed in this rank, such as a scheduler, it changed equally in all. With
+    `strict`, raises InvalidState instead of assuming that for an object that differed between ranks.
+    """
+    for items in (*ranks, current):
+        if ERROR in items:
+            raise InvalidState(items[ERROR].decode())
+    changed = {name: value for name, value in current.items() if ranks[rank].get(name) != value}
+    for name in current:
+        if len({items.get(name) for items in ranks}) == 1:
+            continue
+        if strict and name.startswith(LARGE):
+            raise InvalidState(f"`{name.removeprefix(LARGE)}` is large and differs between ranks")
+        if strict and name in changed and not name.startswith(BUFFER):
+            raise InvalidState(f"a rank failed during an update that changes its own `{name.removeprefix(EXTRA)}`")
+        if name == RNG:  # ranks must not end up with the same random numbers
+            changed.pop(name, None)
+    return [items | changed for items in ranks]

@@ -1,0 +1,251 @@
+"""Collects the tensors and values that make up a kept training state.
+
+For DiLoCo, the state includes the weights of the last sync step, the outer optimizers and the number of training steps
+since then. For LocalSGD it includes only that number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import torch
+from torch.distributed.tensor import DTensor
+
+from slurm_ft.train.patches.deepspeed import partition
+from slurm_ft.train.patches.torch_internals import refresh_fsdp_shards
+from slurm_ft.train.patches.torchft_internals import SyncView, fragments
+from slurm_ft.train.state import tensor_bytes
+from slurm_ft.train.state.data_position import DataPosition
+from slurm_ft.train.state.layout import Entry
+from slurm_ft.train.state.records import UnsupportedValue
+from slurm_ft.train.state.rng import load_random_states, random_states
+from slurm_ft.train.state.shards import State, Stateful, local, module_buffers, parameters_of
+
+BUFFER = "buffer."
+"""The name prefix of buffers. A forward pass may write them at any time, as BatchNorm does, so they are always copied
+synchronously and never kept as live views."""
+ORIGINAL = "tensor.original."
+"""The name prefix of DiLoCo's weights of the last sync step. They are in host memory, but the GPU writes them."""
+
+
+def counts_on_host(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:
+    """Returns whether this parameter's step counter is on the CPU, as it is unless the optimizer is capturable or
+    fused."""
+    groups = [group for group in optimizer.param_groups if any(parameter is other for other in group["params"])]
+    return not any(group.get("capturable") or group.get("fused") for group in groups)
+
+
+class Sources:
+    """The modules, optimizers and other objects that hold a training state. `tensors` is called on every access."""
+
+    def __init__(
+        self,
+        modules: Iterable[torch.nn.Module],
+        optimizers: Iterable[torch.optim.Optimizer],
+        tensors: Callable[[], Mapping[str, torch.Tensor]] = dict,
+        extra: Mapping[str, Stateful] | None = None,
+    ) -> None:
+        self.modules, self.optimizers = list(modules), list(optimizers)
+        self.extra_tensors, self.extra = tensors, dict(extra or {})
+        self.position = DataPosition()
+        self.frozen: set[int] = set()
+        """The IDs of parameters that never change, and that the script loads again after a restart."""
+        self.framework: Stateful | None = None
+        """A framework's state that is too costly to read at each step. It may hold any object that can be pickled."""
+        self.calls_script = False
+        """Whether reading that state calls the script's code, which may not be safe while training continues."""
+
+    def parameters(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
+        return {name: partition(p) for name, p in module.named_parameters() if id(p) not in self.frozen}
+
+    def device(self) -> torch.device:
+        """Returns this rank's accelerator if the model uses one, and otherwise the CPU."""
+        devices = (p.device for module in self.modules for p in module.parameters() if not p.is_cpu)
+        return next(devices, torch.device("cpu"))
+
+    def initial_tensors(self) -> dict[str, torch.Tensor]:
+        """Returns the tensors that exist before the first training step. They identify the model."""
+        tensors = {f"tensor.{name}": tensor for name, tensor in self.extra_tensors().items()}
+        for index, module in enumerate(self.modules):
+            tensors |= {f"model.{index}.{name}": tensor for name, tensor in self.parameters(module).items()}
+            tensors |= {f"{BUFFER}{index}.{name}": tensor for name, tensor in module_buffers(module).items()}
+        return tensors
+
+    def optimizer_tensors(self) -> dict[str, torch.Tensor]:
+        """Returns the optimizers' state tensors, which they create in their first step."""
+        tensors = {}
+        for index, optimizer in enumerate(self.optimizers):
+            for number, parameter in enumerate(parameters_of(optimizer)):
+                for key, value in optimizer.state.get(parameter, {}).items():
+                    if isinstance(value, torch.Tensor):
+                        tensors[f"optimizer.{index}.{number}.{key}"] = value
+        return tensors
+
+    def tensors(self) -> dict[str, torch.Tensor]:
+        return self.initial_tensors() | self.optimizer_tensors()
+
+    def signatures(self) -> list[tuple[str, str, tuple[int, ...]]]:
+        """Returns the name, dtype and local shape of each initial tensor, and each optimizer's class and group
+        sizes."""
+        signatures = [
+            (name, str(tensor.dtype).removeprefix("torch."), tuple(local(tensor).shape))
+            for name, tensor in self.initial_tensors().items()
+        ]
+        for index, optimizer in enumerate(self.optimizers):
+            kind = type(optimizer).__qualname__
+            signatures.append((f"optimizer.{index}", kind, tuple(len(g["params"]) for g in optimizer.param_groups)))
+        return signatures
+
+    def add_optimizer_tensor(self, entry: Entry, view: torch.Tensor, to_device: bool = False) -> None:
+        """Adds a restored tensor to an optimizer's state.
+
+        With `to_device`, the tensor moves to the device on which the optimizer would have created it.
+        """
+        kind, index, number, key = entry.name.split(".", 3)
+        assert kind == "optimizer"
+        optimizer = self.optimizers[int(index)]
+        parameter = parameters_of(optimizer)[int(number)]
+        value = view
+        if to_device and not (key == "step" and counts_on_host(optimizer, parameter)):
+            value = view.to(local(parameter).device)
+        if entry.sharded and isinstance(parameter, DTensor):
+            value = DTensor.from_local(
+                value, parameter.device_mesh, parameter.placements, shape=parameter.shape, stride=parameter.stride()
+            )
+        optimizer.state[parameter][key] = value
+
+    def storage_replaced(self) -> None:
+        """Notifies FSDP that the storage of parameters was replaced."""
+        for module in self.modules:
+            refresh_fsdp_shards(module)
+
+    def hyperparameters(self) -> list[list[State]]:
+        return [
+            [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
+            for optimizer in self.optimizers
+        ]
+
+    def load_hyperparameters(self, saved: list[list[State]]) -> None:
+        for optimizer, groups in zip(self.optimizers, saved, strict=True):
+            for group, values in zip(optimizer.param_groups, groups, strict=True):
+                group.update(values)
+
+    def deferred_state(self) -> State:
+        """Returns the optimizers' state other than tensors, and the framework's state."""
+        plain = [
+            [
+                [number, key, value]
+                for number, parameter in enumerate(parameters_of(optimizer))
+                for key, value in optimizer.state.get(parameter, {}).items()
+                if not isinstance(value, torch.Tensor)
+            ]
+            for optimizer in self.optimizers
+        ]
+        return {"plain": plain} | ({"framework": self.framework.state_dict()} if self.framework else {})
+
+    def load_deferred_state(self, state: State) -> None:
+        for optimizer, plain in zip(self.optimizers, state["plain"], strict=True):
+            parameters = parameters_of(optimizer)
+            for number, key, value in plain:
+                optimizer.state[parameters[number]][key] = value
+        if self.framework:
+            self.framework.load_state_dict(state["framework"])
+
+    def record(self) -> State:
+        """Returns the state other than model and optimizer tensors: RNG states, hyperparameters and `extra`."""
+        if self.framework is None:
+            return self._record()
+        try:
+            return {"pickled": tensor_bytes.pack(*tensor_bytes.split(self._record()))}
+        except Exception as error:  # raised by the script's own hooks, for example
+            raise UnsupportedValue(f"the training state cannot be serialized ({error!r})") from error
+
+    def _record(self) -> State:
+        return {
+            "rng": random_states(),
+            "groups": self.hyperparameters(),
+            "data": self.position.state_dict(),
+            "extra": {name: part.state_dict() for name, part in self.extra.items()},
+            **self.deferred_state(),
+        }
+
+    def load_record(self, record: State) -> None:
+        """Loads the result of `record`. Raises ValueError if the optimizers or the names in `extra` differ."""
+        if self.framework:
+            record = tensor_bytes.unpack(record["pickled"])
+        if set(record["extra"]) != set(self.extra):
+            names = sorted(set(record["extra"]) ^ set(self.extra))
+            raise ValueError(f"the kept state and `extra` differ in these names: {', '.join(names)}")
+        self.load_hyperparameters(record["groups"])
+        self.load_deferred_state(record)
+        self.position.load_state_dict(record.get("data", {}))
+        for name, part in self.extra.items():
+            part.load_state_dict(record["extra"][name])
+        load_random_states(record["rng"])
+
+
+def set_storage(tensor: torch.Tensor, view: torch.Tensor, copy: bool) -> None:
+    """Makes `tensor` use the memory of `view`. The object stays the same. With `copy`, it also keeps its values."""
+    own = local(tensor)
+    with torch.no_grad():
+        if copy:
+            view.copy_(own)
+        own.data = view
+
+
+def uses_storage(tensor: torch.Tensor, view: torch.Tensor) -> bool:
+    return local(tensor).data_ptr() == view.data_ptr() or not view.numel()
+
+
+def sync_tensors(sync: Any, others: Callable[[], Mapping[str, torch.Tensor]]) -> Callable[[], dict[str, torch.Tensor]]:
+    """Returns a function that returns DiLoCo's weights of the last sync step together with `others()`, by name."""
+
+    def tensors() -> dict[str, torch.Tensor]:
+        originals = {
+            f"original.{fragment.index}.{name}": tensor
+            for fragment in fragments(sync)
+            for name, tensor in fragment.original_parameters.items()
+        }
+        return originals | dict(others())
+
+    return tensors
+
+
+def in_flight(sync: Any) -> bool:
+    """Returns whether DiLoCo has an all-reduce running. Its result would be lost with the process."""
+    return any(fragment.pending_work for fragment in fragments(sync))
+
+
+class ManagerPart:
+    """A Manager's counters and lineage. Without the lineage, a restored replica would heal from a peer needlessly."""
+
+    def __init__(self, manager: Any) -> None:
+        self._manager = manager
+
+    def state_dict(self) -> dict[str, int]:
+        return {**self._manager.state_dict(), "lineage": getattr(self._manager, "lineage", 0)}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self._manager.load_state_dict(state)
+
+
+class SyncPart:
+    """The position of a DiLoCo or LocalSGD in its sync interval."""
+
+    def __init__(self, sync: Any) -> None:
+        self._sync = SyncView(sync)
+
+    def state_dict(self) -> dict[str, int]:
+        return {"local_step": int(self._sync.local_step)}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self._sync.local_step = state["local_step"]
+
+
+def on_gpu(tensor: torch.Tensor) -> bool:
+    return bool(local(tensor).device.type == "cuda")
+
+
+def sharded(tensors: Mapping[str, torch.Tensor]) -> set[str]:
+    return {name for name, tensor in tensors.items() if isinstance(tensor, DTensor)}

@@ -1,0 +1,111 @@
+"""Accesses tensors as bytes, and pickles values with their tensors kept apart."""
+
+from __future__ import annotations
+
+import io
+import pickle
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+from slurm_ft.train.state.layout import dense_stride
+from slurm_ft.train.state.shards import local
+
+SAMPLED_TENSORS, SAMPLED_BYTES = 12, 256
+
+
+def is_dense(tensor: torch.Tensor) -> bool:
+    return dense_stride(tensor.shape, tensor.stride()) == tuple(tensor.stride())
+
+
+def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns a tensor's memory as a flat uint8 tensor. It is a view if the tensor is dense."""
+    tensor = local(tensor).detach()
+    dense = tensor if tensor.is_contiguous() or is_dense(tensor) else tensor.contiguous()
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+
+
+def spread(items: Sequence[Any]) -> Sequence[Any]:
+    """Returns a few evenly spaced items."""
+    return items[:: max(1, len(items) // SAMPLED_TENSORS) | 1]  # an odd stride meets both weights and biases
+
+
+def sample(tensors: Sequence[torch.Tensor]) -> bytes:
+    """Returns a few bytes of each tensor, to detect changes cheaply. It only copies, and launches no GPU kernel."""
+    parts = []
+    for data in map(as_bytes, tensors):
+        middle = max(0, (len(data) - SAMPLED_BYTES) // 2)
+        parts += [data[:SAMPLED_BYTES], data[middle : middle + SAMPLED_BYTES]]
+    return b"".join(part.cpu().numpy().tobytes() for part in parts)
+
+
+def _tensor_number(number: int) -> int:
+    """Stands for a tensor in the result of `split`."""
+    return number
+
+
+class _Splitter(pickle.Pickler):
+    tensors: list[torch.Tensor]
+
+    def reducer_override(self, item: Any) -> Any:
+        if not isinstance(item, torch.Tensor):
+            return NotImplemented
+        self.tensors.append(item.detach())
+        return _tensor_number, (len(self.tensors) - 1,)
+
+
+class _Joiner(pickle.Unpickler):
+    tensors: Sequence[torch.Tensor]
+
+    def find_class(self, module: str, name: str) -> Any:
+        # Stored checkpoints name the module in which this function was when they were written.
+        if module.startswith("slurm_ft.") and name == _tensor_number.__name__:
+            return self.tensors.__getitem__
+        return super().find_class(module, name)
+
+
+def split(value: Any) -> tuple[bytes, list[torch.Tensor]]:
+    """Pickles a value without its tensors, and returns them uncopied."""
+    file = io.BytesIO()
+    splitter = _Splitter(file)
+    splitter.tensors = []
+    splitter.dump(value)
+    return file.getvalue(), splitter.tensors
+
+
+def join(data: bytes, tensors: Sequence[torch.Tensor]) -> Any:
+    """Reverses `split`."""
+    joiner = _Joiner(io.BytesIO(data))
+    joiner.tensors = tensors
+    return joiner.load()
+
+
+def pack(data: bytes, tensors: Sequence[torch.Tensor]) -> bytes:
+    """Serializes the result of `split`. Unlike with torch.save, equal values give equal bytes."""
+    if not all(map(is_plain, tensors)):
+        raise TypeError("a sparse, sharded or quantized tensor cannot be copied")
+    copies = [
+        (t.dtype, tuple(t.shape), t.device.type, as_bytes(t.cpu().contiguous()).numpy().tobytes()) for t in tensors
+    ]
+    return pickle.dumps((data, copies))
+
+
+def unpack(packed: bytes) -> Any:
+    """Returns the value that was split and packed. Tensors that were on an accelerator go to the current one."""
+    data, copies = pickle.loads(packed)
+    tensors = []
+    for dtype, shape, device, raw in copies:
+        tensors.append(torch.empty(shape, dtype=dtype, device=device))
+        fill(tensors[-1], raw)
+    return join(data, tensors)
+
+
+def fill(tensor: torch.Tensor, raw: bytes) -> None:
+    if raw:
+        as_bytes(tensor).copy_(torch.frombuffer(bytearray(raw), dtype=torch.uint8))
+
+
+def is_plain(tensor: torch.Tensor) -> bool:
+    """Returns whether a tensor's value is its memory, unlike that of a sparse tensor or of a wrapper subclass."""
+    return tensor.layout == torch.strided and not tensor.is_quantized and not hasattr(tensor, "__tensor_flatten__")

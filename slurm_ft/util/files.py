@@ -1,0 +1,60 @@
+"""Atomic file writes and JSON files."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from slurm_ft.errors import RunFolderError
+from slurm_ft.util.storage import is_transient
+
+
+def write_atomic(path: Path, content: str | bytes, mode: int = 0o644, sync: bool = False) -> None:
+    """Writes a temporary file and renames it to `path`, so that readers never see partial content."""
+    handle, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    try:
+        with os.fdopen(handle, "wb") as file:
+            file.write(content.encode() if isinstance(content, str) else content)
+            if sync:  # without fsync, a node crash can leave an empty file under the final name
+                file.flush()
+                os.fsync(file.fileno())
+        os.chmod(name, mode)
+        os.replace(name, path)
+    except BaseException:
+        with contextlib.suppress(OSError):
+            os.unlink(name)
+        raise
+
+
+def write_json(
+    path: Path, value: Mapping[str, Any], mode: int = 0o644, indent: int | None = 1, sync: bool = False
+) -> None:
+    """Writes a JSON file atomically. `indent=None` is less readable, but four times faster."""
+    write_atomic(path, json.dumps(value, indent=indent) + "\n", mode, sync)
+
+
+def read_json(path: Path) -> dict[str, Any]:
+    """Returns the object in a JSON file. Raises RunFolderError if the file is missing, unreadable or invalid."""
+    try:
+        value = json.loads(path.read_text(encoding="utf-8"))
+    except FileNotFoundError:
+        raise RunFolderError(f"there is no `{path}`", "is this the folder of a run? see `slurm-ft list`") from None
+    except (OSError, ValueError) as error:
+        hint = "check its file system, and try again" if is_transient(error) else "the file is damaged"
+        raise RunFolderError(f"`{path}` cannot be read: {error}", hint) from None
+    if not isinstance(value, dict):
+        raise RunFolderError(f"`{path}` does not contain a JSON object", "the file is damaged")
+    return value
+
+
+def read_number(path: Path) -> float | None:
+    """Returns the number in a file, or None if the file is missing, unreadable or has no number."""
+    try:
+        return float(path.read_text())
+    except (OSError, ValueError):
+        return None

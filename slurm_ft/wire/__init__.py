@@ -1,0 +1,1 @@
+"""The messages and connections between the processes of a run."""

@@ -1,0 +1,127 @@
+"""Selects the network on which a node serves training state: peer transfers, keeper copies and gloo.
+
+An interface may have an address that no other node can reach. So unless the user has named it for this purpose, a node
+first connects over it to another node. Each node listens for these probes, and announces its listener as the name of an
+empty file in the run folder. Without a successful probe, state takes the route to the controller.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
+from typing import NamedTuple
+
+from slurm_ft import env
+from slurm_ft.errors import RunFolderError
+from slurm_ft.node.interfaces import GLOO, SOCKET, Interface, match_names, usable_interfaces
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.util.files import read_json
+
+VIRTUAL = ("docker", "podman", "virbr", "veth", "br-", "cni", "flannel", "cali", "tun", "tap")
+"""Prefixes of container bridges and tunnels, whose reported speed means nothing."""
+PEER_TIMEOUT, PROBE_TIMEOUT, POLL_INTERVAL = 10.0, 2.0, 0.1
+PROBES, ENOUGH_FAILURES = 8, 3
+
+
+class StateNetwork(NamedTuple):
+    """The selected interface, which is empty for the route to the controller, and a warning for the user."""
+
+    interface: str = ""
+    address: str = ""
+    warning: str = ""
+
+
+def preferred_interface(environ: Mapping[str, str], interfaces: Sequence[Interface], route: str) -> Interface | None:
+    """Returns the fastest interface that the environment allows. `route` is the local address toward the controller."""
+    gloo = environ.get(GLOO, "")
+    pattern = environ.get(env.STATE_INTERFACE) or (gloo and f"={gloo}") or environ.get(SOCKET) or "^"
+    # Among equally fast interfaces, the first in the pattern wins, and then the one that is known to work.
+    by_name = {item.name: item for item in sorted(interfaces, key=lambda item: item.address != route)}
+    allowed = [by_name[name] for names in match_names(pattern, list(by_name)).values() for name in names]
+    if pattern.startswith("^"):
+        allowed = [item for item in allowed if item.address == route or not item.name.startswith(VIRTUAL)]
+    return max(allowed, key=lambda item: item.speed, default=None)
+
+
+def select_network(
+    paths: RunPaths, environ: Mapping[str, str], host: str, role: str, route: str, nodes: int
+) -> StateNetwork:
+    """Selects the network of one process, the `role` on `host`, in a run of `nodes` nodes. May block for seconds."""
+    override = environ.get(env.STATE_INTERFACE, "")
+    # gloo cannot mix IPv4 with IPv6, as it would if only some nodes fell back.
+    if override == "none" or (not override and (":" in route or route.startswith("127."))):
+        return StateNetwork()
+    try:
+        interface = preferred_interface(environ, usable_interfaces(), route)
+        if interface is None and override:
+            return _fallback(f"--state-interface {override} matches no interface with a link and an IPv4 address")
+        if interface is None or (interface.address == route and not override):
+            return StateNetwork()
+        if not override and not environ.get(GLOO):
+            folder = paths.networks / str(read_json(paths.session).get("id", ""))
+            _listen(folder, interface.address, f"{role},{host}")
+            if not _reaches_a_peer(folder, host, min(ENOUGH_FAILURES, nodes - 1)):
+                return _fallback(f"no other node answers on {interface.name} (see --state-interface)")
+    except (OSError, RunFolderError) as error:
+        return _fallback(f"cannot probe the networks: {error}")
+    return StateNetwork(interface.name, interface.address)
+
+
+def _fallback(why: str) -> StateNetwork:
+    return StateNetwork(warning=f"{why}; state travels over the route to the head node")
+
+
+def _listen(folder: Path, address: str, owner: str) -> None:
+    """Answers probes until this process exits. The reply tells a peer from another machine with the same address."""
+    server = socket.create_server((address, 0), backlog=socket.SOMAXCONN)
+    entry = f"{time.time_ns()},{address},{server.getsockname()[1]},{owner}"
+
+    def serve() -> None:
+        while True:
+            try:
+                with server.accept()[0] as connection:
+                    connection.sendall(entry.encode())
+            except OSError:
+                time.sleep(POLL_INTERVAL)
+
+    threading.Thread(target=serve, name="network probes", daemon=True).start()
+    folder.mkdir(parents=True, exist_ok=True)
+    for stale in folder.glob(f"*,{owner}"):
+        stale.unlink(missing_ok=True)
+    (folder / entry).touch()
+
+
+def _reaches_a_peer(folder: Path, host: str, enough_failures: int) -> bool:
+    """Probes the listeners of other nodes, the newest first."""
+    deadline, tried, unreachable = time.monotonic() + PEER_TIMEOUT, set[str](), set[str]()
+    pool = ThreadPoolExecutor(PROBES)
+    try:
+        while time.monotonic() < deadline and len(unreachable) < enough_failures:
+            entries = {path.name for path in folder.glob("*,*") if not path.name.endswith(f",{host}")} - tried
+            probes = {pool.submit(_probe, entry): entry for entry in sorted(entries)[-PROBES:]}
+            tried.update(probes.values())
+            for probe in as_completed(probes):
+                with contextlib.suppress(ConnectionRefusedError):  # that process has exited
+                    if probe.result():
+                        return True
+                    unreachable.add(probes[probe].rpartition(",")[2])
+            time.sleep(POLL_INTERVAL)
+        return False
+    finally:
+        pool.shutdown(wait=False)
+
+
+def _probe(entry: str) -> bool:
+    try:
+        _, address, port, *_ = entry.split(",")
+        with socket.create_connection((address, int(port)), PROBE_TIMEOUT) as connection:
+            return connection.recv(1024) == entry.encode()
+    except ConnectionRefusedError:
+        raise
+    except (OSError, ValueError):
+        return False

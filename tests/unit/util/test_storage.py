@@ -1,0 +1,98 @@
+"""Our files under the errors of NFS and Lustre."""
+
+import errno
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from slurm_ft.controller import requests
+from slurm_ft.core.events import Event, Kind
+from slurm_ft.head import requeue
+from slurm_ft.run_folder.event_log import EventLog, read
+from slurm_ft.run_folder.paths import RunPaths
+from slurm_ft.train import last_save
+from slurm_ft.util import storage
+
+EVENTS = [Event(float(number), Kind.NOTE, None, {"text": "x"}) for number in range(4)]
+
+
+def fail_once(monkeypatch, owner, name, code, before=lambda *args: None):
+    original = getattr(owner, name)
+
+    def fail(*args, **kwargs):
+        if getattr(owner, name) is original:  # the caller has kept the bound method
+            return original(*args, **kwargs)
+        monkeypatch.setattr(owner, name, original)
+        before(*args)
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(owner, name, fail)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda descriptor, data: None,
+        lambda descriptor, data: os.write(descriptor, data),
+        lambda descriptor, data: os.write(descriptor, data[:9]),
+        lambda descriptor, data: os.ftruncate(descriptor, len(data) + 5),
+        lambda descriptor, data: os.write(descriptor, bytes(20)),
+    ],
+    ids=["nothing written", "all written", "part written", "earlier writes lost", "hole"],
+)
+def test_each_event_is_logged_once_after_a_failed_write(tmp_path, monkeypatch, damage):
+    log = EventLog(tmp_path / "log")
+    log.append(*EVENTS[:2])
+    fail_once(monkeypatch, os, "write", errno.ESHUTDOWN, damage)
+    assert log.append(EVENTS[2])
+    fail_once(monkeypatch, os, "open", errno.EIO)
+    assert log.append(EVENTS[3])
+    log.close()
+    assert list(read(tmp_path / "log")) == EVENTS
+
+
+def test_events_lost_without_an_error_are_written_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(storage, "TAIL_BYTES", 20)
+    log = EventLog(tmp_path / "log")
+    log.append(*EVENTS[:3])
+    os.truncate(tmp_path / "log", (tmp_path / "log").stat().st_size - 15)
+    log.append(EVENTS[3])
+    log.close()
+    assert list(read(tmp_path / "log")) == EVENTS
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ESTALE, errno.ESHUTDOWN, errno.ETIMEDOUT])
+def test_an_unreadable_file_is_not_taken_for_a_missing_one(tmp_path, monkeypatch, code):
+    paths = RunPaths(tmp_path)
+    paths.create()
+    paths.saved.write_text(json.dumps({"saves": [{"step": 7, "path": str(tmp_path), "t": 1.0}]}))
+    paths.chain.write_text('{"links": ["1", "2"]}')
+    (paths.control / "a.json").write_text('{"id": "a", "kind": "controller"}')
+    fail_once(monkeypatch, Path, "read_text", code)
+    fail_once(monkeypatch, os, "stat", code)
+    assert last_save(tmp_path).step == 7
+    fail_once(monkeypatch, Path, "read_text", code)
+    assert requeue.links(paths) == ("1", "2")
+    fail_once(monkeypatch, Path, "read_text", code)
+    assert [len(list(requests.consume_injections(paths, pytest.fail))) for _ in range(2)] == [0, 1]
+
+
+BROKEN_STDOUT = """
+import os, sys
+from slurm_ft import storage
+storage.protect_output()
+print("before", flush=True)
+os.dup2(os.open(sys.argv[1], os.O_RDONLY), 1)  # every write fails, as on a stale handle
+print("after")
+"""
+
+
+@pytest.mark.parametrize("flag", ["-u", "-B"], ids=["unbuffered", "buffered"])
+def test_a_broken_log_is_reopened(tmp_path, flag):
+    with open(tmp_path / "log", "ab") as log:
+        subprocess.run([sys.executable, flag, "-c", BROKEN_STDOUT, log.name], stdout=log, check=True)
+    assert (tmp_path / "log").read_text() == "before\nafter\n"

@@ -25,6 +25,7 @@ from slurm_ft.train.replicas import nccl, survivors
 from slurm_ft.train.runtime import attachment, progress, protection, replica_use, utilization, weights
 from slurm_ft.train.runtime.address import state_address, url_host
 from slurm_ft.train.runtime.load_tracker import LoadTracker
+from slurm_ft.train.runtime.timeouts import default_timeouts
 
 _stores: list[Any] = []
 """Keeps the replica's TCPStore alive until this process exits. Each attempt has its own port."""
@@ -70,9 +71,7 @@ def watch_torchft(channel: progress.Channel) -> None:
     progress.COMMANDS["abort"] = _on_abort
     after_import("torchft.process_group", survivors.install_store)
     after_import("torchft.process_group", lambda module: nccl.install(module, survivors.configure_aborted))
-    after_import(
-        "torchft.manager", lambda module: survivors.install(module, survivors.default_timeouts(), channel.send)
-    )
+    after_import("torchft.manager", lambda module: survivors.install(module, default_timeouts(), channel.send))
 
 
 def _on_abort(command: Any) -> None:

@@ -37,15 +37,14 @@ from slurm_ft.train.recovery.jit.store import JitStore
 from slurm_ft.train.recovery.memory import selection
 from slurm_ft.train.recovery.memory.handover import Handover
 from slurm_ft.train.recovery.memory.live_store import LiveStore
-from slurm_ft.train.recovery.memory.mapping import InvalidState
 from slurm_ft.train.recovery.memory.selection import JIT, LIVE, NEIGHBOR, NONE, SNAPSHOT, Candidate
 from slurm_ft.train.recovery.memory.snapshot_store import AgreedSchedule, SnapshotSchedule, SnapshotStore
-from slurm_ft.train.replicas import survivors
-from slurm_ft.train.replicas.survivors import default_timeouts
-from slurm_ft.train.runtime import automatic, collectives, protection
+from slurm_ft.train.runtime import automatic, collectives, managers, protection
 from slurm_ft.train.runtime.keeper_request import request_keeper
 from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state import data_position, parallelism
+from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import digest
 from slurm_ft.train.state.records import UnsupportedValue
 from slurm_ft.train.state.rng import load_random_states, random_states
@@ -138,7 +137,7 @@ def keep(
     schedule, jit = SnapshotSchedule(every, int(environ.get("WORLD_SIZE", "1"))), None
     if modes and parallelism.uses_deepspeed(sources):  # its parameters are views of flat buffers, which cannot move
         modes = frozenset({SNAPSHOT})
-    uses_torchft = manager is not None or sync is not None or survivors.has_manager()
+    uses_torchft = manager is not None or sync is not None or managers.has_manager()
     if mode != "off" and not uses_torchft and automatic.applies(collectives.world_size()):
         if parallelism.is_sharded(sources) and not environ.get(env.KEEPER):
             environ, modes = with_keeper(environ), frozenset({SNAPSHOT})

@@ -23,8 +23,7 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.core import interval
 from slurm_ft.train.recovery.pending_checkpoint import PendingCheckpoint, absolute, describe
-from slurm_ft.train.replicas import survivors
-from slurm_ft.train.runtime import attachment, pause, progress, protection
+from slurm_ft.train.runtime import attachment, managers, pause, progress, protection
 
 STEPS_AHEAD = 2
 """Training steps between rank 0 receiving a request and all ranks of the replica saving."""
@@ -78,7 +77,7 @@ class Saver:
         self.answer_if_written()
         if self._current is not None:
             return True
-        if survivors.catching_up():  # its untrained weights must not become the newest checkpoint
+        if managers.catching_up():  # its untrained weights must not become the newest checkpoint
             return False
         if self._ranks > 1 and self._store is None:
             self._store = self._connect_store()

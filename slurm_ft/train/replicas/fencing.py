@@ -21,8 +21,8 @@ from typing import Any
 
 from slurm_ft import env
 from slurm_ft.train.patches.torchft_internals import ClientProxy
-from slurm_ft.train.replicas import survivors
 from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.timeouts import default_timeouts
 
 BASE = 10**9
 """Decimal, so that the step stays readable on the Lighthouse's status page."""
@@ -92,7 +92,7 @@ class FencedClient(ClientProxy):
     def should_commit(self, rank: int, step: int, vote: bool, timeout: timedelta) -> bool:
         # Any rank can veto, so one asks for the whole replica. It must vote before the others time out.
         if vote and rank == 0 and self._needs_confirmation:
-            limit = survivors.default_timeouts().get("timeout", 60.0)
+            limit = default_timeouts().get("timeout", 60.0)
             if reason := refusal(self.quorum, step, min(timeout.total_seconds(), limit) / 2):
                 print(f"slurm-ft: step {step} is not committed: {reason}", flush=True)
                 progress.report_vote_error(RuntimeError(reason))

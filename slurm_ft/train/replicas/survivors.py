@@ -15,7 +15,6 @@ Like hooks.py, this module needs only the standard library.
 
 from __future__ import annotations
 
-import json
 import os
 import socket
 import threading
@@ -27,7 +26,7 @@ from typing import Any
 
 from slurm_ft.train.patches import torchft as torchft_patches
 from slurm_ft.train.patches.torchft_internals import ClientProxy, ManagerView, inner_group
-from slurm_ft.train.runtime import protection
+from slurm_ft.train.runtime import managers, protection
 from slurm_ft.train.runtime.connections import bytes_moved, open_connections, shut_down
 
 TIMEOUT_VARIABLES = {
@@ -41,17 +40,10 @@ POLL_INTERVAL = 0.05
 CONNECT_TIMEOUT = 2.0
 """The timeout in seconds for one try to connect to a store. torch may take three times as long."""
 
-TIMEOUTS = "SLURM_FT_TIMEOUTS"
-
 SLOW_QUORUM = 1.0
 """Seconds that a rank waits for a quorum before it notifies its agent."""
 
 Report = Callable[..., None]
-
-
-def default_timeouts(environ: Mapping[str, str] = os.environ) -> dict[str, float]:
-    """Returns the run's default timeouts in seconds, by torchft's argument names. Empty outside a run."""
-    return dict(json.loads(environ.get(TIMEOUTS) or "{}"))
 
 
 class WatchedManager:
@@ -187,11 +179,6 @@ def abort_all() -> int:
     return len(watched)
 
 
-def catching_up() -> bool:
-    """Returns whether this replica has joined a running training, and does not have its state yet."""
-    return any(getattr(manager, "catching_up", False) for manager in list(_managers))
-
-
 def waiting_since() -> float | None:
     """Returns when this rank made its pending quorum request (time.monotonic()), or None if there is none."""
     return min(filter(None, (watched.requested_at for watched in list(_managers.values()))), default=None)
@@ -269,17 +256,13 @@ def _wait_for_listener(address: str, deadline: float, watched: WatchedManager | 
             return
 
 
-def has_manager() -> bool:
-    """Returns whether this process has created a torchft Manager."""
-    return bool(_managers)
-
-
 def _watch(manager: Any, report: Report) -> None:
     view = ManagerView(manager)
     watched = WatchedManager(view.process_group)
     torchft_patches.wrap_configure(view.process_group, watched.configure)
     view.client = _SurvivorClient(view.client, watched)
     _managers[manager] = watched
+    managers.add(manager)
     report("member", id=view.replica_id, timeouts=view.timeouts)
     protection.update(peers=True)
     protection.update(min_replicas=view.min_replica_size)  # a private attribute, which may be missing

@@ -24,6 +24,7 @@ from slurm_ft.train.patches.torchft import replace_timeouts
 from slurm_ft.train.patches.torchft_internals import ManagerView
 from slurm_ft.train.replicas import survivors
 from slurm_ft.train.runtime import progress
+from slurm_ft.train.runtime.timeouts import default_timeouts
 
 if TYPE_CHECKING:
     from slurm_ft.train.replicas.manager import Manager
@@ -86,7 +87,7 @@ class Watchdog:
     def __init__(self, manager: Manager, watched: survivors.WatchedManager) -> None:
         view = ManagerView(manager)
         self._owner, self._watched = weakref.ref(manager), watched
-        self._timeout_seconds = survivors.default_timeouts().get("collective") or view.timeouts["process_group"]
+        self._timeout_seconds = default_timeouts().get("collective") or view.timeouts["process_group"]
         self.limit = StallLimit(self._timeout_seconds)
         self._gloo = survivors.is_gloo(view.process_group)
         self._lock = threading.Lock()

@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 
-from slurm_ft.train.recovery.memory.mapping import InvalidState
 from slurm_ft.train.state import tensor_bytes
+from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.rng import load_random_states, random_states
 from slurm_ft.train.state.sources import BUFFER, Sources
 

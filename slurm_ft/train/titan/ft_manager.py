@@ -16,8 +16,8 @@ from torchtitan.experiments.torchft.config.job_config import FaultTolerance
 from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.torchtitan_bases import FTManagerBase
 from slurm_ft.train.replicas import manager as ft
-from slurm_ft.train.replicas import survivors
 from slurm_ft.train.runtime.address import state_address
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.titan.sync import SyncManager
 
 
@@ -30,15 +30,13 @@ class FTManager(FTManagerBase):
 
     @dataclass(kw_only=True, slots=True)
     class Config(FaultTolerance):  # type: ignore[misc]
-        quorum_timeout_s: float = field(
-            default_factory=lambda: survivors.default_timeouts().get("quorum_timeout", 120.0)
-        )
+        quorum_timeout_s: float = field(default_factory=lambda: default_timeouts().get("quorum_timeout", 120.0))
         """Seconds to wait for a quorum. Must exceed one sync interval, because a joining replica waits that long for
         its peers. Defaults to the run's value, or 120."""
-        timeout_s: float = field(default_factory=lambda: survivors.default_timeouts().get("timeout", 90.0))
+        timeout_s: float = field(default_factory=lambda: default_timeouts().get("timeout", 90.0))
         """Seconds to wait for a donor to serve its state."""
         process_group_timeout_ms: int = field(
-            default_factory=lambda: round(1000 * survivors.default_timeouts().get("process_group", 60.0))
+            default_factory=lambda: round(1000 * default_timeouts().get("process_group", 60.0))
         )
         """Milliseconds for which a collective between replicas may make no progress."""
         heartbeat_interval_ms: int = 100
@@ -64,7 +62,7 @@ class FTManager(FTManagerBase):
             raise UsageError(f"fault_tolerance.process_group {config.process_group!r} is unknown", f"use {known}")
         timeout = timedelta(seconds=config.timeout_s)
         group_timeout = timedelta(milliseconds=config.process_group_timeout_ms)
-        connect = min(survivors.default_timeouts().get("connect_timeout", 10.0), 0.8 * group_timeout.total_seconds())
+        connect = min(default_timeouts().get("connect_timeout", 10.0), 0.8 * group_timeout.total_seconds())
         address = ft.own_address(os.environ)
         manager = SyncManager(
             pg=self._GROUPS[config.process_group](timeout=group_timeout),

@@ -37,8 +37,8 @@ from slurm_ft.train.patches.torchft_internals import ManagerView, SyncView, frag
 from slurm_ft.train.patches.torchtitan import wrap_metrics_log
 from slurm_ft.train.replicas import lighthouse
 from slurm_ft.train.replicas.manager import TornStateError
-from slurm_ft.train.replicas.survivors import default_timeouts
 from slurm_ft.train.runtime.progress import report, report_phase, report_retry
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.titan.completion import is_finished
 from slurm_ft.train.titan.constant_batch import ConstantBatchStep
 from slurm_ft.train.titan.data import ReplicaLoader, SlotLoader

@@ -17,9 +17,9 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from slurm_ft.train.recovery.memory.mapping import InvalidState
 from slurm_ft.train.recovery.memory.snapshots import checksum, verify_checksum
 from slurm_ft.train.runtime import collectives
+from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.finite import all_finite
 from slurm_ft.train.state.layout import Entry, MemoryLayout
 from slurm_ft.train.state.records import dtype_of

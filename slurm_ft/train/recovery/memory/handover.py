@@ -11,12 +11,12 @@ from typing import Any
 from slurm_ft import env
 from slurm_ft.keeper.neighbors import KeeperRegistry
 from slurm_ft.run_folder.paths import RunPaths
-from slurm_ft.train.recovery.memory.mapping import InvalidState
 from slurm_ft.train.recovery.memory.snapshot_store import SnapshotStore
 from slurm_ft.train.recovery.saver import STEPS_AHEAD, replica_store
-from slurm_ft.train.replicas.survivors import default_timeouts
 from slurm_ft.train.runtime import pause
 from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.runtime.timeouts import default_timeouts
+from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.records import UnsupportedValue
 
 _open: weakref.WeakSet[Handover] = weakref.WeakSet()

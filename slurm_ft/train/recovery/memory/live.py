@@ -23,7 +23,8 @@ from slurm_ft import native
 from slurm_ft.keeper.memory_format import MORE, ON_DEVICE, PAGE, TENSORS
 from slurm_ft.native import Library, NativeError
 from slurm_ft.native.memory import DEFAULT_STREAM
-from slurm_ft.train.recovery.memory.mapping import Allocator, InvalidState, KeptMemory
+from slurm_ft.train.recovery.memory.mapping import Allocator, KeptMemory
+from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import Entry, MemoryLayout, plan
 from slurm_ft.train.state.records import dtype_of, encode
 

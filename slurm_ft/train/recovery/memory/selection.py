@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import NamedTuple
 
 from slurm_ft.keeper.client import REPLY_TIMEOUT
-from slurm_ft.train.replicas.survivors import default_timeouts
+from slurm_ft.train.runtime.timeouts import default_timeouts
 
 LIVE, SNAPSHOT, JIT, NONE = "live", "snapshot", "jit", "none"
 NEIGHBOR = "neighbour"

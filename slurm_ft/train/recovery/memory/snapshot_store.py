@@ -11,11 +11,12 @@ import torch
 from slurm_ft.keeper.client import KeeperClient
 from slurm_ft.keeper.memory_format import COPIES
 from slurm_ft.keeper.protocol import close_all
-from slurm_ft.train.recovery.memory.mapping import InvalidState, KeptMemory
+from slurm_ft.train.recovery.memory.mapping import KeptMemory
 from slurm_ft.train.recovery.memory.selection import SNAPSHOT, Candidate
 from slurm_ft.train.recovery.memory.snapshots import Snapshot, Snapshots, copy, readable
 from slurm_ft.train.recovery.memory.store import RECORD_HEADROOM, StateStore
 from slurm_ft.train.runtime import collectives
+from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import plan
 from slurm_ft.train.state.records import encode
 from slurm_ft.train.state.shards import local

@@ -23,7 +23,8 @@ from typing import Any
 import torch
 
 from slurm_ft.keeper.memory_format import COPIES, SLOTS
-from slurm_ft.train.recovery.memory.mapping import Allocator, InvalidState, KeptMemory
+from slurm_ft.train.recovery.memory.mapping import Allocator, KeptMemory
+from slurm_ft.train.state.errors import InvalidState
 from slurm_ft.train.state.layout import MemoryLayout
 from slurm_ft.train.state.records import UnsupportedValue, decode, encode
 

@@ -33,7 +33,6 @@ from slurm_ft.errors import UsageError
 from slurm_ft.train.patches.training_loop import UnscaledByScaler, observe_grad_scalers
 from slurm_ft.train.recovery.pending_checkpoint import absolute
 from slurm_ft.train.recovery.saver import local_saver
-from slurm_ft.train.replicas import survivors
 from slurm_ft.train.replicas.healing.transport.peer import PeerTransport
 from slurm_ft.train.replicas.manager import Manager
 from slurm_ft.train.replicas.optimizer.checkpoints import Checkpoints
@@ -42,6 +41,7 @@ from slurm_ft.train.replicas.optimizer.state import TrainingState
 from slurm_ft.train.replicas.optimizer.sync_step import SyncStep
 from slurm_ft.train.runtime.address import own_address, state_address
 from slurm_ft.train.runtime.progress import report_phase
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.shards import State, Stateful
 
 GROUPS = {"cpu": torchft.ProcessGroupGloo, "cuda": torchft.ProcessGroupNCCL, "xpu": torchft.ProcessGroupXCCL}
@@ -287,7 +287,7 @@ def make_manager(device: str, environ: Mapping[str, str] = os.environ) -> Manage
             "there is no Lighthouse (TORCHFT_LIGHTHOUSE is unset): start the script with slurm-ft "
             "(on one machine: slurm-ft submit --cluster local --replicas 2 -- python train.py)"
         )
-    timeouts = survivors.default_timeouts(environ)
+    timeouts = default_timeouts(environ)
     limit, group_limit = (timedelta(seconds=timeouts.get(name, 60.0)) for name in ("timeout", "process_group"))
     return Manager(
         pg=GROUPS[device](timeout=group_limit),

@@ -16,13 +16,13 @@ from torchft.checkpointing.transport import CheckpointTransport
 
 from slurm_ft import env
 from slurm_ft.errors import UsageError
-from slurm_ft.train.replicas import survivors
 from slurm_ft.train.replicas.healing.transport.donor import Donor, ServedState
 from slurm_ft.train.replicas.healing.transport.fabric import expose_memory
 from slurm_ft.train.replicas.healing.transport.receiver import Address, Fetch, PartialState, connect
 from slurm_ft.train.replicas.healing.transport.wire import TransportError, transport_key
 from slurm_ft.train.runtime import progress
 from slurm_ft.train.runtime.address import url_host
+from slurm_ft.train.runtime.timeouts import default_timeouts
 from slurm_ft.train.state.chunks import CHUNK_BYTES, ChunkedTensors
 from slurm_ft.train.state.skeleton import flatten
 
@@ -106,7 +106,7 @@ class PeerTransport(CheckpointTransport[T]):  # type: ignore[misc]
         host = host or os.environ.get(env.STATE_ADDRESS) or socket.gethostname()
         self._node, self._host = host, url_host(host)
         if stall is STALL_SECONDS:
-            stall = survivors.default_timeouts().get("transfer", stall)
+            stall = default_timeouts().get("transfer", stall)
         self._connections, self.stall, self._chunk_bytes = connections, stall, chunk_bytes
         self.local_tensors: Callable[[], list[Any]] = list
         self.has_local_state = self.trusted = False

@@ -1,0 +1,21 @@
+"""The torchft Managers of this process, for code that does not depend on torchft. Needs only the standard library."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+_managers: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def add(manager: Any) -> None:
+    _managers.add(manager)
+
+
+def has_manager() -> bool:
+    return bool(_managers)
+
+
+def catching_up() -> bool:
+    """Returns whether this replica has joined a running training, and does not have its state yet."""
+    return any(getattr(manager, "catching_up", False) for manager in list(_managers))
